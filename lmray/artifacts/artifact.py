@@ -18,12 +18,14 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
+from lmray.artifacts.changes import announce_change
 from lmray.artifacts.gc_guard import write_guarded
 from lmray.artifacts.stages import STAGES, StageLog, check_stage, encode_document, make_corrupt_error
 from lmray.audit.log import record
 from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
+from lmray.storage.bucket_store import BucketStore
 from lmray.storage.file_store import FileStore
 from lmray.storage.files import build_once, folder_digests, sha256_file, sha256_json
 from lmray.storage.store import Store
@@ -107,6 +109,18 @@ class Artifact:
         return fields
 
 
+@dataclass(frozen=True)
+class BucketFolder:
+    """A folder in the registry's own bucket, whose files were hashed where they were written."""
+
+    prefix: str
+    files: Mapping[str, Mapping[str, Any]]
+    """`{path: {sha256, bytes}}`."""
+
+    def __str__(self) -> str:
+        return self.prefix
+
+
 class Artifacts:
     """The model registry of a store. Changes are recorded in its audit log as done by `actor`, by default the user,
     and those of stages with `audit_details`."""
@@ -119,7 +133,7 @@ class Artifacts:
     def register(
         self,
         name: str,
-        folder: Path,
+        folder: Path | BucketFolder,
         *,
         base: Mapping[str, Any],
         kind: str = "adapter",
@@ -132,7 +146,7 @@ class Artifacts:
         """Registers the files of `folder` as a version of `name`; the version's record is written last. With `link`, a
         file store hard-links large files, which become read-only. Raises ArtifactError for files that may contain
         code, or if a file that `kind` requires is missing."""
-        files = folder_digests(folder)
+        files = folder.files if isinstance(folder, BucketFolder) else folder_digests(folder)
         if kind not in KINDS:
             raise ArtifactError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
         is_gguf = kind == "model" and GGUF_FILE in files and not fnmatch.filter(files, "*.safetensors")
@@ -143,7 +157,7 @@ class Artifacts:
         for path in files:
             if not path.endswith(ALLOWED_FILES) and not (is_gguf and path == GGUF_FILE):
                 allowed = " ".join(ALLOWED_FILES)
-                raise ArtifactError(str(folder / path), "this file type cannot be registered", allowed=allowed)
+                raise ArtifactError(f"{folder}/{path}", "this file type cannot be registered", allowed=allowed)
         content = {"kind": kind, "base": dict(base), "files": files, "parents": list(parents), "run_key": run_key}
         version = sha256_json(content)
         created = round(time.time(), 3)
@@ -155,12 +169,15 @@ class Artifacts:
 
         def write() -> None:
             for path, entry in files.items():
-                if not self._is_intact(entry["sha256"]):
+                if isinstance(folder, BucketFolder):
+                    self._copy_object(f"{folder}/{path}", entry)
+                elif not self._is_intact(entry["sha256"]):
                     put(_object_key(entry["sha256"]), folder / path)
             if self.store.compare_and_swap(record_key(name, version), None, encode_document(artifact.to_record())):
                 record(self.store, "artifact.register", artifact.ref, actor=self.actor, kind=kind)
 
         write_guarded(self.store, write)
+        announce_change(self.store, name)
         return self.find(ArtifactRef(name, version))
 
     def names(self) -> list[str]:
@@ -180,6 +197,15 @@ class Artifacts:
         """The version that `ref` names; for a bare name, the latest. Raises ArtifactError, listing the choices."""
         ref = ArtifactRef.parse(ref) if isinstance(ref, str) else ref
         where = f"artifact `{ref}`"
+        wanted = "" if ref.at is None else self.stages(ref.name).get(ref.at, ref.at)
+        if len(wanted) >= 8:  # one record is read, however many versions there are
+            keys = self.store.list(f"artifacts/{ref.name}/versions")
+            matches = [key for key in keys if key.rpartition("/")[2].startswith(wanted)]
+        else:
+            matches = []
+        if len(matches) == 1:
+            return self._read(matches[0])
+
         versions = self.versions(ref.name)
         if not versions:
             names = self.names()
@@ -188,14 +214,11 @@ class Artifacts:
             raise ArtifactError(where, f"unknown name in {self.store.location}", allowed=allowed, hint=hint)
         if ref.at is None:
             return versions[-1]
-        wanted = self.stages(ref.name).get(ref.at, ref.at)
-        matches = [artifact for artifact in versions if len(wanted) >= 8 and artifact.id.startswith(wanted)]
-        if len(matches) != 1:
-            allowed = ", ".join([*self.stages(ref.name), *(artifact.id[:12] for artifact in versions)])
-            problem = f"`{ref.at}` matches {len(matches)} versions" if matches else f"no version or stage `{ref.at}`"
-            hint = f"lmray artifacts promote {ref.name} {ref.at}" if ref.at in STAGES else did_you_mean(ref.at, STAGES)
-            raise ArtifactError(where, problem, allowed=allowed, hint=hint)
-        return matches[0]
+
+        allowed = ", ".join([*self.stages(ref.name), *(artifact.id[:12] for artifact in versions)])
+        problem = f"`{ref.at}` matches {len(matches)} versions" if matches else f"no version or stage `{ref.at}`"
+        hint = f"lmray artifacts promote {ref.name} {ref.at}" if ref.at in STAGES else did_you_mean(ref.at, STAGES)
+        raise ArtifactError(where, problem, allowed=allowed, hint=hint)
 
     def verify(self, artifact: Artifact) -> None:
         """Hashes every stored file. Raises ArtifactError at the first mismatch."""
@@ -212,7 +235,7 @@ class Artifacts:
                 if not self.store.fetch(key, folder / path) or sha256_file(folder / path) != entry["sha256"]:
                     raise self._corrupt_error(artifact, path)
 
-        return build_once(cache_root() / "artifacts" / artifact.id, build)
+        return build_once(get_checkout_folder(artifact), build)
 
     def read_file(self, artifact: Artifact, path: str) -> bytes | None:
         """A small file of the version, without a checkout; None if it has none. Raises ArtifactError if corrupt."""
@@ -262,6 +285,19 @@ class Artifacts:
         """The stage history of `name`, oldest first."""
         return StageLog(self.store, name).entries()
 
+    def _copy_object(self, key: str, entry: Mapping[str, Any]) -> None:
+        """Stores a file without reading it. Only its size is checked here; a checkout verifies its digest."""
+        assert isinstance(self.store, BucketStore)
+        stamp = self.store.stamp(key)
+        if stamp is None or stamp[-1] != entry["bytes"]:
+            problem = "is missing, or has changed since its run ended"
+            raise ArtifactError(f"{self.store.location}/{key}", problem, hint="train it again")
+
+        # Other versions may share the object, so bytes that nobody has verified do not replace it.
+        stored = self.store.stamp(_object_key(entry["sha256"]))
+        if stored is None or stored[-1] != entry["bytes"]:
+            self.store.copy(key, _object_key(entry["sha256"]))
+
     def _is_intact(self, digest: str) -> bool:
         return self.store.digest(_object_key(digest)) == digest
 
@@ -284,6 +320,11 @@ class Artifacts:
 def name_unquantized(name: str) -> str:
     """The name of the adapter or model from which the artifact `name` was quantized."""
     return f"{name[:52]}-unquantized"
+
+
+def get_checkout_folder(artifact: Artifact) -> Path:
+    """Where `Artifacts.checkout` puts the version on this machine."""
+    return cache_root() / "artifacts" / artifact.id
 
 
 def record_key(name: str, version: str) -> str:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 import yaml
 
 from lmray.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, name_unquantized, record_key
+from lmray.artifacts.changes import announce_change
 from lmray.artifacts.gc_guard import removal_lock
 from lmray.artifacts.leases import TTL_S, list_served_versions
 from lmray.artifacts.stages import encode_document
@@ -80,16 +81,19 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
         renew()
         store.remove(*(record_key(artifact.name, artifact.id) for artifact in current.versions))
         promoted = _restore_promoted(registry, current.versions)
+        names = {artifact.name for artifact in current.versions}
         for artifact in current.versions:
             if artifact not in promoted:
                 record(store, "artifact.remove", artifact.ref, actor=registry.actor)
                 renew()
         if promoted:
+            announce_change(store, *names)
             found = "was promoted during the removal, or an endpoint began to serve it, and is retained"
             raise ArtifactError(f"artifact `{promoted[0].ref}`", found)
-        for name in {artifact.name for artifact in current.versions}:
+        for name in names:
             if not store.list(f"artifacts/{name}/versions"):
                 store.remove(f"artifacts/{name}/")
+        announce_change(store, *names)
         keys = list(current.files)
         for start in range(0, len(keys), 100):
             renew()

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
+from lmray.artifacts.changes import announce_change
 from lmray.audit.log import get_default_actor, record
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.storage.store import Store
@@ -55,6 +56,7 @@ class StageLog:
             entry = {"action": action, "stage": stage, "version": version, "previous": current}
             entry |= {"time": round(time.time(), 3), "by": actor.removeprefix("user:")}
             if self._store.compare_and_swap(self._key, document, encode_document([*log, entry])):
+                announce_change(self._store, self._name)
                 new, old = (f"{self._name}@{str(held)[:12]}" if held else None for held in (version, current))
                 details = {"stage": stage, "previous": old, **self._details}
                 record(self._store, f"artifact.{action}", str(new or old), actor=actor, **details)

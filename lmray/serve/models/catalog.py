@@ -1,6 +1,6 @@
 """In-memory index of the adapters that an endpoint serves, and the current version of each.
 
-It polls the store's file stamps at most once a second, and only on demand; unchanged records are not read again.
+It polls the registry at most once a second, and only on demand; unchanged records are not read again.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
 from lmray.artifacts.artifact import STAGES, Artifact, ArtifactRef, Artifacts
+from lmray.artifacts.changes import RegistryFollower
 from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.config import is_name
 from lmray.errors import ArtifactError
@@ -27,7 +28,7 @@ POLL_INTERVAL_S = 1.0
 REJECT_S = 60.0
 """Delay before a version that replicas rejected is tried again: the failure may have been transient."""
 MAX_WAIT_S = 0.05
-"""Longest wait for a poll; after it, the previous index is used."""
+"""Requests wait for a poll until this long after it began; then they use the previous index."""
 logger = get_logger(__name__)
 
 
@@ -67,6 +68,7 @@ class AdapterCatalog:
         """`reserved`: the base model's name, which no adapter may take. `only`: restricts the index to these names."""
         self._store = store
         self._artifacts = Artifacts(store)
+        self._registry = RegistryFollower(store, clock)
         self._requirements = fit
         self._served = sorted(served, key=lambda adapter: adapter.is_pattern)  # exact names take precedence
         self._merged = tuple(adapter.artifact for adapter in served if adapter.merged)
@@ -150,15 +152,18 @@ class AdapterCatalog:
             self._refresh()
 
     def _refresh(self) -> None:
-        store: KeyListing = self._store
-        if self._only is None:
-            store = self._store.snapshot("artifacts")
-        names = store.folders("artifacts") if self._only is None else sorted(set(self._only()))
+        if self._only is not None:
+            listings = dict.fromkeys(self._only(), self._store)
+        elif all(adapter.merged for adapter in self._served):  # nothing in the registry could enter the index
+            listings = {}
+        else:
+            listings = self._registry.list_artifacts()
+
         entries: dict[str, CatalogEntry] = {}
-        for name in names:
+        for name in sorted(listings):
             served = self.match(name)
             if served is not None and not served.merged and name != self._reserved:
-                entries[name] = self._load_entry(name, served, store)
+                entries[name] = self._load_entry(name, served, listings[name])
         self._entries = entries
         self.names = tuple(name for name, entry in entries.items() if entry.current is not None)
         all_names = (*self.names, *self._merged)
@@ -173,7 +178,8 @@ class AdapterCatalog:
             self._polled_s = self._clock()
             self._polling = asyncio.ensure_future(asyncio.to_thread(self._refresh_or_log))
         if self._polling is not None:
-            await asyncio.wait({self._polling}, timeout=MAX_WAIT_S)
+            elapsed_s = 0.0 if now else self._clock() - self._polled_s
+            await asyncio.wait({self._polling}, timeout=max(0.0, MAX_WAIT_S - elapsed_s))
 
     def _refresh_or_log(self) -> None:
         try:

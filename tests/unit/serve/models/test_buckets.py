@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from lmray.artifacts import changes
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.serve.models.catalog import AdapterCatalog
@@ -48,3 +49,33 @@ def test_outage_keeps_the_cached_index(small, bucket_server):
     asyncio.run(catalogue.poll(now=True))
     assert catalogue.get_entry("one").current == kept
     assert asyncio.run(catalogue.read_current("one")) == kept
+
+
+def test_a_poll_lists_only_what_has_changed_and_reads_one_version(small, bucket_server):
+    small.keep("other", stage="production")
+    versions = [small.keep("one", content) for content in "123"]
+    catalog = AdapterCatalog(small.store, [ServedAdapter(artifact="*", stage="production")], FIT, clock=lambda: 0.0)
+    catalog.refresh()
+    small.artifacts.promote(versions[1].ref, "production")
+
+    bucket_server.requests.clear()
+    catalog.refresh()
+    assert catalog.get_entry("one").current == versions[1]
+    assert all("artifacts%2Fone%2F" in request for request in bucket_server.requests if "list-type" in request)
+    assert sum("/versions/" in request for request in bucket_server.requests) == 1
+
+
+def test_changes_that_the_log_lacks_are_found_by_a_full_listing(small, monkeypatch):
+    monkeypatch.setattr(changes, "MAX_CHANGES", 2)
+    now_s = 0.0
+    catalog = AdapterCatalog(small.store, [ServedAdapter(artifact="*", stage="production")], FIT, clock=lambda: now_s)
+    catalog.refresh()
+    small.keep("one", stage="production")
+    small.keep("two", stage="production")  # its two changes displace the others
+    catalog.refresh()
+    assert catalog.names == ("one", "two")
+
+    small.store.remove("artifacts/one/")  # as by an earlier release
+    now_s += changes.PAGE_INTERVAL_S
+    catalog.refresh()
+    assert catalog.names == ("two",)
