@@ -178,10 +178,11 @@ class _LocalBackend:
 
 
 def _split_target(target: str) -> tuple[str, str]:
-    """Splits `MODEL[:ADAPTER]`. The model may be a folder, `artifact:NAME` or `pypi:PACKAGE`."""
+    """Splits `MODEL[:ADAPTER]`. The model may be a folder, a bucket's URL, `artifact:NAME` or `pypi:PACKAGE`."""
     if Path(target).exists():
         return target, ""
-    prefix = next((scheme for scheme in ("artifact:", "pypi:") if target.startswith(scheme)), "")
+    schemes = ("artifact:", "pypi:", "s3:", "gs:", "az:")
+    prefix = next((scheme for scheme in schemes if target.startswith(scheme)), "")
     source, _, ref = target.removeprefix(prefix).partition(":")
     return prefix + source, ref
 

@@ -22,8 +22,9 @@ class ModelSpec(Config):
     """The model to load: its source, precision, kernels and chat format."""
 
     source: Annotated[str, MODEL_PATH]
-    """Model to load: a Hugging Face Hub id, a folder, a `.gguf` file, `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, or
-    `artifact:NAME[@STAGE|@VERSION]` for a registered full model or a registered adapter merged into its base model."""
+    """Model to load: a Hugging Face Hub id, a folder or a `.gguf` file (also at `s3://`, `gs://` or `az://`),
+    `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, or `artifact:NAME[@STAGE|@VERSION]` for a registered full model or a
+    registered adapter merged into its base model."""
     revision: str | None = None
     """Commit, tag or branch of a Hub id; must stay empty for the other sources."""
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"

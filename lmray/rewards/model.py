@@ -27,7 +27,7 @@ class Model(Reward):
     reads_prompt_as_text: ClassVar[bool] = True
 
     def check(self, *, storage: str | None) -> None:
-        find_model(self.source, storage=storage)
+        find_model(self.source, storage=storage, weights=False)
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         folder = find_model(self.source, storage=storage).folder

@@ -1,6 +1,7 @@
 """Downloads Hub models: one pinned commit, and only the weight files that are loaded.
 
 Planning needs only the config, the tokenizer and the Hub's metadata. The process that loads the weights downloads them.
+The functions that take a folder do the same for a model in a bucket; see `bucket_models`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from safetensors import safe_open
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.logs import get_logger
+from lmray.models.loading import bucket_models
 from lmray.models.loading.hub import LOGIN_HINT
 from lmray.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.storage.files import read_json, write_json
@@ -84,10 +86,11 @@ def download_model(repo: str, revision: str | None, *, code: bool, weights: bool
 
 
 def fetch_weights(folder: Path, names: Collection[str] | None = None) -> Path:
-    """Downloads the missing shards, or those in `names`, if `folder` is or links to a Hub model. Returns `folder`.
+    """Downloads the missing shards, or those in `names`, if `folder` is or links to a remote model. Returns `folder`.
     Raises ArtifactError, RemoteError, and CapacityError if the cache disk is too small."""
     missing = [name for name in list_shards(folder) if not (folder / name).is_file()]
     missing = [name for name in missing if names is None or name in names]
+    bucket_models.download_weights(folder / name for name in missing)
     if not missing or (snapshot := _find_snapshot(folder / missing[0])) is None:
         return folder
     try:
@@ -117,8 +120,9 @@ def read_headers(folder: Path, names: Iterable[str]) -> dict[str, dict[str, Tens
 
 
 def list_weight_files(folder: Path) -> list[str]:
-    """The safetensors files of `folder`, including the shards of a Hub model that are not downloaded yet."""
-    pending = (name for name in list_shards(folder) if _find_snapshot(folder / name))
+    """The safetensors files of `folder`, including the shards of a remote model that are not downloaded yet."""
+    shards = (folder / name for name in list_shards(folder))
+    pending = (path.name for path in shards if _find_snapshot(path) or bucket_models.find_remote_file(path))
     return sorted({*pending, *(path.name for path in folder.glob("*.safetensors"))})
 
 
@@ -204,9 +208,9 @@ def _list_lfs_files(repo: str, commit: str) -> dict[str, dict[str, Any]]:
 
 
 def _fetch_header(path: Path) -> dict[str, Any] | None:
-    """Name -> dtype and shape of the tensors in a shard on the Hub, by a range request; None if that fails."""
+    """Name -> dtype and shape of the tensors in a remote shard, by a range request; None if that fails."""
     if (snapshot := _find_snapshot(path)) is None:
-        return None
+        return bucket_models.fetch_header(path)
     repo, commit = snapshot
 
     def request() -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Resolves `model.source` (a built-in name, folder, `.gguf` file, wheel, artifact or Hub id) to a local folder.
+"""Resolves `model.source` (a built-in name, folder, `.gguf` file, wheel, artifact, bucket or Hub id) to a local folder.
 
 A digest of the weight files lets a run detect that its base model changed. Imports of model code are local:
 an endpoint's driver and gateway resolve a model without torch.
@@ -18,15 +18,17 @@ from filelock import FileLock
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 from safetensors import SafetensorError, safe_open
 
-from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.artifacts.artifact import Artifact, Artifacts, get_checkout_folder
 from lmray.config.paths import JOB_FOLDER
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS, BuiltinModel
 from lmray.models.chat import DECISION_FILE, DEFAULT_CHAT, ChatSettings
-from lmray.models.loading.hub_models import HubModel, download_model, list_shards
+from lmray.models.loading.bucket_models import open_bucket_model, open_registered_model
+from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
 from lmray.models.rope import RopeScaling
 from lmray.models.spec import ModelSpec
+from lmray.storage.bucket_store import is_bucket_url
 from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import build_once, sha256_file, sha256_json, write_atomic
 from lmray.storage.store import open_store
@@ -60,7 +62,7 @@ class ResolvedModel:
     revision: str | None
     """The commit of a Hub model."""
     folder: Path
-    """Holds `config.json`, safetensors weights and the tokenizer. A Hub model's weights may be missing until
+    """Holds `config.json`, safetensors weights and the tokenizer. A remote model's weights may be missing until
     `lmray.models.loading.hub_models.fetch_weights` is called, as `load_model` does."""
     digest: str
     """Digest of the weights: equal digests mean equal base models."""
@@ -142,15 +144,20 @@ def find_model(
     weights: bool = True,
 ) -> ResolvedModel:
     """Resolves `source`, downloading and converting it if needed; artifacts are looked up in `storage` (the job field).
-    Without `weights`, a Hub model's weights are not downloaded yet. Raises ArtifactError, with alternatives, if the
-    model is unknown, unreachable, corrupt or pickled, or if the folder has no model."""
+    Without `weights`, those on the Hub or in a bucket are not downloaded yet. Raises ArtifactError, with alternatives,
+    if the model is unknown, unreachable, corrupt or pickled, or if the folder has no model."""
     is_artifact = source.startswith(ARTIFACT_PREFIX)
     local = source in BUILTIN_MODELS or source.startswith("pypi:") or _is_path(source)
-    if (is_artifact or local) and revision is not None:
+    if (is_artifact or local or is_bucket_url(source)) and revision is not None:
         hint = "remove `model.revision`; versions are written `pypi:PACKAGE==VERSION` and `artifact:NAME@VERSION`"
         raise ArtifactError(f"model `{source}`", f"has no revision `{revision}`: it is not a Hub id", hint=hint)
     if is_artifact:
-        return _from_registry(Artifacts(open_store(storage)), source, trust_remote_code=trust_remote_code)
+        registered = _from_registry(Artifacts(open_store(storage)), source, trust_remote_code=trust_remote_code)
+        if weights:
+            fetch_weights(registered.folder)
+        return registered
+    if is_bucket_url(source):
+        return _from_bucket(source.rstrip("/"), code=trust_remote_code, weights=weights)
     if source in BUILTIN_MODELS:
         folder = _from_builtin(BUILTIN_MODELS[source])
     elif source.startswith("pypi:"):
@@ -206,7 +213,10 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
         folder = _from_path(artifacts.checkout(artifact) / artifact.gguf_file)
         return ResolvedModel(pinned, None, folder, _compute_weights_digest(folder), (artifact.ref,))
     if artifact.kind == "model":
-        folder = artifacts.checkout(artifact)
+        if is_bucket_url(artifacts.store.location) and not get_checkout_folder(artifact).is_dir():
+            folder = open_registered_model(artifacts.store.location, artifact)
+        else:
+            folder = artifacts.checkout(artifact)
         verified = {name: entry["sha256"] for name, entry in artifact.files.items() if "/" not in name}
         known = {name: digest for name, digest in verified.items() if name.endswith(".safetensors")}
         return ResolvedModel(pinned, None, folder, _compute_weights_digest(folder, known), (artifact.ref,))
@@ -224,6 +234,18 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
         ),
     )
     return ResolvedModel(pinned, None, folder, digest, (artifact.ref,))
+
+
+def _from_bucket(url: str, *, code: bool, weights: bool) -> ResolvedModel:
+    path, digests = open_bucket_model(url, code=code)
+    folder = _from_path(path)
+    try:
+        digest = _compute_weights_digest(folder, digests)
+    except ArtifactError as error:  # it names the folder in the cache
+        raise ArtifactError(f"model `{url}`", error.found, hint="upload the whole model again") from None
+    if weights:
+        fetch_weights(folder)
+    return ResolvedModel(url, None, folder, digest)
 
 
 def _from_path(path: Path) -> Path:
@@ -290,8 +312,9 @@ def _from_builtin(model: BuiltinModel) -> Path:
 
 
 def _from_hub(source: str, revision: str | None, *, code: bool, weights: bool) -> HubModel:
-    alternatives = "a reachable Hub id, a folder, a .gguf file, pypi:PACKAGE or artifact:NAME"
-    hint = "check the name; a private model needs `hf auth login`; without a network, use a folder"
+    alternatives = "a reachable Hub id, a folder, a .gguf file, pypi:PACKAGE or artifact:NAME, or s3://, gs:// or az://"
+    login = "a private model needs `hf auth login`, or HF_TOKEN on a cluster's nodes"
+    hint = f"check the name; {login}; without a network, use a folder"
     try:
         return download_model(source, revision, code=code, weights=weights)
     except HFValidationError:
