@@ -56,8 +56,14 @@ def _run_probe(probe: Callable[[], str]) -> tuple[bool, str]:
 
 
 def _check_package(package: str) -> tuple[bool, str]:
+    from lmray.on_ray.compatibility import check_installed_ray
+
     try:
+        if package == "ray":
+            check_installed_ray()
         return True, version(package)
+    except LmrayError as error:
+        return False, str(error).replace("\n", ";")
     except PackageNotFoundError:
         return False, "not installed"
 

@@ -22,6 +22,7 @@ from ray.job_submission import JobSubmissionClient
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
 from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
+from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
 from lmray.on_ray.environment import read_user_token, restore_variables
 
 DEFAULT_URL = "http://127.0.0.1:8265"
@@ -119,7 +120,12 @@ def convert_api_errors(where: str) -> Iterator[None]:
 
 
 def start_job(client: JobSubmissionClient, **options: Any) -> None:
-    """`client.submit_job`, retried while a starting cluster has no job agent."""
+    """`client.submit_job`, retried while a starting cluster has no job agent. Raises RemoteError if the cluster is too
+    old for the kind of job in the metadata."""
+    if (response := query_dashboard(client, VERSIONS_PATH)) is not None:
+        kind = options.get("metadata", {}).get("lmray.kind")
+        check_versions(client.get_address(), response["data"], kind)
+
     deadline = time.monotonic() + AGENT_TIMEOUT_S
     while True:
         try:

@@ -68,7 +68,7 @@ def test_versions_may_differ_from_the_clients(responses):
 def test_untested_ray_version_warns(capfd):
     check_versions(WHERE, {"rayVersion": f"{NEWEST_RAY}.3"})
     check_versions(WHERE, {"rayVersion": "2.99.0"})
-    assert capfd.readouterr().err == f"warning: {WHERE} runs Ray 2.99.0; lmray is tested with 2.60 to {NEWEST_RAY}\n"
+    assert capfd.readouterr().err == f"warning: {WHERE} runs Ray 2.99.0; lmray is tested with 2.58 to {NEWEST_RAY}\n"
 
 
 def test_minimum_versions_match_pyproject():

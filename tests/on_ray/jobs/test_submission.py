@@ -345,6 +345,7 @@ def test_api_failure_becomes_remote_error():
 
 def test_submission_retries_while_the_cluster_starts(monkeypatch):
     monkeypatch.setattr(job_client, "RETRY_INTERVAL_S", 0.0)
+    monkeypatch.setattr(job_client, "query_dashboard", lambda client, path: None)
     replies = [RuntimeError("status code 500: No available agent to submit job, please try again"), None]
 
     class Starting:
