@@ -18,6 +18,7 @@ from lmray.on_ray.placement import list_live_nodes, to_options
 from lmray.on_ray.reservation import has_nodes, reserve_workers, resolve_on_cluster
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import run_in_process
+from lmray.runs.marker import StoreMarker, mark_store
 from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import ResourceRequest, to_request
 
@@ -45,9 +46,15 @@ def evaluate(
         request = to_request(job.resources)
         options = to_options(request) if reserves else _place_unreserved(request)
         task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(call_in_workdir)
-        with lock_run(storage, progress=progress, remote=True):
-            result = _await_result(task.remote(os.getcwd(), run_in_process, job), should_stop)
+        with lock_run(storage, progress=progress, remote=True), mark_store(storage) as marker:
+            result = _await_result(task.remote(os.getcwd(), _evaluate_here, job, marker), should_stop)
         return result.with_run_folder(storage.folder) if result else stopped
+
+
+def _evaluate_here(job: EvaluateJob, marker: StoreMarker) -> Result:
+    """Runs the evaluation in this process, which is a Ray task."""
+    marker.check(open_run_storage(job))
+    return run_in_process(job)
 
 
 def _await_nodes(job: EvaluateJob, *, reserves: bool, should_stop: Callable[[], bool]) -> EvaluateJob:

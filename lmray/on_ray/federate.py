@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -28,6 +29,7 @@ from lmray.on_ray.reservation import reserve
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.site_actor import SiteActor
 from lmray.resources.hardware import get_local_machine
+from lmray.runs.marker import StoreMarker, mark_store
 from lmray.runs.storage import RunStorage, make_run_storage, open_run_storage
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Retry
@@ -69,6 +71,8 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
                 partition_dataset(resolved)
             sites = SiteActors(resolved)
             try:
+                with mark_store(storage) as marker:
+                    sites.check_store(marker)
                 return run_federation(resolved, sites, setup)
             finally:
                 sites.close()
@@ -111,6 +115,19 @@ class SiteActors:
         self._closed = False
         for storage in self._list_run_storages():  # clear the stop requests of an earlier attempt
             storage.clear_stop()
+
+    def check_store(self, marker: StoreMarker) -> None:
+        """Starts all sites, and raises UnsharedStoreError if one lacks the driver's store."""
+
+        def check(site: Site) -> None:
+            with suppress(RemoteError):  # a site that dies does not end the federation
+                self._call(site, "check_store", self._job, marker)
+
+        pool = ThreadPoolExecutor(len(self._job.sites))
+        try:
+            list(pool.map(check, self._job.sites))
+        finally:
+            pool.shutdown(wait=False)  # after an interrupt, `close` ends the calls
 
     def train(self, site: Site, request: TrainRequest) -> TrainResult:
         return self._call(site, "train", make_site_job(self._job, site), request)

@@ -34,6 +34,7 @@ from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.resources.cuda import select_device
+from lmray.runs.marker import StoreMarker, mark_store
 from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import to_request
 from lmray.storage.retry import Retry
@@ -52,13 +53,17 @@ def generate(job: BatchJob, *, progress: bool = True) -> Result:
         with (
             closing(make_display()) if progress else nullcontext() as display,
             lock_run(storage),
+            mark_store(storage) as marker,
             storage.syncing_up(Retry(), attempt=attempt),
             storage.syncing_down(),
         ):
-            return generate_program(job, preamble.plan, partial(_run_shards, attempt=attempt), display=display)
+            run_shards = partial(_run_shards, attempt=attempt, marker=marker)
+            return generate_program(job, preamble.plan, run_shards, display=display)
 
 
-def _run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int], *, attempt: str) -> Iterator[ShardRecord]:
+def _run_shards(
+    job: BatchJob, plan: GeneratePlan, shards: Sequence[int], *, attempt: str, marker: StoreMarker
+) -> Iterator[ShardRecord]:
     """Yields each shard's record as it finishes. `attempt`: an id shared by the processes that write the run."""
     resources = job.resources
     with DataContext.current(make_data_context()):
@@ -72,7 +77,13 @@ def _run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int], *, att
                 max_tasks_in_flight_per_actor=1,  # else a queued shard could wait while another actor idles
             ),
             **to_options(to_request(resources)),
-            fn_constructor_kwargs={"job": job, "plan": plan, "folder": os.getcwd(), "attempt": attempt},
+            fn_constructor_kwargs={
+                "job": job,
+                "plan": plan,
+                "folder": os.getcwd(),
+                "attempt": attempt,
+                "marker": marker,
+            },
         )
         for batch in records.iter_batches(batch_size=None, prefetch_batches=0):
             for reply in (json.loads(str(text)) for text in batch["reply"]):
@@ -85,16 +96,19 @@ def _run_shards(job: BatchJob, plan: GeneratePlan, shards: Sequence[int], *, att
 class _GenerateActor:
     """An actor of the pool. Returns an LmrayError as data, since Ray Data keeps only an exception's text."""
 
-    def __init__(self, job: BatchJob, plan: GeneratePlan, folder: str, attempt: str):
+    def __init__(self, job: BatchJob, plan: GeneratePlan, folder: str, attempt: str, marker: StoreMarker):
         self._job = job
         self._plan = plan
         self._folder = folder
-        self._storage = open_run_storage(job)
+        self._storage = call_in_workdir(folder, open_run_storage, job)  # the store's path may be relative
+        self._marker = marker
         self._attempt = attempt
         self._worker: GenerateWorker | None = None
 
     def __call__(self, batch: dict[str, Any]) -> dict[str, list[str]]:
         try:
+            if self._worker is None:
+                self._marker.check(self._storage)
             self._storage.join_attempt(self._attempt)
             worker = self._worker = self._worker or self._start_worker()
             replies = [{"record": asdict(worker.generate_shard(int(index)))} for index in batch["shard"]]

@@ -12,9 +12,11 @@ import ray
 from lmray.federate.aggregation import AggregationMode
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.site_worker import SiteWorker
-from lmray.job import EvaluateJob, Site, TrainJob
+from lmray.job import EvaluateJob, FederateJob, Site, TrainJob
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.resources.hardware import get_local_machine
+from lmray.runs.marker import StoreMarker
+from lmray.runs.storage import open_run_storage
 
 
 @ray.remote(max_restarts=0)
@@ -32,6 +34,9 @@ class SiteActor:
 
     def pid(self) -> int:
         return os.getpid()
+
+    def check_store(self, job: FederateJob, marker: StoreMarker) -> None:
+        marker.check(open_run_storage(job))
 
     def train(self, job: TrainJob, request: TrainRequest) -> TrainResult:
         return call_in_workdir(self._folder, self._worker.train, job, request)

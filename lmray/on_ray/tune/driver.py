@@ -29,13 +29,14 @@ from lmray.on_ray.tune.trainable import Program, SweepTrial, needs_ray_train
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
 from lmray.resources.hardware import Machine, get_local_machine
+from lmray.runs.marker import StoreMarker, mark_store
 from lmray.runs.storage import open_run_storage
-from lmray.scheduling.queue import ResourceRequest, to_request
+from lmray.scheduling.queue import ResourceRequest, count_cores, to_request
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
 from lmray.sweep.curve.jobs import check_curve
-from lmray.sweep.jobs import check_sweep, get_train_job, inherit_calibration
+from lmray.sweep.jobs import check_sweep, get_train_job, inherit_calibration, localize_timing_job
 from lmray.sweep.pareto import pick_best
 from lmray.sweep.program import read_finished_result, run_sweep
 from lmray.sweep.record import Trial, read_trials
@@ -135,14 +136,17 @@ class TuneEngine:
         self._machines = machines
         self._program = program
 
-        # By default a trial gets so few cores that all concurrent trials fit on the smallest usable node, and
-        # beside the cluster's endpoints.
+        # By default a trial gets its GPUs' share of the cores. Without GPUs, it gets so few that all concurrent trials
+        # fit on the smallest usable node. Either way the trials fit beside the cluster's endpoints.
         resources = job.job.resources
         capacity = read_capacity()
         nodes = capacity.cluster.nodes
         request = to_request(resources)
-        fewest_cpus = min((node.cpus for node in nodes if request.count_workers(node)), default=1.0)
-        max_cpus = max(1, int(fewest_cpus // job.max_concurrent_trials))
+        if request.gpus:
+            max_cpus = count_cores(request, nodes)
+        else:
+            fewest_cpus = min((node.cpus for node in nodes if request.count_workers(node)), default=1.0)
+            max_cpus = max(1, int(fewest_cpus // job.max_concurrent_trials))
         self._cpus = resources.cpus_per_worker or capacity.share_cores(job.request_resources(), max_cpus)
 
         self.grid: tune.ResultGrid | None = None
@@ -163,14 +167,15 @@ class TuneEngine:
             "default_cpus": self._cpus,
             "cwd": os.getcwd(),
         }
-        trainable = type("SweepTrial", (SweepTrial,), attributes)
 
         resources = self._job.job.resources
         if needs_ray_train(resources):  # trials of several workers report their own waiting
             waiting = nullcontext()
         else:
             waiting = report_waiting(self._to_request(resources))
-        with waiting:
+        with waiting, mark_store(open_run_storage(self._job)) as marker:
+            attributes["marker"] = marker
+            trainable = type("SweepTrial", (SweepTrial,), attributes)
             self.grid = tuner.fit(search, trainable)
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
@@ -178,13 +183,15 @@ class TuneEngine:
         resources = job.resources
         options = to_options(self._to_request(resources))
         task: Any = ray.remote(**options, max_retries=resources.max_failures)(call_in_workdir)
-        return ray.get(task.remote(os.getcwd(), _evaluate_here, job, place, self._cpus))
+        with mark_store(open_run_storage(job, place)) as marker:
+            return ray.get(task.remote(os.getcwd(), _evaluate_here, job, place, self._cpus, marker))
 
 
-def _evaluate_here(job: EvaluateJob, place: str, cpus: int) -> Result:
+def _evaluate_here(job: EvaluateJob, place: str, cpus: int, marker: StoreMarker) -> Result:
     """Runs the evaluation in this process, which is a Ray task."""
+    marker.check(open_run_storage(job, place))
     with open_local_context(job, place, cpus=cpus, has_report=False, as_worker=True) as context:
-        return run_program(job, context)
+        return run_program(localize_timing_job(job), context)
 
 
 def _replay(job: SweepJob) -> tune.ResultGrid:

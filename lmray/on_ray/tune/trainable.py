@@ -7,6 +7,7 @@ reserves almost nothing itself and starts a Ray Train run, which reserves all it
 from __future__ import annotations
 
 import os
+import platform
 from _thread import interrupt_main
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -20,18 +21,20 @@ import ray
 from ray import tune
 
 from lmray.context import Result
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, RemoteError, UnsharedStoreError
 from lmray.job import Resources, SweepJob, TrainJob
 from lmray.job.space import with_values
 from lmray.launcher.spawn import call_in_logged_subprocess
 from lmray.metrics.events import extract_metrics, read_events
 from lmray.metrics.polling import polling
+from lmray.on_ray.auto_gpus import is_on_cluster, resolve_auto_gpus
 from lmray.on_ray.cluster import connect_ray, make_join_variables
 from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.placement import to_bundle
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
 from lmray.resources.hardware import Machine, freeze_gc
+from lmray.runs.marker import StoreMarker, write_marker
 from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import to_request
 from lmray.storage.files import read_json, write_json
@@ -51,6 +54,7 @@ class _Training(tune.Trainable):
     """Base of both Trainables. A subclass is created for each job, and holds it in class attributes."""
 
     cwd: ClassVar[str]
+    marker: ClassVar[StoreMarker]
     machines: ClassVar[Sequence[Machine]] = ()
     program: ClassVar[Program | None] = None
     has_report: ClassVar[bool] = False
@@ -118,10 +122,18 @@ class SweepTrial(_Training):
         self._reported_step = 0
 
     def step(self) -> dict[str, Any]:
-        train = partial(self.run_training, driver=open_run_storage(self.sweep).location)
-        report = call_in_workdir(self.cwd, advance_trial, self.sweep, self._trial_id, self._reported_step, train)
+        if not self._reported_step:
+            self.marker.check(open_run_storage(self.sweep))
+        report = call_in_workdir(self.cwd, advance_trial, self.sweep, self._trial_id, self._reported_step, self._train)
         self._reported_step = report["step"]
         return report
+
+    def _train(self, job: TrainJob, place: str, until: int | None) -> Result:
+        try:
+            return self.run_training(job, place, until, driver=open_run_storage(self.sweep).location)
+        except UnsharedStoreError as error:
+            # As a ConfigError, it would count against the trial's values, and the trial would never run again.
+            raise RemoteError(error.where, error.found, hint=error.hint) from None
 
 
 class JobTrial(_Training):
@@ -140,6 +152,7 @@ class JobTrial(_Training):
         return with_values(cls.job, {key: to_python(value) for key, value in config.items()})
 
     def setup(self, config: dict[str, Any]) -> None:
+        self.marker.check(open_run_storage(self.job, "runs"))
         job = self._apply(config)
         trackers = tuple(tracker.with_group(job.name) for tracker in job.report_to)
         name = f"{job.name[: 63 - len(self.trial_id)]}-{self.trial_id}"
@@ -182,8 +195,11 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
         raise ConfigError("lmray.trainable", problem, allowed="a job of kind `train`", hint=hint)
     if report_steps is not None and report_steps < 1:
         raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
+    job = resolve_auto_gpus(job, on_cluster=is_on_cluster())
     resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
     fields = {"job": resolved, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}
+    # Nothing tells lmray when the user's Tuner has ended, so each machine has one marker, which stays.
+    fields["marker"] = write_marker(open_run_storage(resolved, "runs"), platform.node())
     return type("LmrayTrial", (JobTrial,), fields)
 
 

@@ -31,6 +31,7 @@ from lmray.on_ray.placement import remove_leaked_groups
 from lmray.on_ray.private import OUT_OF_MEMORY_TEXTS
 from lmray.on_ray.tune.schedulers import SizeScheduler
 from lmray.on_ray.tune.trainable import TRIAL_KEY, request_driver_node
+from lmray.runs.marker import find_unshared_error
 from lmray.sweep.jobs import get_train_job
 from lmray.sweep.record import Trial, is_repeat
 from lmray.sweep.search import SearchState
@@ -150,6 +151,11 @@ class SearchCallback(_NotSaved, tune.Callback):
             text = Path(trial.error_file).read_text(encoding="utf-8")  # type: ignore[arg-type]
         with suppress(OSError, TypeError):  # the ResultGrid would unpickle it; it takes the text instead
             Path(trial.pickled_error_file).unlink()  # type: ignore[arg-type]
+        if (error := find_unshared_error(text)) is not None:  # no fault of the trial, which stays open
+            self._search.error = error
+            self._search.stop("error")
+            return
+
         is_oom = any(marker in text for marker in OUT_OF_MEMORY_TEXTS)
         self._search.record_failure(trial.config[TRIAL_KEY], is_oom=is_oom, is_last=is_last)
 
