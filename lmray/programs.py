@@ -12,6 +12,7 @@ from lmray.context import WRITER_LOCK, WRITER_WAIT_S, LocalContext, Result, RunC
 from lmray.errors import ConfigError
 from lmray.runs.archive import archive_runs
 from lmray.runs.storage import open_run_storage
+from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.storage.retry import Retry
 
 if TYPE_CHECKING:
@@ -41,6 +42,10 @@ def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
 
 def run_in_process(job: Any, /, *, restart: bool = False) -> Result:
     """The simplest `JobRunner`: one rank, with the cores and the GPU that `job` asks for."""
+    from lmray.resources.hardware import get_local_machine
+
+    if job.has_auto_gpus:
+        job = job.resolve_gpus(Cluster((NodeSpec(cpus=1, gpus=get_local_machine().gpus),)))
     with archive_runs([open_run_storage(job)] if restart else ()), open_local_context(job) as context:
         return run_program(job, context)
 

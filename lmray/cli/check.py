@@ -45,10 +45,12 @@ def check(
     from lmray.data.parallel import use_pool
     from lmray.data.sampling import sample_large_data
     from lmray.job import load
+    from lmray.on_ray.auto_gpus import resolve_auto_gpus
     from lmray.runner.kinds import open_data_pool
 
     with clean_stdout(as_json):
         job = load(config, *(overrides or ()))
+        job = resolve_auto_gpus(job, on_cluster=wants_cluster(cluster))
         with use_pool(partial(open_data_pool, job) if full else None), sample_large_data(enabled=not full):
             report = CHECKS[job.kind](job, cluster=wants_cluster(cluster), examples=examples)
         report.lines += check_engines(job, cluster=wants_cluster(cluster))

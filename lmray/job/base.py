@@ -8,10 +8,11 @@ default, so that adding a field does not change the keys of existing runs.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self, TypeVar, cast
 
-from pydantic import Field, field_validator, model_serializer, model_validator
+from pydantic import Field, ValidationError, field_validator, model_serializer, model_validator
 
 from lmray.components import ENGINES, TASKS
 from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefaultFromRunKey, decode, dump, set_value
@@ -19,11 +20,13 @@ from lmray.config.annotations import OmitFromRunKey
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
 from lmray.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
-from lmray.scheduling.queue import ResourceRequest, to_request
+from lmray.resources.spec import Resources
+from lmray.scheduling.queue import Cluster, ResourceRequest, to_request
 from lmray.tasks.base import Task
 
 GgufType = Literal["q8_0", "q4_k_m", "f32", "f16", "bf16"]
 Quantization = Literal["fp8", "w8a8", "w4a16", "merged", GgufType]
+Section = TypeVar("Section")
 
 
 # The `evaluate:` section of a job.
@@ -151,6 +154,45 @@ class Job(Config):
             return ResourceRequest(priority=self.priority)
         return replace(to_request(resources), priority=self.priority)
 
+    def resolve_gpus(self, cluster: Cluster) -> Self:
+        """This job with each `gpus_per_worker: auto` replaced by its number on `cluster`, in inner jobs too. A job
+        without any is returned itself."""
+        return _resolve_gpus(self, cluster)
+
+    @property
+    def has_auto_gpus(self) -> bool:
+        return self.resolve_gpus(Cluster(())) is not self
+
     def list_plugins(self) -> list[Plugin]:
         """The plug-ins that this job uses."""
         return find_plugins(dump(self))
+
+
+def _resolve_gpus(section: Section, cluster: Cluster) -> Section:
+    """`Job.resolve_gpus` for any part of a job. Only what changes is copied, since a copied field counts as set."""
+    if isinstance(section, Resources) and section.gpus_per_worker == "auto":
+        request = to_request(section).resolve_gpus(cluster)
+        return section.model_copy(update={"gpus_per_worker": request.gpus})
+
+    # The template of an endpoint's fine-tuning jobs is a plain tree. The endpoint's check reports what is wrong in it.
+    if isinstance(section, dict) and section.get("gpus_per_worker") == "auto":
+        with suppress(ValidationError):
+            resources = _resolve_gpus(Resources.model_validate(section), cluster)
+            return cast(Section, section | {"gpus_per_worker": resources.gpus_per_worker})
+
+    if isinstance(section, tuple):
+        items = tuple(_resolve_gpus(item, cluster) for item in section)
+        return section if items == section else cast(Section, items)
+    if not isinstance(section, Config | dict):
+        return section
+
+    changes = {}
+    for key, inner in dict(section).items():
+        resolved = _resolve_gpus(inner, cluster)
+        if resolved is not inner:
+            changes[key] = resolved
+    if not changes:
+        return section
+    if isinstance(section, Config):
+        return section.model_copy(update=changes)
+    return cast(Section, section | changes)

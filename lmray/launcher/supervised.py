@@ -49,6 +49,8 @@ class SupervisedProcess:
         """True once there is progress to save: a signal then sets `stop_requested` instead of interrupting."""
         self.has_archived = False
         """Whether an earlier driver of this job has archived the earlier run, as `--restart` asks."""
+        self.had_gpus = False
+        """Whether the job's record says that it needs GPUs, as after an earlier driver has resolved `auto`."""
 
         _die_with_parent(parent)
         self._install_signal_handlers()
@@ -147,7 +149,7 @@ def main(link: Connection, parent: str, attempt: str, scratch: str, is_driver: s
 
     try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # a submission's supervisor has it blocked
-        function, arguments, child.has_archived = link.recv()  # unpickling imports their modules
+        function, arguments, child.has_archived, child.had_gpus = link.recv()  # unpickling imports their modules
         child.finish_imports()
         with ExitStack() as stack:
             if is_driver == "True":

@@ -24,10 +24,11 @@ from typing import Any
 
 from lmray.errors import LmrayError, RemoteError
 from lmray.launcher.signals import collect_signals
-from lmray.launcher.state import Exited, Launched, Started, StopRequested
+from lmray.launcher.state import Exited, JobRecord, Launched, Started, StopRequested
 from lmray.launcher.tracker import JobTracker
 from lmray.libraries import DEFAULT_VARIABLES
 from lmray.logs import get_logger
+from lmray.scheduling.queue import parse_request
 from lmray.train.watchdog import make_hang_error
 
 BOOTSTRAP_CODE = (
@@ -182,7 +183,7 @@ def supervise(
                 with child_end:  # closes the parent's copy, or the pipe would stay open after the child's exit
                     child = _spawn(call, child_end, attempt=attempt, scratch=scratch, is_driver=is_driver)
                 on_start(child)
-                _send_call(connection, call, has_archived=tracker.record.has_archived)
+                _send_call(connection, call, tracker.record)
 
                 has_missed_signal = bool(signals)  # it may have come before there was a child to receive it
                 forwards_first = has_missed_signal or not call.is_signaled_directly
@@ -199,11 +200,16 @@ def _spawn(call: Call, link: Connection, *, attempt: int, scratch: str, is_drive
     return subprocess.Popen(command, env=variables, pass_fds=[link.fileno()], stdout=call.output, stderr=call.output)
 
 
-def _send_call(connection: Connection, call: Call, *, has_archived: bool) -> None:
+def _needs_gpus(record: JobRecord) -> bool:
+    request = parse_request(record.resources)
+    return request is not None and request.gpus > 0 and not request.is_gpu_optional
+
+
+def _send_call(connection: Connection, call: Call, record: JobRecord) -> None:
     """Sends a new child the two messages that it waits for: the import path, then the function with its arguments."""
     with suppress(OSError):  # the child has already exited, which the monitor finds out
         connection.send(sys.path)
-        connection.send((call.function, call.arguments, has_archived))
+        connection.send((call.function, call.arguments, record.has_archived, _needs_gpus(record)))
 
 
 class _Monitor:

@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 
 from lmray.launcher.records import decode_record
 from lmray.launcher.state import JobRecord
+from lmray.on_ray.private import HEAD_NODE_RESOURCE
 from lmray.scheduling.queue import NodeSpec, ResourceRequest, parse_request
 
 TERMINAL_STATUSES = ("SUCCEEDED", "FAILED", "STOPPED")
@@ -46,10 +47,18 @@ def parse_nodes(response: Mapping[str, Any]) -> tuple[NodeSpec, ...]:
 
 def to_node_spec(resources: Mapping[str, float], labels: Mapping[str, str] | None = None) -> NodeSpec:
     """A node, or a node type of the autoscaler, from Ray's resources and labels."""
-    types = (name.removeprefix(ACCELERATOR_PREFIX) for name in resources if name.startswith(ACCELERATOR_PREFIX))
-    sizes = (resources.get(name, 0.0) for name in ("CPU", "GPU", "memory"))
     # A placement group adds resources like `accelerator_type:L4_group_...`.
-    return NodeSpec(*sizes, accelerator_type=min(types, key=len, default=None), labels=dict(labels or {}))
+    markers = [name for name in resources if name.startswith(ACCELERATOR_PREFIX) and "_group_" not in name]
+    types = sorted(name.removeprefix(ACCELERATOR_PREFIX) for name in markers)
+    return NodeSpec(
+        cpus=resources.get("CPU", 0.0),
+        gpus=resources.get("GPU", 0.0),
+        memory_bytes=resources.get("memory", 0.0),
+        accelerator_type=max(types, key=len, default=None),
+        labels=dict(labels or {}),
+        accelerator_types=frozenset(types),
+        is_head=HEAD_NODE_RESOURCE in resources,
+    )
 
 
 def is_autoscaled(report: Mapping[str, Any] | None) -> bool:

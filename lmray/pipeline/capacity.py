@@ -19,7 +19,8 @@ class ComputeResources:
 
 
 def required_resources(job: Job | None, machine: ComputeResources) -> ComputeResources:
-    """The resources that `job` needs, capped at `machine`; all CPUs if it does not specify a number."""
+    """The resources that `job` needs, capped at `machine`. If it names no cores, it takes its GPUs' share of them,
+    or without GPUs all."""
     if job is None:
         return ComputeResources(1, 0)
     if isinstance(job, FederateJob):
@@ -27,8 +28,13 @@ def required_resources(job: Job | None, machine: ComputeResources) -> ComputeRes
         return ComputeResources(min(cpus, machine.cpus), min(math.ceil(gpus), machine.gpus))
     resources: Resources = getattr(job.job if isinstance(job, SweepJob) else job, "resources", None) or Resources()
     workers = resources.workers.max * (job.max_concurrent_trials if isinstance(job, SweepJob) else 1)
-    cpus = machine.cpus if resources.cpus_per_worker is None else workers * resources.cpus_per_worker
-    return ComputeResources(min(cpus, machine.cpus), min(math.ceil(workers * resources.num_gpus), machine.gpus))
+    gpus = min(math.ceil(workers * resources.num_gpus), machine.gpus)
+    cpus = machine.cpus
+    if resources.cpus_per_worker is not None:
+        cpus = min(cpus, workers * resources.cpus_per_worker)
+    elif gpus:
+        cpus = cpus * gpus // machine.gpus
+    return ComputeResources(cpus, gpus)
 
 
 def has_capacity(job: Job | None, running: Sequence[Any], machine: ComputeResources) -> bool:

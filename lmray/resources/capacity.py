@@ -42,9 +42,13 @@ def find_eligible_nodes(nodes: Sequence[P], resources: Resources) -> list[P]:
 
 
 def choose_cpus_per_worker(nodes: Sequence[NodeCapacity], *, workers: int, gpus: float) -> int:
-    """CPU cores per worker, the same on all nodes: what the most crowded node can give."""
-    placements = distribute_workers(nodes, workers=workers, gpus=gpus)
-    return max(1, min((int(node.cpus // count) for node, count in placements), default=1))
+    """CPU cores per worker, the same on all nodes: what the most crowded node can give. A worker with GPUs gets
+    their share of the node, which leaves cores for the jobs on the other GPUs."""
+    shares = []
+    for node, count in distribute_workers(nodes, workers=workers, gpus=gpus):
+        fraction = gpus / node.gpus if 0 < gpus <= node.gpus else 1 / count
+        shares.append(int(round(node.cpus * fraction, 6)))  # 49 * (1 / 49) is just below 1
+    return max(1, min(shares, default=1))
 
 
 def count_fitting_workers(nodes: Sequence[NodeCapacity], *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
@@ -60,7 +64,8 @@ def check_worker_capacity(
     all_gpus = sum(node.gpus for node in nodes)
     available = f"{cores:g} cores and {all_gpus:g} GPUs on {len(nodes)} machine(s)"
     if gpus and not all_gpus:
-        hint = "set `resources.gpus_per_worker=0` to use CPUs, or RAY_ADDRESS to the cluster with the GPUs"
+        hint = "set `resources.gpus_per_worker=0` to use CPUs; `lmray check` and `lmray submit` take a GPU cluster's"
+        hint += " `--address http://HOST:8265`"
         found = f"{gpus} GPU(s) per worker, but no GPU is available"
         raise CapacityError("resources.gpus_per_worker", found, allowed=available, hint=hint)
     capacity = count_fitting_workers(nodes, cpus=cpus or 1, gpus=gpus)

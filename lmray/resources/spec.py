@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, Field, field_serializer, model_serializer, model_validator
+from pydantic import AfterValidator, Field, PlainValidator, field_serializer, model_serializer, model_validator
 
 from lmray.config import Config, OmitDefaultFromRunKey, RenamedFields
 
@@ -70,11 +71,23 @@ def _make_fixed(count: int) -> Workers:
 ONE_WORKER = _make_fixed(1)
 
 
-def _check_gpu_count(value: float) -> float:
-    if value > 1 and value != int(value):
-        raise ValueError(f"{value:g} GPUs cannot be reserved; hint: a whole number, or a fraction below 1 such as 0.5")
-    return int(value) if value == int(value) else value
+def _parse_gpu_count(value: object) -> float | Literal["auto"]:
+    """One function for numbers and `auto`, because pydantic would report a wrong value once for each of the two."""
+    if value == "auto":
+        return "auto"
+    try:
+        count = float(str(value))
+    except ValueError:
+        count = math.nan
 
+    if not 0 <= count < math.inf:
+        raise ValueError(f"{value!r} is not a number of GPUs; hint: `auto`, or a number that is 0 or greater")
+    if count > 1 and count != int(count):
+        raise ValueError(f"{count:g} GPUs cannot be reserved; hint: a whole number, or a fraction below 1 such as 0.5")
+    return int(count) if count == int(count) else count
+
+
+GpuCount = Annotated[float, Field(ge=0)] | Literal["auto"]
 
 _LABEL = r"(?:[A-Za-z0-9](?:[\w.-]{0,61}[A-Za-z0-9])?)"
 _LABEL_KEY = re.compile(rf"(?:[a-z0-9.-]{{1,253}}/)?{_LABEL}", re.ASCII)
@@ -96,12 +109,13 @@ class Resources(RenamedFields):
 
     workers: Workers = ONE_WORKER
     """Number of workers, or a `{min, max}` range for elastic training."""
-    gpus_per_worker: Annotated[float, Field(ge=0), AfterValidator(_check_gpu_count)] = 0
-    """GPUs per worker. A worker computes on one GPU; a `vllm` replica splits its model across all of its GPUs. A
-    fraction such as 0.5 lets single-worker runs, such as sweep trials, and `vllm` replicas share a GPU."""
+    gpus_per_worker: Annotated[GpuCount, PlainValidator(_parse_gpu_count, json_schema_input_type=GpuCount)] = 0
+    """GPUs per worker. `auto`: one if the machine or the cluster that runs the job has a GPU or can add one, else none.
+    A worker computes on one GPU; a `vllm` replica splits its model across all of its GPUs. A fraction such as 0.5 lets
+    single-worker runs, such as sweep trials, and `vllm` replicas share a GPU."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
-    """CPU cores that each worker reserves and uses. Default: the smallest node's cores, split evenly, or as many of
-    them as the cluster's endpoints leave."""
+    """CPU cores that each worker reserves and uses. Default: its GPUs' share of a node's cores, or without GPUs the
+    smallest node's cores, split evenly; fewer if the cluster's endpoints do not leave that many."""
     memory_per_worker_gib: Annotated[Annotated[float, Field(gt=0)] | None, OmitDefaultFromRunKey()] = None
     """Host memory that Ray reserves per worker, in GiB. It affects placement and is not a limit."""
     accelerator_type: Annotated[Annotated[str, Field(pattern=r"^[\w.-]+$")] | None, OmitDefaultFromRunKey()] = None
@@ -133,7 +147,7 @@ class Resources(RenamedFields):
     """Hourly price of one worker, in any currency, for cost estimates and the metric `run.cost`."""
 
     @field_serializer("gpus_per_worker")
-    def _serialize_gpus(self, value: float) -> Any:
+    def _serialize_gpus(self, value: GpuCount) -> Any:
         return value
 
     @model_validator(mode="after")
@@ -159,8 +173,13 @@ class Resources(RenamedFields):
 
     @property
     def num_gpus(self) -> float:
-        """The GPUs of a worker."""
-        return self.gpus_per_worker
+        """The GPUs of a worker. Until `Job.resolve_gpus` has replaced it, `auto` counts as the most it may take."""
+        return 1 if self.gpus_per_worker == "auto" else self.gpus_per_worker
+
+    @property
+    def is_gpu_optional(self) -> bool:
+        """Whether a worker goes without a GPU where there is none. Some settings only make sense with a GPU."""
+        return self.gpus_per_worker == "auto" and not (self.accelerator_type or self.gpus_per_rollout_worker)
 
     @property
     def rollout_gpus(self) -> float:

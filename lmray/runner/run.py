@@ -16,6 +16,7 @@ from lmray.launcher.state import Archived, Returned
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import Reporter, report_job, track_unless_supervised
 from lmray.logs import get_logger
+from lmray.on_ray.auto_gpus import count_local_gpus, is_on_cluster, resolve_auto_gpus, warn_of_unused_gpus
 from lmray.runner.kinds import JOB_KINDS, Launcher, open_data_pool
 from lmray.runner.select import load_launcher
 from lmray.runs.archive import archive_runs
@@ -43,6 +44,7 @@ def run(
 
     # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
     with track_unless_supervised() as report, unwrap_errors(), treat_sigterm_as_interrupt():
+        job = _resolve_hardware(job)
         report_job(job, report)
 
         if job.kind == "serve":
@@ -55,6 +57,15 @@ def run(
 
         report(Returned(result.to_json()))
     return result
+
+
+def _resolve_hardware(job: Job) -> Job:
+    """`job` with a number of GPUs. On a cluster, the warning of unused GPUs comes once the job has connected."""
+    on_cluster = is_on_cluster()
+    job = resolve_auto_gpus(job, on_cluster=on_cluster)
+    if not on_cluster and not job.request_resources().gpus:
+        warn_of_unused_gpus(job, count_local_gpus(), place="this machine")
+    return job
 
 
 def _warn_of_idle_gpus(job: Job) -> None:

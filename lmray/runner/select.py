@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.launcher.spawn import can_pickle
+from lmray.on_ray.compatibility import check_installed_ray
 from lmray.runner.kinds import JOB_KINDS, Launcher
 
 DEVICES = Path("/dev")
@@ -21,6 +22,7 @@ def load_launcher(job: Any) -> Launcher:
     is_connected = "ray" in sys.modules and sys.modules["ray"].is_initialized()
     if kind.load_local_launcher is not None and not is_connected and can_run_locally(job):
         return kind.load_local_launcher()
+    check_installed_ray(job.kind)  # before the launcher's imports can fail on an old Ray
     return kind.load_ray_launcher()
 
 

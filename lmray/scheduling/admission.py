@@ -5,6 +5,8 @@ by age. One may start if it fits beside all those ahead of it, so small jobs can
 cannot fit until an endpoint ends or a node comes is not in the line. A job that was lost after its turn had come
 stands ahead of every priority when it is resumed: no priority stops a running job, and neither does a head's restart.
 
+The driver of every job runs on the head, so a job also waits while the head's memory holds no further driver.
+
 Every job decides for itself, from the cluster's lists. They all find the same line, and a job waits only for started
 ones and for those ahead of it, so no two wait for each other. A dead job drops out by itself.
 
@@ -14,6 +16,7 @@ every older job, so their decision is repeated here, and priorities reorder no j
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -31,6 +34,10 @@ from lmray.scheduling.queue import (
 
 NO_NODES_PREFIX = f"{WAIT_PREFIX}nodes for "
 """The start of the wait reason of a job whose nodes the cluster has lost."""
+HEAD_RESERVE_BYTES = 4 * 2**30
+"""The head's memory for Ray itself, its object store, short commands and the supervisors of waiting jobs."""
+DRIVER_BYTES = 1536 * 2**20
+"""The head's memory for one running job: its supervisor, its driver and Ray Train's controller."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +59,11 @@ class QueuedJob:
     @property
     def is_endpoint(self) -> bool:
         return self.request is not None and self.request.parts > 0
+
+    @property
+    def has_driver(self) -> bool:
+        """Whether it runs a driver on the head. Short commands and other programs' jobs ask for no workers."""
+        return self.request is None or self.request.workers > 0
 
 
 @dataclass(frozen=True)
@@ -85,6 +97,7 @@ def find_wait(job: QueuedJob, state: QueueState) -> WaitReason | Blockage | None
     if request is None or not request.workers or _is_deployed(job, state):
         return None
 
+    job = _resolve_gpus(job, state)
     state = _infer_starts(state.with_job(job))
     waits = _simulate(state, job)
     if job.id not in waits:
@@ -121,6 +134,20 @@ def list_endpoints(state: QueueState) -> tuple[Endpoint, ...]:
     return tuple(endpoints.values())
 
 
+def count_max_drivers(cluster: Cluster) -> float:
+    """The number of drivers that the head's memory holds; infinite if that memory is unknown."""
+    for node in cluster.nodes:
+        if node.is_head and node.memory_bytes:
+            return max(0, (node.memory_bytes - HEAD_RESERVE_BYTES) // DRIVER_BYTES)
+    return math.inf
+
+
+def _resolve_gpus(job: QueuedJob, state: QueueState) -> QueuedJob:
+    if job.request is None or not job.request.is_gpu_optional:
+        return job
+    return replace(job, request=job.request.resolve_gpus(state.get_cluster(job)))
+
+
 def _is_deployed(job: QueuedJob, state: QueueState) -> bool:
     """Whether `job` is that of an endpoint which has its resources."""
     return job.is_endpoint and any(endpoint.name == job.name for endpoint in state.deployed)
@@ -132,9 +159,11 @@ def _is_coming_back(job: QueuedJob, state: QueueState) -> bool:
 
 
 def _infer_starts(state: QueueState) -> QueueState:
-    """`state` in which the jobs that do not say that they have started count as started if they must have."""
+    """`state` in which the jobs that do not say that they have started count as started if they must have, and
+    in which no GPU is optional any more."""
     jobs = []
     for index, job in enumerate(state.jobs):
+        job = _resolve_gpus(job, state)
         if not job.has_started:
             has_left_queue = job.is_fifo and _passes_fifo_rule(job, state.jobs[:index], state)
             job = replace(job, has_started=has_left_queue or _is_deployed(job, state))
@@ -236,4 +265,25 @@ def _simulate(state: QueueState, viewer: QueuedJob) -> dict[str, WaitReason | No
             awaits_endpoint = awaits_endpoint or _is_coming_back(job, state)
         if not fits:
             num_lacking += 1
+    return waits | _find_head_waits(state, [job for job in line if job.id in waits and waits[job.id] is None])
+
+
+def _find_head_waits(state: QueueState, fitting: Sequence[QueuedJob]) -> dict[str, WaitReason]:
+    """The wait reasons of those among the `fitting` jobs, which are in line, for whose drivers the head has no room."""
+    running = [job for job in state.jobs if job.has_started and job.has_driver]
+    # Endpoints never end, so one job may always run beside them. An endpoint itself is not held back: that would
+    # turn a full head into an outage.
+    num_endpoints = sum(job.is_endpoint for job in running)
+    max_jobs = max(1, count_max_drivers(state.cluster) - num_endpoints)
+    num_jobs = len(running) - num_endpoints
+
+    waits: dict[str, WaitReason] = {}
+    for job in fitting:
+        if job.is_endpoint:
+            continue
+        if num_jobs < max_jobs:
+            num_jobs += 1
+        else:
+            lacking = f"memory on the head, which holds the drivers of {max_jobs:g} job(s)"
+            waits[job.id] = WaitReason(f"{lacking} at {DRIVER_BYTES / 2**30:g} GiB each", len(waits))
     return waits

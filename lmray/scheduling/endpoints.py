@@ -118,6 +118,11 @@ class Capacity:
         if num_fitting < request.workers:  # fewer cores would not help
             return max_cores
 
+        # A gateway's core would leave the last GPU of its node without a whole share, so the shares shrink a little.
+        if request.gpus:
+            shares = [count_cores(request, [node]) for node in self.left if request.count_workers(node)]
+            max_cores = min([max_cores, *(share for share in shares if 2 * share >= max_cores)])
+
         # More workers are worth more than more cores for each.
         num_workers = min(num_fitting, max(request.workers, request.max_workers))
         cores = _find_most_cores(request, num_workers, self.left, max_cores)

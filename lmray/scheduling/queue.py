@@ -24,6 +24,8 @@ PRIORITY_KEY = PREFIX + "priority"
 """Always written, so a request without it is of a release whose jobs wait first in, first out."""
 HAD_TURN_KEY = PREFIX + "had_turn"
 """Marks a submission that resumes a job which had left the queue when it was lost."""
+OPTIONAL_GPU_KEY = PREFIX + "optional_gpu"
+"""Marks a request with `is_gpu_optional`."""
 
 WAIT_PREFIX = "waits for "
 """The start of a waiting job's log line."""
@@ -62,6 +64,8 @@ class ResourceRequest:
     label_selector: Mapping[str, str] = field(default_factory=dict, hash=False)
     priority: int = 0
     """Among waiting jobs, the one with the higher priority starts first."""
+    is_gpu_optional: bool = False
+    """Whether the workers go without their `gpus` on a cluster that has none, as with `gpus_per_worker: auto`."""
 
     @property
     def size(self) -> tuple[float, float]:
@@ -76,16 +80,29 @@ class ResourceRequest:
             value = getattr(self, name)
             metadata[PREFIX + key] = SHARED if value is None else str(value)
         metadata[PRIORITY_KEY] = str(self.priority)
+        if self.is_gpu_optional:
+            metadata[OPTIONAL_GPU_KEY] = "true"
 
         hardware = [self.memory_bytes, self.accelerator_type, dict(self.label_selector)]
         if any(hardware):
             metadata[PREFIX + "hardware"] = json.dumps(hardware)
         return metadata
 
+    def resolve_gpus(self, cluster: Cluster) -> ResourceRequest:
+        """This request with an optional GPU taken or dropped. A busy GPU counts, and so does one that the autoscaler
+        can add: a job waits for it rather than run a hundred times slower."""
+        if not self.is_gpu_optional:
+            return self
+
+        nodes = [node for node in cluster.list_possible_nodes() if node.cpus and self.selects(node)]
+        # Without any such node, nothing is known yet. A GPU that never comes is an error, while CPUs would be silent.
+        takes_gpu = not nodes or any(node.gpus >= self.gpus for node in nodes)
+        return replace(self, gpus=self.gpus if takes_gpu else 0, is_gpu_optional=False)
+
     def selects(self, node: Any) -> bool:
         """Whether a node has the accelerator type and the labels that a worker needs. `node` is a `NodeSpec`, or
-        anything else with its `accelerator_type` and `labels`."""
-        if self.accelerator_type not in (None, node.accelerator_type):
+        anything else with its `accelerator_types` and `labels`."""
+        if self.accelerator_type is not None and self.accelerator_type not in node.accelerator_types:
             return False
         return all(_matches_selector(node.labels.get(key), condition) for key, condition in self.label_selector.items())
 
@@ -151,6 +168,7 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
             accelerator_type=accelerator,
             label_selector=labels,
             priority=int(metadata.get(PRIORITY_KEY, "0")),
+            is_gpu_optional=OPTIONAL_GPU_KEY in metadata,
         )
     except (TypeError, ValueError):
         return None
@@ -169,6 +187,7 @@ def to_request(resources: Any) -> ResourceRequest:
         memory_bytes=resources.memory_bytes,
         accelerator_type=resources.accelerator_type,
         label_selector=resources.label_selector,
+        is_gpu_optional=resources.is_gpu_optional,
     )
 
 
@@ -194,12 +213,20 @@ class NodeSpec:
     gpus: float = 0.0
     memory_bytes: float = 0.0
     accelerator_type: str | None = None
+    """The most specific of its `accelerator_types`, by which messages name its GPUs."""
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    accelerator_types: frozenset[str] = frozenset()
+    """All types by which a job can ask for its GPUs. Ray adds the `A100` that it detects to a declared `A100-80G`."""
+    is_head: bool = False
+
+    def __post_init__(self) -> None:
+        if self.accelerator_type is not None:
+            object.__setattr__(self, "accelerator_types", self.accelerator_types | {self.accelerator_type})
 
     def is_of_type(self, node_type: NodeSpec) -> bool:
         """Whether this node may be of the autoscaler's `node_type`, which declares less than a running node reports."""
         same_size = (self.cpus, self.gpus) == (node_type.cpus, node_type.gpus)
-        same_accelerator = node_type.accelerator_type in (None, self.accelerator_type)
+        same_accelerator = node_type.accelerator_types <= self.accelerator_types
         has_its_labels = node_type.labels.items() <= self.labels.items()
         return same_size and same_accelerator and has_its_labels
 
@@ -284,12 +311,14 @@ def shares_machine(placement: Placement, request: ResourceRequest, cluster: Clus
     # On a single machine, the replicas may hold all that the job could reserve, and it would wait for ever. With
     # several GPUs there, a job that needs one reserves it. So does a job of several workers, which need Ray.
     (node,) = nodes
+    request = request.resolve_gpus(cluster)
     is_one_fitting_worker = request.max_workers == 1 and request.count_workers(node) > 0
     return is_one_fitting_worker and (not request.gpus or node.gpus <= 1)
 
 
 def explain_misfit(request: ResourceRequest, cluster: Cluster) -> str | None:
     """The reason why `request` can never fit; None if it can."""
+    request = request.resolve_gpus(cluster)
     nodes = cluster.list_possible_nodes()
     if cluster.has_unknown_node_types or FreeResources(nodes).take(request):
         return None
@@ -365,23 +394,20 @@ def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
 
     # All workers have one size, so the node with the smallest share decides.
     usable = [machine for machine in machines if request.count_workers(machine)]
-    shares = [machine.cpus // _count_sharing_workers(request, machine, len(usable)) for machine in usable]
+    shares = [_count_share(request, machine, len(usable)) for machine in usable]
     return max(1, int(min(shares, default=1)))
 
 
-def _count_sharing_workers(request: ResourceRequest, node: NodeSpec, num_nodes: int) -> float:
-    """The number of workers among which the cores of `node`, one of `num_nodes` usable ones, are divided."""
-    is_endpoint = bool(request.parts)
+def _count_share(request: ResourceRequest, node: NodeSpec, num_nodes: int) -> float:
+    """A worker's share of the cores of `node`, which is one of `num_nodes` usable nodes."""
+    # Each free GPU keeps its cores, for another job or for the extra replica of a rolling update.
     if request.gpus:
-        num_fitting = node.gpus // request.gpus
-        # An endpoint leaves each free GPU its cores, for the extra replica of a rolling update.
-        if is_endpoint:
-            return num_fitting
-        return min(request.max_workers, int(num_fitting))
+        return node.cpus * request.gpus / node.gpus + _EPSILON
 
+    is_endpoint = bool(request.parts)
     if is_endpoint:
-        return request.parts
-    return math.ceil(request.max_workers / num_nodes)
+        return node.cpus / request.parts
+    return node.cpus / math.ceil(request.max_workers / num_nodes)
 
 
 def describe_shortage(request: ResourceRequest, free: FreeResources) -> str:

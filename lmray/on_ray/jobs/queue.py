@@ -32,6 +32,7 @@ from lmray.launcher.supervisor import OOM_KILL_HINT, ExitInfo
 from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.logs import get_logger
 from lmray.on_ray.cluster_state import LOG_FILE, RECORD_FILE
+from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.queue_state import READ_ERRORS, STARTED_FILE, QueueReader, make_fetch
@@ -146,6 +147,7 @@ def _write_record(path: Path, record: JobRecord) -> None:
 def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], report: Reporter) -> None:
     """Blocks until the job in the file `config` may start, then prepares this process for starting its driver. Raises
     CapacityError if the job can never fit, and KeyboardInterrupt if it is stopped."""
+    check_installed_ray(warn=False)  # the driver warns
     enable_stop_signals()
     mark_started = partial(_mark_started, current)
     mark_started(False)  # a killed submission may have had this id
@@ -160,6 +162,7 @@ def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], re
         else:
             if entry.description is not None:
                 report(entry.description)  # the other jobs may have only the record to learn its request
+                check_installed_ray(entry.description.kind, warn=False)
             if not entry.holds_resources:  # an endpoint that runs already has its resources
                 await_turn(_take_position(current, entry, mark_started), report=report)
     mark_started(True)

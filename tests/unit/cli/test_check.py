@@ -88,7 +88,7 @@ def test_check_names_every_problem_at_once(cli, train_file):
 def test_missing_gpu_exits_2(cli, train_file, monkeypatch):
     monkeypatch.setattr("torch.cuda.device_count", lambda: 0)
     result = cli("check", train_file, "resources.gpus_per_worker=1")
-    assert result.code == 2 and "no GPU" in result.err and "RAY_ADDRESS" in result.err
+    assert result.code == 2 and "no GPU" in result.err and "--address" in result.err
 
 
 def test_unusable_gpu_error_has_install_hint(cli, train_file, monkeypatch, tmp_path):
