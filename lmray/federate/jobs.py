@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -67,6 +68,10 @@ def make_site_job(job: FederateJob, site: Site) -> TrainJob:
         "resources.on_oom": "halve",
         "train.max_steps": job.steps,
     }
+    if job.job.train.global_batch_size is not None:  # a site's plan sets its batch size through these two fields
+        changes["train.per_device_train_batch_size"] = job.job.micro_batch_size
+        changes["train.gradient_accumulation_steps"] = math.ceil(job.job.global_batch_size / job.job.micro_batch_size)
+        changes["train.global_batch_size"] = None
     changes |= dict.fromkeys(("train.eval_steps", "train.early_stopping_patience"))
     return job.job.changed({**changes, "train.load_best_model_at_end": False})
 

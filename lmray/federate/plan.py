@@ -134,9 +134,8 @@ def get_plans(states: Mapping[str, SiteState]) -> dict[str, SitePlan]:
 
 def plan_sites(job: FederateJob, capacities: Sequence[SiteCapacity]) -> dict[str, SitePlan]:
     """The plan of each site. Raises CapacityError for a site that cannot train the job at all."""
-    args = job.job.train
-    micro = args.per_device_train_batch_size
-    batch_size = micro * args.gradient_accumulation_steps
+    micro = job.job.micro_batch_size
+    batch_size = job.job.global_batch_size
     for capacity in capacities:
         if not capacity.fits_in_memory:
             needs = human_bytes(capacity.fixed_bytes + capacity.row_bytes)
@@ -229,9 +228,8 @@ def _fit_plan(job: FederateJob, capacity: SiteCapacity, batch_size: int, time_s:
 def _fit_rank_to_work(job: FederateJob, samples: int) -> int:
     """The rank of a site that trains on `samples` examples per round. It saves traffic and optimizer state, but hardly
     any time, most of which the frozen weights take; so the site gets no more steps for it."""
-    args = job.job.train
     adapter: Any = job.job.adapter
-    full_samples = job.local_steps * args.per_device_train_batch_size * args.gradient_accumulation_steps
+    full_samples = job.local_steps * job.job.global_batch_size
     rank = math.ceil(adapter.r * max(MIN_RANK_FRACTION, samples / full_samples))
     return _round_rank(job, rank)
 

@@ -53,8 +53,12 @@ class WeightAveraging(Config):
 
 
 class TrainArgs(Config):
+    global_batch_size: Annotated[Annotated[int, Field(ge=1)] | None, OmitDefaultFromRunKey()] = None
+    """Sequences per optimizer step, on all workers together. It keeps the steps and the loss curve at any number of
+    workers, which share out each step and accumulate gradients as needed. Empty: the product of
+    `per_device_train_batch_size`, `gradient_accumulation_steps` and the number of workers."""
     per_device_train_batch_size: Annotated[int, Field(ge=1)] = 8
-    """Micro-batch size: sequences per forward pass on one worker."""
+    """Micro-batch size: sequences per forward pass on one worker. With `global_batch_size`, it is an upper limit."""
     gradient_accumulation_steps: Annotated[int, Field(ge=1)] = 1
     """Micro-batches per optimizer step. The loss curve depends only on the product with the micro-batch size. Default
     with `grpo`, if neither is set: as many as give at most four steps per round."""
@@ -214,13 +218,46 @@ class TrainJob(Job):
         return any(isinstance(part, EpisodeArgs) and part.has_episodes for part in (self.method, *self.evaluate.tasks))
 
     @property
+    def data_parallel_size(self) -> int:
+        """The most workers that share out a step. A context-parallel group has the same sequences, so it is one."""
+        return max(1, self.resources.workers.max // self.sharding.context_parallel_size)
+
+    @property
+    def global_batch_size(self) -> int:
+        """Sequences per optimizer step of a new run. A resumed run keeps those of its first plan."""
+        args = self.train
+        rows_per_worker = args.per_device_train_batch_size * args.gradient_accumulation_steps
+        return args.global_batch_size or rows_per_worker * self.data_parallel_size
+
+    @property
+    def micro_batch_size(self) -> int:
+        """The most sequences in a forward pass, which are no more than a worker's share of a step."""
+        args = self.train
+        if args.global_batch_size is None:
+            return args.per_device_train_batch_size
+        fewest_workers = max(1, self.resources.workers.min // self.sharding.context_parallel_size)
+        return min(args.per_device_train_batch_size, math.ceil(args.global_batch_size / fewest_workers))
+
+    def resize_micro_batch(self, size: int) -> dict[str, int] | None:
+        """The settings, by dotted key, for micro-batches of `size` and the same global batch; None if none exist."""
+        args = self.train
+        settings = {"train.per_device_train_batch_size": size}
+        if args.global_batch_size is not None and args.gradient_accumulation_steps == 1:
+            return settings
+
+        rows_per_worker = args.per_device_train_batch_size * args.gradient_accumulation_steps
+        if rows_per_worker % size:
+            return None
+        return settings | {"train.gradient_accumulation_steps": rows_per_worker // size}
+
+    @property
     def method_defaults(self) -> dict[str, Any]:
         """The fields of `train` that the job leaves to its method, with their values."""
         defaults = dict(self.method.get_train_defaults(is_full=self.adapter.artifact_kind == "model"))
         rollout = self.method.rollout_config
-        if rollout and rollout.num_updates and "per_device_train_batch_size" not in self.train.model_fields_set:
-            num_groups = max(1, self.resources.workers.max // self.sharding.context_parallel_size)
-            rows_per_pass = self.train.per_device_train_batch_size * num_groups
+        has_batch_size = self.train.global_batch_size or "per_device_train_batch_size" in self.train.model_fields_set
+        if rollout and rollout.num_updates and not has_batch_size:
+            rows_per_pass = self.train.per_device_train_batch_size * self.data_parallel_size
             steps = math.ceil(rollout.rows_per_round / (rollout.num_updates * rows_per_pass))
             defaults["gradient_accumulation_steps"] = steps
         return {name: value for name, value in defaults.items() if name not in self.train.model_fields_set}
@@ -237,6 +274,8 @@ class TrainJob(Job):
     def _omit_open_fields(self, handler, info: SerializationInfo) -> Any:
         """What is left to the plan or to the method must still be open in a copy or a stored job."""
         tree = self._omit_default_priority(handler)
+        if self.train.global_batch_size is None:  # as for `priority`
+            tree.get("train", {}).pop("global_batch_size", None)
         if info.context == WITH_ALL_DEFAULTS:
             return tree
 
@@ -300,6 +339,20 @@ class TrainJob(Job):
         if rollout is not None and rollout.max_staleness and rollout.temperature != 1:
             found = "`method.max_staleness` corrects with log-probabilities that engines report for temperature 1"
             raise ValueError(f"{found}, not {rollout.temperature:g}; hint: remove it")
+        return self
+
+    @model_validator(mode="after")
+    def _check_global_batch_size(self):
+        args = self.train
+        if args.global_batch_size is None or args.gradient_accumulation_steps == 1:
+            return self
+
+        factors = (args.per_device_train_batch_size, args.gradient_accumulation_steps, self.data_parallel_size)
+        if math.prod(factors) != args.global_batch_size:
+            product = f"micro-batch size x gradient accumulation x workers is {' x '.join(map(str, factors))}"
+            found = f"`train.global_batch_size` is {args.global_batch_size}, but {product}"
+            hint = "`train.gradient_accumulation_steps=1` leaves accumulation to the global batch size"
+            raise ValueError(f"{found}; hint: {hint}; or `train.global_batch_size=null`")
         return self
 
     @model_validator(mode="after")

@@ -7,6 +7,7 @@ file that repeats such a setting must agree with it, or use `"auto"`.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -57,11 +58,15 @@ def get_job_values(train: Mapping[str, Any], *, workers: int, dtype: str) -> dic
     """The keys that a file may repeat, each with the job's value and field. `train`: the job's `train` section."""
     size = train["per_device_train_batch_size"]
     steps = train["gradient_accumulation_steps"]
+    global_batch = (size * steps * workers, GLOBAL_BATCH_FIELDS)
+    if train.get("global_batch_size"):
+        global_batch = (train["global_batch_size"], "train.global_batch_size")
+        steps = math.ceil(train["global_batch_size"] / (size * workers))
     return {
         "bf16.enabled": (dtype == "bfloat16", "model.dtype"),
         "bfloat16.enabled": (dtype == "bfloat16", "model.dtype"),
         "fp16.enabled": (dtype == "float16", "model.dtype"),
-        "train_batch_size": (size * steps * workers, GLOBAL_BATCH_FIELDS),
+        "train_batch_size": global_batch,
         "train_micro_batch_size_per_gpu": (size, JOB_CONTROLLED["train_micro_batch_size_per_gpu"]),
         "gradient_accumulation_steps": (steps, JOB_CONTROLLED["gradient_accumulation_steps"]),
         "gradient_clipping": (train["max_grad_norm"], JOB_CONTROLLED["gradient_clipping"]),

@@ -115,7 +115,7 @@ def _get_retry_size(job: TrainJob, oom: Mapping[str, Any]) -> int | None:
 
 def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
     """The micro-batch size for the next attempt. Logs a message if an earlier OOM has reduced it."""
-    configured = job.train.per_device_train_batch_size
+    configured = job.micro_batch_size
     path = ctx.folder / MEMORY
     if job.resources.on_oom == "fail" or not path.is_file():
         return configured
@@ -190,7 +190,7 @@ def _error(
     capacity = get_worker_memory([get_local_machine()], workers=ctx.world_size, on_gpu=on_gpu, share=share)
     peak = peak_memory_bytes(ctx.device)["train.peak_gpu_memory_bytes" if on_gpu else "train.peak_memory_bytes"]
     parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in plan.memory_bytes.items() if part != "total")
-    configured = job.train.per_device_train_batch_size
+    configured = job.micro_batch_size
     total = human_bytes(plan.memory_bytes["total"])
     fewer = ""
     if micro_batch < configured:
@@ -242,10 +242,9 @@ def suggest_settings(
     bound = bound if capacity is None else min(bound, USABLE_FRACTION * capacity)
     candidates = []
     rows = find_smaller_micro_batch(job, plan, micro_batch, capacity)
-    per_step = job.train.per_device_train_batch_size
-    per_step *= job.train.gradient_accumulation_steps
     if steps and rows:
-        setting = f"train.per_device_train_batch_size={rows} train.gradient_accumulation_steps={per_step // rows}"
+        settings = job.resize_micro_batch(rows) or {}
+        setting = " ".join(f"{key}={value}" for key, value in settings.items())
         candidates.append((setting, planned_bytes(job, plan, rows)))
     for key, value in MEMORY_SAVING_SETTINGS.items():
         planned = _planned_with(job, plan, prepared, {key: value}, micro_batch)
@@ -256,20 +255,19 @@ def suggest_settings(
 
 def planned_bytes(job: TrainJob, plan: TrainPlan, micro_batch: int) -> int:
     """The memory that `plan` requires, adjusted from the job's micro-batch size to `micro_batch`."""
-    return plan.required_bytes - (job.train.per_device_train_batch_size - micro_batch) * plan.row_bytes
+    return plan.required_bytes - (job.micro_batch_size - micro_batch) * plan.row_bytes
 
 
 def find_smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, capacity: int | None) -> int:
-    """The largest micro-batch size that fits into `capacity` bytes, is at most half of `micro_batch`, and divides the
-    rows per step; 0 if not even one row fits."""
-    configured = job.train.per_device_train_batch_size
+    """The largest micro-batch size that fits into `capacity` bytes, is at most half of `micro_batch`, and keeps the
+    global batch size; 0 if not even one row fits."""
+    configured = job.micro_batch_size
     limit = micro_batch // 2
     if capacity is not None:
         total = plan.required_bytes
         fitting = find_max_micro_batch(total, rows=configured, row_bytes=plan.row_bytes, memory_bytes=capacity)
         limit = min(limit, fitting)
-    per_step = configured * job.train.gradient_accumulation_steps
-    return next((rows for rows in range(limit, 0, -1) if per_step % rows == 0), 0)
+    return next((rows for rows in range(limit, 0, -1) if job.resize_micro_batch(rows)), 0)
 
 
 def _planned_with(

@@ -85,6 +85,14 @@ def test_two_ranks_match_one(job, alone, adapter, strategies):
         assert not list(run_folder(both).glob(".*.tmp"))
 
 
+def test_the_global_batch_size_keeps_the_curve_at_any_micro_batch_size(job, alone):
+    for strategy, size in (("ddp", 3), ("fsdp2", 8)):
+        batch = {"train__per_device_train_batch_size": size, "train__gradient_accumulation_steps": 1}
+        both = job(strategy, 2, strategy, train__global_batch_size=8, **batch)
+        train_ranks(both)
+        assert_same(both, alone("lora")[0])
+
+
 @pytest.mark.slow
 def test_folded_lora_matches_when_weights_stay_gathered_after_an_evaluation(job, alone):
     changes = {"sharding": {"name": "fsdp2", "reshard_after_forward": False}, "train__gradient_checkpointing": True}

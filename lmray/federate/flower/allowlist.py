@@ -182,6 +182,7 @@ _TRAIN: Rule = {
     "optim": _OPTIMIZER,
     "lr_scheduler_type": _SCHEDULE,
     "weight_averaging": REFUSED,
+    "global_batch_size": PLAIN,
     **_each(PLAIN, "per_device_train_batch_size gradient_accumulation_steps num_train_epochs max_steps seed"),
     **_each(PLAIN, "learning_rate warmup_ratio warmup_steps weight_decay max_grad_norm neftune_noise_alpha"),
     **_each(PLAIN, "gradient_checkpointing activation_offloading torch_compile tf32 profile prefix_sharing"),

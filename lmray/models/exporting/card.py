@@ -32,6 +32,7 @@ LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf", "gguf-lora": 
 """The Hub's `library_name` for each export format."""
 HYPERPARAMETERS = (
     "data.max_length", "train.learning_rate", "train.optim.name", "train.lr_scheduler_type.name",
+    "train.global_batch_size",
     "train.per_device_train_batch_size", "train.gradient_accumulation_steps", "train.num_train_epochs", "train.seed",
 )  # fmt: skip
 """Job fields shown on the card; none can hold a path."""

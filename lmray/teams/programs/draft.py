@@ -158,6 +158,8 @@ def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batc
     limit = own.get("per_device_train_batch_size")
     if batch_size is not None:
         size = batch_size
+    elif job.train.global_batch_size is not None:
+        size = math.ceil(job.train.global_batch_size / (rollouts.num_trained if rollouts else 1))
     elif rollouts is not None:
         size = rollouts.num_prompts if "num_prompts" in job.method.model_fields_set else BATCH_SIZE
     else:
@@ -168,6 +170,8 @@ def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batc
     limit = limit or choose_schedule(1, max_micro_batch, on_gpu=job.resources.num_gpus > 0)["rows"]
     micro_batch = max(count for count in range(1, limit + 1) if sequences % count == 0)
     train = {"per_device_train_batch_size": micro_batch, "gradient_accumulation_steps": sequences // micro_batch}
+    if job.train.global_batch_size is not None:  # the template's gives way to the request's
+        train["global_batch_size"] = sequences * workers
     method = {"num_prompts": share * workers} if rollouts else {}
     return merge(tree, {"train": train, "method": method}), share * workers
 

@@ -64,7 +64,7 @@ def find_largest_batch(
             pooled=job.method.pooling is not None,
         )
 
-    largest = find_worst(prepared.sequences, job.train.per_device_train_batch_size)
+    largest = find_worst(prepared.sequences, job.micro_batch_size)
 
     # An online method trains on completions that do not exist yet, so assume the longest that it may sample.
     rollouts = job.method.rollout_config
@@ -151,7 +151,7 @@ def add_evaluation_memory(
 def _find_largest_eval_batch(job: TrainJob, sequences: batch.PackedDataset, training: PlannedBatch) -> PlannedBatch:
     """The validation batch that needs the most memory. It may exceed the largest `training` batch, because validation
     sequences are packed even if the training sequences are not."""
-    largest = find_worst_batch(sequences, min(len(sequences), job.train.per_device_train_batch_size))
+    largest = find_worst_batch(sequences, min(len(sequences), job.micro_batch_size))
     if not job.method.is_generative:
         largest = replace(largest, supervised=training.supervised)
     has_mask = largest.packed and not training.padding_free

@@ -62,7 +62,7 @@ def _choose_on_gpu(
 ) -> tuple[str | None, str]:
     needs_flex = support.traits is not None and support.traits.needs_flex
     isolates = job.method.concat_mode == "apart" or (job.data.packing and not job.method.concat_mode)
-    needs_padding = job.train.per_device_train_batch_size > 1 and not job.method.concat_mode
+    needs_padding = job.micro_batch_size > 1 and not job.method.concat_mode
     shares = job.train.prefix_sharing == "on" or get_data_kind(job.method) == "pairs"
     if not (needs_flex or isolates or needs_padding or shares):
         return None, f"{DEFAULT_REASON}; sequences need neither a mask nor padding"

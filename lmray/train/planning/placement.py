@@ -256,11 +256,8 @@ def _format_overrides(changes: Sequence[Change]) -> str:
 
 def _list_remedies(job: TrainJob) -> Iterator[list[Change]]:
     """Yields the ways to save memory, cheapest first. Each is a list of alternatives in increasing strength."""
-    # Only divisors of the worker's rows per step, so that accumulation keeps the global batch size.
-    size = job.train.per_device_train_batch_size
-    rows = size * job.train.gradient_accumulation_steps
-    smaller = [count for count in range(size - 1, 0, -1) if rows % count == 0]
-    yield [{"train.per_device_train_batch_size": n, "train.gradient_accumulation_steps": rows // n} for n in smaller]
+    smaller = map(job.resize_micro_batch, range(job.micro_batch_size - 1, 0, -1))
+    yield [settings for settings in smaller if settings is not None]
 
     if job.sharding.name == "fsdp2":
         use_fsdp2 = {}

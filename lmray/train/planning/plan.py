@@ -20,6 +20,7 @@ from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
 from lmray.resources.capacity import find_eligible_nodes
 from lmray.resources.hardware import Machine, describe_machines, get_local_machine
+from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.train.planning.calibration import (
     choose_calibration_rows,
     describe_calibration,
@@ -53,7 +54,7 @@ from lmray.train.planning.quantization import add_quantized_loss, check_quantize
 from lmray.train.planning.recomputation import KEPT_PART, choose_recomputation, replace_kept_memory
 from lmray.train.planning.rollouts import check_rollouts
 from lmray.train.planning.row_counts import describe_rows
-from lmray.train.planning.schedule import Schedule, compute_schedule
+from lmray.train.planning.schedule import Schedule, compute_schedule, find_schedule_warnings
 from lmray.train.planning.shape import compute_shape
 from lmray.train.planning.steps import (
     check_layers,
@@ -342,7 +343,9 @@ def make_plan(
     for tracker in job.report_to:
         tracker.check()
     prepared = prepared or prepare_training(job)
-    nodes = find_eligible_nodes(machines or (get_local_machine(),), job.resources)
+    machines = machines or (get_local_machine(),)
+    job = job.resolve_gpus(Cluster(tuple(NodeSpec(machine.cpus, machine.gpus) for machine in machines)))
+    nodes = find_eligible_nodes(machines, job.resources)
 
     # A worker may start on any of these nodes, so the plan can rely only on the libraries that all of them have.
     common_libraries = set.intersection(*(set(node.libraries) for node in nodes))
@@ -444,6 +447,7 @@ def _assemble_plan(
     warnings = find_warnings(
         job, planner, placement.sharding, data, dtype_reason=reasons["dtype"], rows_per_step=rows_per_step
     )
+    warnings += tuple(find_schedule_warnings(job, schedule))
 
     model = _describe_model(job, prepared, shape, dtype=dtype, data=data)
     model |= {"disk_bytes": disk, "host_bytes": placement.host_memory}

@@ -75,7 +75,8 @@ def describe_pooling(encoder: TextEncoder, rows: Any, rows_per_step: int) -> dic
 
 def find_pooling_warnings(job: TrainJob, rows: Any, rows_per_step: int) -> Iterator[str]:
     if job.method.pooling == "embed" and rows_per_step < MIN_BATCH_SIZE:
-        yield f"{rows_per_step} rows in a step are few negatives: raise `train.gradient_accumulation_steps`"
+        field = "global_batch_size" if job.train.global_batch_size else "gradient_accumulation_steps"
+        yield f"{rows_per_step} rows in a step are few negatives: raise `train.{field}`"
     if alone := [name for name, members in cast(PoolingDataset, rows).classes.items() if len(members) == 1]:
         yield f"{len(alone)} class(es) have one text, and so no positive but itself, such as {alone[0][:60]!r}"
 

@@ -60,7 +60,7 @@ def choose_prefix_sharing(
         max_length=shape.dynamic_rope_length,
     )
     rollouts = job.method.rollout_config
-    if rollouts and min(rollouts.num_trained, job.train.per_device_train_batch_size) > 1:
+    if rollouts and min(rollouts.num_trained, job.micro_batch_size) > 1:
         others = min(1.0, (rows_per_step - 1) / (rollouts.num_prompts * rollouts.num_trained - 1))
         together = f"{1 + others * (rollouts.num_trained - 1):.1f} of a prompt's {rollouts.num_trained} completions"
         reason = f"about {together} meet in a step, and share it within a micro-batch"
@@ -89,7 +89,7 @@ def _find_conflict(job: TrainJob, prepared: PreparedTraining, shape: ModelShape,
 
 
 def _sample_saved_fraction(job: TrainJob, prepared: PreparedTraining, sharing: PrefixSharing) -> float:
-    size = job.train.per_device_train_batch_size
+    size = job.micro_batch_size
     sampler = ShuffleSampler(len(prepared.sequences), job.train.seed)
     total = computed = 0
     for start in range(0, min(NUM_SAMPLED * size, len(prepared.sequences)), size):

@@ -75,9 +75,10 @@ def find_rollout_warnings(job: TrainJob, shape: ModelShape, rows_per_step: int) 
         yield f"{found} with this model and adapter; its default is {default:g}"
 
     if (updates := config.steps_per_round(rows_per_step)) > MAX_UPDATES_PER_ROUND:
-        steps = math.ceil(job.train.gradient_accumulation_steps * updates / UPDATES_PER_ROUND)
+        field = "global_batch_size" if job.train.global_batch_size else "gradient_accumulation_steps"
+        value = math.ceil(getattr(job.train, field) * updates / UPDATES_PER_ROUND)
         found = f"a round of rollouts is trained on for {updates} steps, and GRPO usually diverges with more than"
-        yield f"{found} {MAX_UPDATES_PER_ROUND}: set `train.gradient_accumulation_steps={steps}`"
+        yield f"{found} {MAX_UPDATES_PER_ROUND}: set `train.{field}={value}`"
 
 
 def _check_engine(job: TrainJob, engine: EngineConfig) -> None:

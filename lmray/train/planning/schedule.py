@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from lmray.job import TrainJob
+from lmray.job.hyperparameters import BATCH_SIZE
 from lmray.train.planning.data_facts import count_sequences
 from lmray.train.planning.prepare import prepare_training
+
+FEW_STEPS = 10
+"""A run of fewer optimizer steps learns little. The README's job scores 0 after 3 steps, and 1 after 23."""
+ADVISED_STEPS = 20
 
 
 class Schedule(NamedTuple):
@@ -33,10 +38,8 @@ def compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] |
     if previous is not None:
         return Schedule(previous["rows_per_step"], previous["samples"], previous["steps"])
 
-    # The workers of a context-parallel group share their sequences, so the group counts as one.
     args = job.train
-    data_parallel_size = max(1, job.resources.workers.max // job.sharding.context_parallel_size)
-    rows_per_step = args.per_device_train_batch_size * args.gradient_accumulation_steps * data_parallel_size
+    rows_per_step = job.global_batch_size
     if args.max_steps is not None:
         return Schedule(rows_per_step, args.max_steps * rows_per_step, args.max_steps)
 
@@ -46,6 +49,27 @@ def compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] |
         num_rounds = max(1, round(samples / samples_per_round))
         samples = num_rounds * samples_per_round
     return Schedule(rows_per_step, samples, math.ceil(samples / rows_per_step))
+
+
+def find_schedule_warnings(job: TrainJob, schedule: Schedule) -> Iterator[str]:
+    """Warns of a run that is too short to learn, unless the job names its steps, and of workers without rows."""
+    rows_per_step, samples, steps = schedule
+    if job.train.max_steps is None and steps < FEW_STEPS:
+        epochs = math.ceil(job.train.num_train_epochs * ADVISED_STEPS * rows_per_step / samples)
+        advice = f"`train.num_train_epochs={epochs}`"
+
+        # A smaller batch costs nothing, but an embedder's rows are each other's negatives, and rollouts come in groups.
+        smaller = max(BATCH_SIZE, job.data_parallel_size)
+        if samples >= FEW_STEPS * smaller and not (job.method.pooling or job.method.rollout_config):
+            reset = " train.gradient_accumulation_steps=1" if job.train.gradient_accumulation_steps > 1 else ""
+            advice = f"`train.global_batch_size={smaller}{reset}`, or {advice}"
+        yield f"{steps} optimizer step(s) of {rows_per_step} rows are too few to learn much: set {advice}"
+
+    if rows_per_step < job.data_parallel_size:
+        group_size = job.sharding.context_parallel_size
+        num_idle = (job.data_parallel_size - rows_per_step) * group_size
+        found = f"a step has {rows_per_step} row(s), so {num_idle} of {job.resources.workers.max} workers get none"
+        yield f"{found}: set `resources.workers={rows_per_step * group_size}`, or raise `train.global_batch_size`"
 
 
 def count_epoch_samples(job: TrainJob, num_rows: int, rows_per_step: int) -> float:

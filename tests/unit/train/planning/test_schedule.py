@@ -1,0 +1,83 @@
+"""`train.global_batch_size`, and the warnings about a run's steps."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from lmray.config import dump
+from lmray.config.decode import dump_for_hash
+from lmray.errors import ConfigError
+from lmray.job import TrainJob, load
+from lmray.testing.jobs import tiny_job
+from lmray.train.planning.schedule import compute_schedule, find_schedule_warnings
+from tests.architecture.source import ROOT
+
+
+def make_job(workers, **train):
+    train = {"per_device_train_batch_size": 8, "max_steps": None, **train}
+    return tiny_job(Path("model"), Path("rows.jsonl"), "store", train=train, resources={"workers": workers})
+
+
+def list_warnings(job, num_rows=180):
+    return list(find_schedule_warnings(job, compute_schedule(job, num_rows, None)))
+
+
+@pytest.mark.parametrize(("workers", "micro_batch"), [(1, 8), (3, 3), (8, 1), ({"min": 2, "max": 8}, 4)])
+def test_the_global_batch_size_keeps_the_steps(workers, micro_batch):
+    job = make_job(workers, global_batch_size=8)
+    assert compute_schedule(job, 180, None) == (8, 180, 23)
+    assert job.micro_batch_size == micro_batch and not list_warnings(job)
+
+
+def test_a_job_without_it_keeps_its_steps_and_its_dump():
+    job = make_job(8)
+    assert compute_schedule(job, 180, None) == (64, 180, 3)
+    assert "global_batch_size" not in dump(job)["train"] | dump_for_hash(job)["train"]
+
+
+def test_it_replaces_the_accumulation_that_grpo_would_choose():
+    job = TrainJob.model_validate(dump(load(ROOT / "configs/train/grpo-8b.yaml")) | {"train": {}})
+    assert job.train.gradient_accumulation_steps > 1
+    job = job.changed({"train.global_batch_size": 24})
+    assert job.changed({"resources.workers": 2}).global_batch_size == job.global_batch_size == 24
+
+
+def test_gradient_accumulation_must_agree_with_it():
+    assert make_job(2, global_batch_size=32, gradient_accumulation_steps=2).global_batch_size == 32
+    with pytest.raises(ConfigError, match=r"is 32.* 8 x 2 x 4"):
+        make_job(4, global_batch_size=32, gradient_accumulation_steps=2)
+
+
+@pytest.mark.parametrize(
+    "train", [{}, {"global_batch_size": 12}, {"global_batch_size": 32, "gradient_accumulation_steps": 2}]
+)
+def test_a_smaller_micro_batch_keeps_the_global_batch(train):
+    job = make_job(2, **train)
+    smaller = job.changed(job.resize_micro_batch(2))
+    assert (smaller.micro_batch_size, smaller.global_batch_size) == (2, job.global_batch_size)
+
+
+@pytest.mark.parametrize(
+    ("workers", "train", "num_rows", "fact"),
+    [
+        (8, {}, 180, "3 optimizer step"),
+        (1, {"gradient_accumulation_steps": 8}, 180, "3 optimizer step"),
+        (1, {}, 5, "1 optimizer step"),
+        (12, {"global_batch_size": 8}, 180, "4 of 12 workers"),
+    ],
+)
+def test_each_advice_of_a_warning_ends_it(workers, train, num_rows, fact):
+    job = make_job(workers, **train)
+    (warning,) = list_warnings(job, num_rows)
+    advices = re.findall(r"`([\w. =]+=\d+)`", warning)
+    assert fact in warning and advices
+    for advice in advices:
+        changes = {key: int(value) for key, value in (setting.split("=") for setting in advice.split())}
+        assert not list_warnings(job.changed(changes), num_rows), advice
+
+
+def test_a_job_that_names_its_few_steps_is_not_warned():
+    assert not list_warnings(make_job(1, max_steps=2))
