@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import os
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from lmray.cli.output import CLIENT, clean_stdout, print_stderr
-from lmray.cli.remote import add_address
+from lmray.cli.remote import JOB_PATH_VARIABLE, Paths, add_address, find_path_from_stdout
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     from lmray.config.writer import Scaffold
     from lmray.pipeline.scaffold import PipelineInputs
+    from lmray.resources.hardware import Machine
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DEFAULT_VISION_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
@@ -32,9 +34,11 @@ app = typer.Typer(
 NameOption = Annotated[
     str | None, typer.Option("--name", help="Name of the run and its artifact. Default: derived from the data.")
 ]
+TRAIN_PATHS = Paths(sent=("data", "documents", "unlabeled"), models=("model", "teacher"), writes_job=True)
 
 
 @app.command()
+@partial(add_address, paths=TRAIN_PATHS)
 def train(
     data: Annotated[
         list[str] | None,
@@ -111,13 +115,28 @@ def _scaffold_training(
             inputs, model=model or DEFAULT_EMBEDDER, teacher=teacher or DEFAULT_TEACHER, name=name
         )
     if embed:
-        return scaffold_embed_job(inputs.labeled, model=model or DEFAULT_EMBEDDER, name=name, **inputs.options)
+        return scaffold_embed_job(
+            inputs.labeled, model=model or DEFAULT_EMBEDDER, name=name, machines=_find_machines(), **inputs.options
+        )
     if inputs.documents or inputs.unlabeled:
         return scaffold_pipeline(
             inputs, model=model or DEFAULT_MODEL, teacher=teacher or model or DEFAULT_TEACHER, name=name
         )
     models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
-    return scaffold_train_job(inputs.labeled, **models, name=name, generate=generate, **inputs.options)
+    return scaffold_train_job(
+        inputs.labeled, **models, name=name, generate=generate, machines=_find_machines(), **inputs.options
+    )
+
+
+def _find_machines() -> tuple[Machine, ...]:
+    """With `--address`, the nodes that a worker with `gpus_per_worker: auto` can get, with their speed; else none."""
+    if CLIENT.get() is None:
+        return ()
+    from lmray.on_ray.preflight import find_cluster_machines, find_cluster_nodes
+    from lmray.resources.spec import Resources
+
+    on_gpu = any(node.gpus for node in find_cluster_nodes())
+    return find_cluster_machines(on_gpu=on_gpu, speed_in="auto", resources=Resources(gpus_per_worker=int(on_gpu)))
 
 
 @app.command()
@@ -145,10 +164,11 @@ def serve(
 
             address = find_serve_address(name)
             scaffold = scaffold_serve_job(artifacts or (), name=name, has_gpus=has_gpus(), address=address)
-    _print_scaffold(scaffold, "serve.yaml")
+    _print_scaffold(scaffold, "serve.yaml", has_data=False)
 
 
 @app.command()
+@partial(add_address, paths=Paths(job="file", models=("base",)))
 def sweep(
     file: Annotated[Path, typer.Argument(metavar="JOB", help="A training job.")],
     name: Annotated[str | None, typer.Option("--name", help="Name of the sweep. Default: after the job.")] = None,
@@ -159,7 +179,8 @@ def sweep(
     ] = False,
     base: Annotated[list[str] | None, typer.Option(help="With --compress: another base model to try.")] = None,
     budget: Annotated[
-        str | None, typer.Option(help="A number of trials, or a time on this machine, such as 90m or 2h.")
+        str | None,
+        typer.Option(help="A number of trials, or a time on this machine or at --address, such as 90m or 2h."),
     ] = None,
 ) -> None:
     """Generate a sweep over the learning rate, rank and alpha of a training job.
@@ -169,25 +190,34 @@ def sweep(
     with clean_stdout(True):
         from lmray.cli.preflight import check_train
         from lmray.job import TrainJob, load
+        from lmray.on_ray.auto_gpus import resolve_auto_gpus
+        from lmray.on_ray.preflight import find_cluster_nodes
         from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
+
+        on_cluster = CLIENT.get() is not None
 
         def estimate_seconds(job: TrainJob) -> float:
             """Two trials on a CPU share its cores."""
-            seconds = check_train(job, cluster=False, examples=0, trial=True).value["preflight"]["total_seconds"][1]
+            report = check_train(job, cluster=on_cluster, examples=0, trial=True)
+            seconds = report.value["preflight"]["total_seconds"][1]
             return seconds if job.resources.num_gpus else 2 * seconds
 
         if not isinstance(job := load(file), TrainJob):
             raise ConfigError(str(file), f"is of kind `{job.kind}`", allowed="a job of kind `train`")
-        target = Path("/proc/self/fd/1").resolve()  # `extends` starts from the folder of the file that is written
-        path = os.path.relpath(file.resolve(), target.parent) if target.is_file() else str(file.resolve())
+        path = os.environ[JOB_PATH_VARIABLE] if on_cluster else find_path_from_stdout(file)
         if compress and budget:
             raise ConfigError("--budget", "does not apply to the grid of `--compress`", hint="leave it out")
         if base and not compress:
             raise ConfigError("--base", "applies only with `--compress`", hint="add `--compress`")
+
+        job = resolve_auto_gpus(job, on_cluster=on_cluster)
+        nodes = find_cluster_nodes() if on_cluster else ()
         if compress:
-            scaffold = scaffold_compression(job, path, name=name, bases=base or ())
+            scaffold = scaffold_compression(job, path, name=name, bases=base or (), nodes=nodes)
         else:
-            scaffold = scaffold_sweep(job, path, name=name, prune=prune, budget=budget, time=estimate_seconds)
+            scaffold = scaffold_sweep(
+                job, path, name=name, prune=prune, budget=budget, time=estimate_seconds, nodes=nodes
+            )
     _print_scaffold(scaffold, "sweep.yaml")
 
 
@@ -226,7 +256,7 @@ def from_config(
     _print_scaffold(scaffold, "job.yaml")
 
 
-def _print_scaffold(scaffold: Scaffold, default_file: str) -> None:
+def _print_scaffold(scaffold: Scaffold, default_file: str, *, has_data: bool = True) -> None:
     for line in scaffold.findings:
         print_stderr(line)
     if CLIENT.get() is None:
@@ -234,7 +264,8 @@ def _print_scaffold(scaffold: Scaffold, default_file: str) -> None:
         first = "" if file else f"write this to a file with `> {default_file}`, then "
         print_stderr(f"next       {first}lmray check {file or default_file}, then lmray run {file or default_file}")
     else:
-        print_stderr(f"next       with this in {default_file}: lmray submit {default_file}, with the same --address")
+        command = f"lmray submit {default_file} --upload" if has_data else f"lmray submit {default_file}"
+        print_stderr(f"next       with this in {default_file}: {command}, with the same --address")
     print(scaffold.text, end="", flush=True)
 
 

@@ -21,7 +21,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import Address, confirm_removal, print_stderr
+from lmray.cli.output import Address, clean_stdout, confirm_removal, print_stderr
 from lmray.errors import ConfigError
 from lmray.units import human_bytes
 
@@ -29,6 +29,8 @@ CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
 """The question that the client's user has answered with yes."""
 OUTPUTS_VARIABLE = "LMRAY_OUTPUTS"
 """The files that the client expects back, as a JSON list of names."""
+JOB_PATH_VARIABLE = "LMRAY_JOB_PATH"
+"""The path by which a generated file finds the client's job file; see `find_path_from_stdout`."""
 MODEL_FILES = ("config.json", "adapter_config.json")
 StoreAddress = Annotated[
     str | None,
@@ -61,6 +63,10 @@ class Paths:
     """Too large to travel, so they are paths on the cluster."""
     models: tuple[str, ...] = ()
     """Names of models or artifacts, or folders. A folder does not travel either."""
+    job: str | None = None
+    """A job file. It is read here with its `overrides`, and travels as with `lmray submit --upload`."""
+    writes_job: bool = False
+    """Whether the command prints a job file, which must name the inputs as this machine does."""
 
 
 @dataclass
@@ -69,6 +75,11 @@ class Transfer:
 
     inputs: dict[str, Path] = field(default_factory=dict)
     outputs: dict[str, Path] = field(default_factory=dict)
+    contents: dict[str, bytes] = field(default_factory=dict)
+    """Inputs that are no file of this machine."""
+    variables: dict[str, str] = field(default_factory=dict)
+    local_names: dict[str, str] = field(default_factory=dict)
+    """What the command's stdout should call an input, by its name on the cluster."""
 
 
 def add_address(function: Callable[..., None], paths: Paths | None = None) -> Callable[..., None]:
@@ -173,7 +184,11 @@ def call_on_cluster(arguments: Sequence[str], address: str | None, transfer: Tra
         if address is not None:
             print_stderr(f"note: this ran on the cluster, with its files and store; a hint needs `--address {address}`")
         raise typer.Exit(reply["exit_code"])
-    return reply["stdout"]
+
+    stdout = reply["stdout"]
+    for name in sorted(transfer.local_names, key=len, reverse=True):  # one name may end with another
+        stdout = stdout.replace(name, transfer.local_names[name])
+    return stdout
 
 
 def _execute(
@@ -181,10 +196,10 @@ def _execute(
 ) -> dict[str, Any]:
     from lmray.on_ray.jobs.command import execute_command
 
-    variables = {OUTPUTS_VARIABLE: json.dumps(list(transfer.outputs))}
+    variables = {OUTPUTS_VARIABLE: json.dumps(list(transfer.outputs)), **transfer.variables}
     if confirmed is not None:
         variables[CONFIRMED_VARIABLE] = confirmed
-    if not transfer.inputs and not transfer.outputs:
+    if not (transfer.inputs or transfer.contents or transfer.outputs):
         return execute_command(arguments, address, show=print_stderr, variables=variables)
 
     with tempfile.TemporaryDirectory() as folder:
@@ -193,6 +208,9 @@ def _execute(
         for name, path in transfer.inputs.items():
             Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(path, Path(folder, name))
+        for name, content in transfer.contents.items():
+            Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
+            Path(folder, name).write_bytes(content)
         return execute_command(arguments, address, show=print_stderr, working_dir=Path(folder), variables=variables)
 
 
@@ -217,6 +235,11 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
             placed[name] = _add_input(str(values[name]), transfer)
     if transfer.inputs:
         _check_size(transfer)
+    if not paths.writes_job:
+        transfer.local_names.clear()
+
+    if paths.job is not None:
+        placed[paths.job] = _add_job(Path(values[paths.job]), placed.pop("overrides", None) or (), transfer)
 
     for name in paths.fetched:
         if values[name] is not None:
@@ -224,6 +247,38 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
             transfer.outputs[path.name] = path
             placed[name] = path.name
     return placed
+
+
+def _add_job(file: Path, overrides: Sequence[str], transfer: Transfer) -> str:
+    """Adds the job in `file` to `transfer`, with its data and plug-ins. Returns its file's name on the cluster."""
+    from lmray.job import load
+    from lmray.launcher.input_files import collect_job_files, format_job
+    from lmray.launcher.job_files import JOB_FILE
+    from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
+    from lmray.on_ray.jobs.data_upload import plan_upload
+
+    with clean_stdout(True):  # a plug-in may print when it is imported
+        job = load(file, *overrides)
+    for name, source in collect_job_files(job).files.items():
+        transfer.contents[name] = source.read_bytes() if isinstance(source, Path) else source
+
+    try:
+        job, uploads = plan_upload(job)
+        transfer.inputs |= uploads
+    except ConfigError as error:  # such a job is submitted without --upload, from a folder that the cluster shares
+        job = make_paths_absolute(job, folder=Path.cwd())
+        print_stderr(f"note: the cluster must see the job's data under this machine's paths: {error.found}")
+    transfer.contents[JOB_FILE] = format_job(job).encode()
+    transfer.variables[JOB_PATH_VARIABLE] = find_path_from_stdout(file)
+    return JOB_FILE
+
+
+def find_path_from_stdout(file: Path) -> str:
+    """The path of `file` from the folder of the file that stdout goes to, as `extends` needs it; else absolute."""
+    target = Path("/proc/self/fd/1").resolve()
+    if target.is_file():
+        return os.path.relpath(file.resolve(), target.parent)
+    return str(file.resolve())
 
 
 def check_cluster_path(where: str, text: str) -> None:
@@ -258,6 +313,7 @@ def _add_input(text: str, transfer: Transfer) -> str:
 
     for file in files:
         transfer.inputs[_to_inner_name(os.path.relpath(file))] = file
+    transfer.local_names[_to_inner_name(text)] = os.path.normpath(text)
     return _to_inner_name(text)
 
 

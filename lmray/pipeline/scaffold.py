@@ -26,7 +26,6 @@ from lmray.models.pooling.spec import require_pooling_task
 from lmray.models.rope import get_max_positions
 from lmray.recipes.base import RecipeInput
 from lmray.recipes.document_qa import DocumentQa
-from lmray.resources.hardware import get_local_machine
 from lmray.train.scaffold import (
     SAMPLE_SIZE,
     TEMPLATE,
@@ -57,7 +56,7 @@ recipe:
   max_prompts: null  # a number limits a trial to the first passages
 engine: {name: native, max_length: $engine_length}
 sampling: {n: $num_samples, temperature: 0.7, max_tokens: $max_tokens}  # `n` questions about each passage
-resources: {gpus_per_worker: $gpus}
+resources: {gpus_per_worker: auto}
 """
 LABELS = """\
 model: {source: $teacher}  # the teacher
@@ -68,7 +67,7 @@ recipe:
 filters: {max_similarity: 1.0}  # these prompts are real, so only those equal to a validation prompt are dropped
 engine: {name: native, max_length: $engine_length}
 sampling: {temperature: 0.0, max_tokens: $max_tokens}  # a completion that is cut off is dropped
-resources: {gpus_per_worker: $gpus}
+resources: {gpus_per_worker: auto}
 """
 ADAPTER = """\
 adapter: "${steps.teacher.artifact}"  # to skip training the teacher, remove this line and the step `teacher`
@@ -82,7 +81,7 @@ EVALUATE = """\
 model: $model
 targets: [{label: base}, {label: tuned, adapter: "$${steps.train.artifact}"}]
 evaluate: {tasks: [loss]}  # `lmray show tasks` lists others, which score completions
-resources: {gpus_per_worker: $gpus}
+resources: {gpus_per_worker: auto}
 """
 YIELD_GATE = """\
     gate: [synthesize.yield >= 0.1]  # fails if nearly all new rows are dropped
@@ -115,7 +114,7 @@ MAX_LABEL_TOKENS = 256
 """Maximum tokens of a label, unless labeled rows show how long they are."""
 MARGIN_TOKENS = 64
 """Allowance for a chat template, or for another tokenizer."""
-BATCH = {"rows": 2, "accumulation": 4}
+BATCH = {"rows": 2}
 """A small micro-batch, because memory cannot be planned before the rows exist."""
 
 
@@ -152,7 +151,7 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     values = {**values, **BATCH, "name": name, "packing": False}
     num_train, num_eval = _count_rows(real)
     real_data = fill_template(REAL_DATA, **values) + render_eval(values) if real else ""
-    shared = {"teacher": teacher, "gpus": values["gpus"]}
+    shared = {"teacher": teacher}
     steps = []
     drafts = dict[str, _Synthesis]()
     if inputs.documents:
@@ -189,7 +188,7 @@ def scaffold_embed_pipeline(inputs: PipelineInputs, *, model: str, teacher: str,
     """A pipeline file that trains the embedder `model` to find the passage about which `teacher` wrote a question. The
     labeled rows are the validation set. The result goes to staging: replacing an embedder takes a new index."""
     require_pooling_task(find_model(model, weights=False).folder, model, "embed")
-    shared = {"teacher": teacher, "gpus": int(get_local_machine().gpus > 0)}
+    shared = {"teacher": teacher}
     draft = _draft_questions(inputs.documents, _find_teacher(teacher), shared)
     labeled = [map_source(DataSource(source=source, **inputs.options)) for source in inputs.labeled]
     real = [format_source(keep_positives(source)) for source in labeled]
@@ -236,7 +235,7 @@ def _find_teacher(teacher: str) -> ResolvedModel:
 def _make_default_values(model: str) -> dict[str, Any]:
     """The values of a `DataDraft` if there are no labeled rows."""
     template = {} if has_template(find_model(model, weights=False).folder) else {"chat_template": TEMPLATE}
-    values = {"model": {"source": model, **template}, "gpus": int(get_local_machine().gpus > 0), "method": "sft"}
+    values = {"model": {"source": model, **template}, "method": "sft"}
     return values | {"sources": [], "held_out": [], "split": None, "by_prompt": False, "max_length": 0}
 
 

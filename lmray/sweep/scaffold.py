@@ -19,6 +19,7 @@ from lmray.metrics.names import get_metric
 from lmray.models.loading.load import load_config
 from lmray.models.loading.source import find_job_model
 from lmray.resources.hardware import get_local_machine
+from lmray.scheduling.queue import NodeSpec
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
@@ -33,6 +34,7 @@ NUM_PRUNING_TRIALS = 12
 NUM_DENSE_TRIALS = 5
 """Before pruning. On published grids, `staged` is then within 0.5 % of the best loss: less than any pruning costs."""
 MAX_TRIALS = 64
+MAX_CONCURRENT_TRIALS = NUM_TRIALS // 2
 LORA_RATES = (1e-4, 4e-3)
 RANKS = (4, 8, 16, 32, 64, 128)
 SIZES = (0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
@@ -45,9 +47,17 @@ Line = tuple[str, Any, str]
 
 
 def scaffold_sweep(
-    job: TrainJob, path: str, *, name: str | None, prune: bool, budget: str | None, time: Callable[[TrainJob], float]
+    job: TrainJob,
+    path: str,
+    *,
+    name: str | None,
+    prune: bool,
+    budget: str | None,
+    time: Callable[[TrainJob], float],
+    nodes: Sequence[NodeSpec] = (),
 ) -> Scaffold:
-    """The sweep over `job`, which it finds at `path`. `time` estimates a job's seconds. Raises ConfigError."""
+    """The sweep over `job`, which it finds at `path`. `time` estimates a job's seconds. `nodes` are those of the
+    cluster to run on, instead of this machine. Raises ConfigError."""
     changes = _list_changes(job, prune=prune)
     sizes = []
     if prune:
@@ -55,7 +65,7 @@ def scaffold_sweep(
         sizes = _select_feasible(_apply_changes(job, changes), SIZE, sorted({*SIZES, own_size}))
         changes = _list_changes(job, prune=True, remaining=min(sizes, key=lambda size: abs(size - own_size)))
     job = _apply_changes(job, changes)
-    workers = _count_workers(job)
+    workers, workers_reason = _choose_concurrency(job, nodes)
     tunes_first = prune and isinstance(job.method, Prune) and job.method.slices
     default = NUM_TRIALS
     if prune:
@@ -72,7 +82,8 @@ def scaffold_sweep(
             if tunes_first:
                 found += f", and {human_seconds(pruning_s)} of pruning and recovery"
             raise ConfigError("--budget", found, hint="raise it, or lower the job's `train.max_steps`")
-        findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} here, {workers} at a time")
+        place = "on the cluster" if nodes else "here"
+        findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} {place}, {workers} at a time")
     objectives = get_default_objectives(job) | ({"model.parameters": "min"} if prune else {})
     stages = "the rate, then the rank"
     baseline = "its own values are the first trial, the baseline"
@@ -94,14 +105,16 @@ def scaffold_sweep(
         ("search", {"name": "staged", "num_trials": count}, stages),
         *phases,
         ("scheduler", {"name": "asha", "grace_steps": max(2, count_steps(job) // 4)}, "at 1/4 and 1/2 of the steps"),
-        ("max_concurrent_trials", workers, "what this machine holds; raise it on a cluster"),
+        ("max_concurrent_trials", workers, workers_reason),
         ("confirm_seeds", 0, "2 repeats the finalists with two more seeds: up to six more runs"),
         *([("time_budget_s", seconds, "then running trials are saved, and the best is picked")] if seconds else []),
     ]
     return Scaffold(_render(lines), tuple(findings))
 
 
-def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: Sequence[str]) -> Scaffold:
+def scaffold_compression(
+    job: TrainJob, path: str, *, name: str | None, bases: Sequence[str], nodes: Sequence[NodeSpec] = ()
+) -> Scaffold:
     """The grid over quantization, the smaller base models `bases` and the pruning ratio of `job`, at `path`."""
     prunes = job.method.prunes or _can_prune(job)
     changes = _list_changes(job, prune=prunes, remaining=1.0, bases=bases)
@@ -141,7 +154,7 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
         ("objectives", {metric: get_metric(metric).better, "model.bytes": "min"}, "of each model as it is saved"),
         ("pick", "tied", "the smallest that is shown to be within `pick.margin` of the best"),
         ("scheduler", "none", "quantization shows only at the end"),
-        ("max_concurrent_trials", _count_workers(job), "what this machine holds; raise it on a cluster"),
+        ("max_concurrent_trials", *_choose_concurrency(job, nodes)),
     ]
     return Scaffold(_render(lines), tuple(findings))
 
@@ -278,12 +291,18 @@ def _list_space(job: TrainJob, sizes: Sequence[float]) -> list[Line]:
     return space
 
 
-def _count_workers(job: TrainJob) -> int:
-    machine = get_local_machine()
-    resources = job.resources
-    if resources.num_gpus:
-        return max(1, int(machine.gpus / resources.num_gpus / resources.workers.max))
-    return 2
+def _choose_concurrency(job: TrainJob, nodes: Sequence[NodeSpec]) -> tuple[int, str]:
+    """The trials that run at a time on a cluster's `nodes`, or without any on this machine, and the reason."""
+    request = job.request_resources()
+    if not nodes:
+        count = int(get_local_machine().gpus / request.gpus / request.max_workers) if request.gpus else 2
+        return max(1, count), "what this machine holds; raise it on a cluster"
+
+    # On CPUs, two workers share a node, as they do on one machine.
+    counts = [request.count_workers(node) for node in nodes]
+    num_workers = sum(count if request.gpus else min(2, count) for count in counts)
+    count = min(MAX_CONCURRENT_TRIALS, max(1, num_workers // request.max_workers))
+    return count, f"what the cluster holds, up to {MAX_CONCURRENT_TRIALS}: later trials learn from earlier ones"
 
 
 def _parse_budget(budget: str | None, default: int) -> tuple[int, float | None]:

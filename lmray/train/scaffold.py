@@ -1,4 +1,4 @@
-"""Generates the training job of `lmray new`, with settings derived from the user's data and this machine."""
+"""Generates the training job of `lmray new`, with settings derived from the user's data. It runs on any hardware."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count, islice
 from pathlib import Path
 from typing import Any
@@ -32,7 +34,7 @@ from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, EvalData, PromptSource
 from lmray.data.tokenization.tokenize import tokenize_all
-from lmray.errors import ConfigError
+from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.task_choice import choose_tasks
 from lmray.job import TrainJob, decode_job
 from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_eval_split, choose_hyperparameters
@@ -41,7 +43,7 @@ from lmray.models.loading.load import has_template, load_config, load_tokenizer,
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import get_max_positions
 from lmray.models.vision.processor import IMAGE_PROCESSOR_FILE
-from lmray.resources.hardware import get_local_machine, measure_flops
+from lmray.resources.hardware import Machine, get_local_machine, measure_flops
 from lmray.storage.files import read_json
 from lmray.storage.store import run_folder
 from lmray.train.planning.data_facts import describe_images, describe_unread
@@ -76,14 +78,14 @@ TRAIN = """\
 method: $method
 adapter: {name: lora, r: 16, lora_alpha: 32, target_modules: all-linear}
 train:
-  per_device_train_batch_size: $rows  # on out-of-memory (OOM), halve this and double the next
-  gradient_accumulation_steps: $accumulation
+  global_batch_size: $batch_size  # sequences in a step, with any number of workers
+  per_device_train_batch_size: $rows  # at most; on out-of-memory (OOM), halve this
 """
 EVALUATE = """\
 evaluate: $evaluate  # base against tuned; see `lmray show tasks`
 """
 TAIL = """\
-resources: {gpus_per_worker: $gpus}
+resources: {gpus_per_worker: auto, on_oom: halve}  # a GPU if the machine or cluster that runs this has one
 output: {artifact: $name}  # the name under which the result is registered and served
 """
 SAMPLE_SIZE = 1000
@@ -119,32 +121,58 @@ def scaffold_train_job(
     name: str,
     vision_model: str | None = None,
     generate: bool = True,
+    machines: Sequence[Machine] = (),
     **options: Any,
 ) -> Scaffold:
     """A job file that trains `model` on `sources`, or `vision_model` if they have images. It is named `name`, with a
     number appended if another run has that name. With `generate=False`, a table of labels becomes decisions. `options`
-    are the sources' reader fields. Raises DataError for unusable data and ArtifactError for an unusable model."""
+    are the sources' reader fields. `machines` are a cluster's nodes with their speed, to plan for instead of this
+    machine. Raises DataError for unusable data and ArtifactError for an unusable model."""
     if vision_model is not None and any(has_images(source, **options) for source in sources):
         model = vision_model
-    draft = draft_data(sources, model, decides=not generate, **options)
-    machine = get_local_machine()
-    values = draft.values | {"name": name, "rows": BATCH_SIZE, "accumulation": 1}
-    first = _decode(values, None)
+    place = "on the cluster" if machines else "here"
+    machines = machines or (get_local_machine(),)
+    on_gpu = any(machine.gpus for machine in machines)
+    draft = draft_data(sources, model, decides=not generate, on_gpu=on_gpu, **options)
+    values = draft.values | {"name": name, "rows": BATCH_SIZE}
+    first = _decode(values, None).changed({"resources.gpus_per_worker": int(on_gpu)})
     prepared = prepare_training(first)
-    plan = make_plan(first, prepared)
-    estimates = preflight(first, plan, (machine,), flops_per_s=measure_flops(plan.dtype, plan.device), disk=False)
-    values |= choose_schedule(plan.data["rows"], estimates.max_micro_batch, on_gpu=machine.gpus > 0)
+    plan = make_plan(first, prepared, machines=machines)
     chosen = choose_hyperparameters(plan.data["rows"], plan.data["eval_examples"])
-    final_plan = _plan_with_free_name(values, chosen, prepared)
-    summary = _summarize(final_plan, estimates, chosen, time_scale=final_plan.flops["total"] / plan.flops["total"])
-    return Scaffold(_render_file(values | {"name": final_plan.name}, chosen), (*draft.notes, *summary))
+
+    speeds = [machine.flops_per_s[plan.dtype] for machine in machines if plan.dtype in machine.flops_per_s]
+    flops_per_s = min(speeds) if speeds else measure_flops(plan.dtype, plan.device)
+    estimate = partial(preflight, machines=machines, flops_per_s=flops_per_s, disk=False)
+    with suppress(CapacityError):  # reported below
+        values["rows"] = _choose_micro_batch(estimate(first, plan).max_micro_batch, on_gpu=on_gpu)
+
+    job, plan = _plan_with_free_name(values, chosen, prepared, machines)
+    summary = _summarize(plan, chosen)
+    try:
+        estimates = estimate(job.model_copy(update={"resources": first.resources}), plan)
+        summary += _describe_estimates(estimates, chosen, place)
+    except CapacityError as error:  # the file may be meant for larger machines, or for more workers
+        summary.append(f"warning    one worker cannot train this {place}: {error.found}; {error.hint}")
+        summary.append("           `lmray check FILE resources.workers=8 --address URL` plans it for a cluster")
+    summary += [f"warning    {line}" for line in plan.warnings]
+    return Scaffold(_render_file(values | {"name": plan.name}, chosen), (*draft.notes, *summary))
 
 
-def draft_data(sources: Sequence[str], model: str, *, decides: bool = False, **options: Any) -> DataDraft:
+def _choose_micro_batch(max_micro_batch: int | None, *, on_gpu: bool) -> int:
+    """As many sequences as fit, since the file may run on a GPU. `max_micro_batch` is None if the memory is unknown."""
+    if max_micro_batch is None:
+        return BATCH_SIZE
+    if not on_gpu and max_micro_batch > 2:  # other programs need host memory too, and a CPU gains nothing from it
+        max_micro_batch = max(2, max_micro_batch // 4)
+    return 2 ** int(math.log2(min(BATCH_SIZE, max(1, max_micro_batch))))
+
+
+def draft_data(
+    sources: Sequence[str], model: str, *, decides: bool = False, on_gpu: bool = False, **options: Any
+) -> DataDraft:
     """Reads `sources`, and chooses how `model` is trained on them; if it `decides`, a table of labels becomes
     decisions. Raises like `scaffold_train_job`."""
     found = find_model(model, weights=False)
-    on_gpu = get_local_machine().gpus > 0
     takes_images = has_image_processor(found.folder)
     guesses = [guess_source(source, takes_images=takes_images, **options) for source in sources]
     specs = tuple(source for source, _ in guesses)
@@ -169,7 +197,7 @@ def draft_data(sources: Sequence[str], model: str, *, decides: bool = False, **o
     if decisions:
         notes += _describe_decisions(specs[0], can_generate=can_generate)
     section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
-    values: dict[str, Any] = {"model": section, "gpus": int(on_gpu), "sources": list(map(format_source, specs))}
+    values: dict[str, Any] = {"model": section, "sources": list(map(format_source, specs))}
     values |= {"method": "sft" if examples.has_chats else "pretrain", **choose_data_settings(examples, resolved)}
     if decisions:
         # Every validation row counts toward the temperature. Unpacked, a step has few rows, and one token of each.
@@ -314,7 +342,7 @@ def render_train_job(values: Mapping[str, Any], chosen: Hyperparameters | None, 
         fill_template(MODEL, **values),
         *(f"    - {to_inline_yaml(source)}\n" for source in values["sources"]),
         eval_section + GROUPED * is_grouped,
-        fill_template(TRAIN, **values),
+        fill_template(TRAIN, batch_size=BATCH_SIZE, **values),
         *(f"  {name}: {to_inline_yaml(getattr(chosen, name))}  # {reason}\n" for name, reason in reasons),
         fill_template(EVALUATE, **values) if evaluates and eval_section else "",
         fill_template(TAIL, **values),
@@ -351,8 +379,10 @@ def _decode(values: Mapping[str, Any], chosen: Hyperparameters | None) -> TrainJ
     return decode_job(Document("the draft", parse_value(_render_file(values, chosen), "the draft")))
 
 
-def _plan_with_free_name(values: Mapping[str, Any], chosen: Hyperparameters, prepared: PreparedTraining) -> TrainPlan:
-    """The plan of the job, with a number appended to its name if another run has it."""
+def _plan_with_free_name(
+    values: Mapping[str, Any], chosen: Hyperparameters, prepared: PreparedTraining, machines: Sequence[Machine]
+) -> tuple[TrainJob, TrainPlan]:
+    """The job and its plan, with a number appended to its name if another run has it."""
     for number in count(1):
         name = values["name"] if number == 1 else f"{values['name'][:60]}-{number}"
         job = _decode({**values, "name": name}, chosen)
@@ -360,13 +390,12 @@ def _plan_with_free_name(values: Mapping[str, Any], chosen: Hyperparameters, pre
             previous = load_stored_plan(job, prepared, run_folder(job))
         except ConfigError:
             continue
-        return make_plan(job, prepared, previous=previous)
+        return job, make_plan(job, prepared, machines=machines, previous=previous)
     raise AssertionError("unreachable")
 
 
-def _summarize(plan: TrainPlan, estimates: Preflight, chosen: Hyperparameters, *, time_scale: float) -> list[str]:
+def _summarize(plan: TrainPlan, chosen: Hyperparameters) -> list[str]:
     data = plan.data
-    times = [human_seconds(time_scale * seconds) for seconds in estimates.total_seconds]
     return [
         f"lengths    {data['tokens_median']} (median), {data['tokens_max']} (longest) tokens per example, "
         f"{data['dropped']} longer ones dropped",
@@ -374,7 +403,13 @@ def _summarize(plan: TrainPlan, estimates: Preflight, chosen: Hyperparameters, *
         *describe_unread(data["findings"]),
         f"steps      {plan.steps} in {chosen.num_train_epochs} epoch(s), {data['eval_examples']} examples held out"
         + ", with early stopping" * chosen.load_best_model_at_end,
-        f"time       about {times[1]} here, likely between {times[0]} and {times[2]}"
+    ]
+
+
+def _describe_estimates(estimates: Preflight, chosen: Hyperparameters, place: str) -> list[str]:
+    times = [human_seconds(seconds) for seconds in estimates.total_seconds]
+    return [
+        f"time       about {times[1]} {place}, likely between {times[0]} and {times[2]}"
         + "; less if it stops early" * chosen.load_best_model_at_end,
-        *(f"warning    {line}" for line in (*plan.warnings, *estimates.warnings)),
+        *(f"warning    {line}" for line in estimates.warnings),
     ]

@@ -31,7 +31,7 @@ from lmray.job.hyperparameters import MAX_EPOCHS, MIN_STEPS, choose_eval_split
 from lmray.models.loading.source import find_model
 from lmray.models.pooling.spec import PoolingSpec, require_pooling_task
 from lmray.models.shape import read_shape
-from lmray.resources.hardware import get_local_machine
+from lmray.resources.hardware import Machine, get_local_machine
 from lmray.tasks.retrieval import Retrieval
 from lmray.train.planning.data_facts import describe_unread, make_visible
 from lmray.train.planning.plan import make_plan
@@ -46,8 +46,8 @@ TRAIN = """\
 method: $method
 adapter: $adapter
 train:
-  per_device_train_batch_size: $rows  # on out-of-memory (OOM), halve this and double the next
-  gradient_accumulation_steps: $accumulation
+  global_batch_size: $batch_size  # rows in a step, with any number of workers; they are each other's negatives
+  per_device_train_batch_size: $rows  # at most; on out-of-memory (OOM), halve this
   learning_rate: $rate  # change this first: half of it, or twice as much
   num_train_epochs: $epochs
 """
@@ -74,11 +74,12 @@ def render_embed_job(
     texts_per_row: int = TRIPLET,
     instruction: str | None = None,
     ranks: bool = True,
+    machines: Sequence[Machine] = (),
 ) -> str:
     """The job for about `num_rows` rows of `sources`, without `kind` and `name`. `instruction` precedes each query;
     `ranks`: it has the task `retrieval`. Raises ArtifactError unless `model` is an embedder or a reranker."""
     found = find_model(model, weights=False)
-    on_gpu = get_local_machine().gpus > 0
+    on_gpu = any(machine.gpus for machine in machines or (get_local_machine(),))
     task = require_pooling_task(found.folder, model)
     is_large = read_shape(found.folder, dtype="float32", pooling=task).weights_bytes > MAX_FULL_BYTES
     lora = {"name": "lora", "r": 16, "lora_alpha": 32, "target_modules": "all-linear"}
@@ -95,13 +96,12 @@ def render_embed_job(
     values = {
         "model": {"source": model, "prompts": {"query": instruction}} if instruction else {"source": model},
         "name": name,
-        "gpus": int(on_gpu),
         "eval": held_out,
         "method": task,
         "adapter": lora if is_large else "full",
         "rate": 2e-4 if is_large else 5e-5,
         "rows": rows,
-        "accumulation": BATCH_SIZE // rows,
+        "batch_size": BATCH_SIZE,
         "epochs": min(MAX_EPOCHS, math.ceil(MIN_STEPS * BATCH_SIZE / num_rows)),
     }
     listed = "".join(f"    - {to_inline_yaml(source)}\n" for source in sources)
@@ -111,7 +111,9 @@ def render_embed_job(
     return fill_template(MODEL, **values) + listed + fill_template(rest + TAIL, **values)
 
 
-def scaffold_embed_job(sources: Sequence[str], *, model: str, name: str, **options: Any) -> Scaffold:
+def scaffold_embed_job(
+    sources: Sequence[str], *, model: str, name: str, machines: Sequence[Machine] = (), **options: Any
+) -> Scaffold:
     """A job file that trains the embedder or reranker `model` on `sources`, whose other fields are `options`. Raises
     DataError for unusable data and ArtifactError for an unusable model."""
     is_reranker = require_pooling_task(find_model(model, weights=False).folder, model) == "rerank"
@@ -133,13 +135,14 @@ def scaffold_embed_job(sources: Sequence[str], *, model: str, name: str, **optio
         texts_per_row=max(_count_texts(row, is_reranker=is_reranker) for row in sample_evenly(rows, 100)),
         instruction=None if is_reranker else instruction,  # FlagEmbedding gives it only to rerankers that generate
         ranks=ranks,
+        machines=machines,
     )
     text = fill_template(HEAD, name=name) + job
 
     decoded = decode_job(Document("the draft", parse_value(text, "the draft")))
     prepared = prepare_training(decoded)
     assert prepared.encoder is not None
-    plan = make_plan(decoded, prepared)
+    plan = make_plan(decoded, prepared, machines=machines)
     notes = [
         *_describe_sources(specs, prepared.examples, has_prompt=bool(decoded.model.prompts)),
         *_describe_example(prepared.examples.train[0], prepared.encoder.spec),

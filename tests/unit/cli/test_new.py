@@ -94,7 +94,8 @@ def test_generated_train_job_passes_check(cli, tiny_model, name):
     checked = cli("check", written(result))
     assert checked.code == 0, checked.err + result.out
     warnings = [line for line in checked.out.splitlines() if line.startswith("warning ")]
-    assert all("prompt that also occurs in training" in line for line in warnings)  # all rows are identical
+    expected = ("prompt that also occurs in training", "too few to learn")  # the rows are few, and identical
+    assert all(any(text in line for text in expected) for line in warnings)
 
 
 def test_a_column_of_labels_becomes_decisions_unless_they_are_to_be_generated(cli, tiny_model):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import chdir
+from contextlib import chdir, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +16,8 @@ from lmray.audit.log import AuditLog, record
 from lmray.cli import on_cluster
 from lmray.context import Result
 from lmray.on_ray.jobs import command
+from lmray.resources.hardware import Machine
+from lmray.scheduling import queue
 from lmray.storage.store import open_store
 from tests.architecture.cli_page import walk_commands
 
@@ -205,9 +207,7 @@ def test_an_evaluation_is_submitted_with_the_data_that_was_sent(cli, cluster, mo
 
 
 @pytest.mark.parametrize("has_gpus", [False, True])
-def test_a_new_endpoint_has_the_clusters_address(
-    cli, cluster, monkeypatch, tiny_model, has_gpus
-):
+def test_a_new_endpoint_has_the_clusters_address(cli, cluster, monkeypatch, tiny_model, has_gpus):
     monkeypatch.setattr("lmray.on_ray.jobs.command.has_gpus", lambda: has_gpus)
     monkeypatch.setattr("lmray.on_ray.jobs.command.find_serve_address", lambda name: ("127.0.0.1", 9000, f"/{name}"))
     cli("artifacts", "add", tiny_model, "--name", "faq", "--address", URL)
@@ -239,3 +239,32 @@ def test_every_prefix_of_a_log_gives_a_prefix_of_its_messages():
         messages, reply = command.parse_log(log[:end], "id-1")
         assert messages == ["first", "", "last"][: len(messages)]
         assert reply in (None, {"stdout": "id-1 {\n"})
+
+
+@pytest.fixture
+def gpu_nodes(monkeypatch):
+    """The cluster has a node of eight GPUs."""
+    machine = Machine("node", 96, 8, 1000 * 2**30, 80 * 2**30, flops_per_s={"float32": 1e13})
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setattr("lmray.on_ray.cluster.connect_ray", lambda **_: nullcontext())
+    monkeypatch.setattr("lmray.on_ray.cluster.read_cluster", lambda: queue.Cluster((queue.NodeSpec(96, 8),)))
+    monkeypatch.setattr("lmray.on_ray.resources.survey_machines", lambda resources, speed_in: (machine,))
+
+
+def test_files_are_written_and_checked_for_the_cluster_and_name_this_machines_paths(
+    cli, cluster, gpu_nodes, tiny_model
+):
+    rows = "".join(f"question {number},answer {number}\n" for number in range(40))
+    Path("../faq.csv").write_text(f"question,answer\n{rows}")
+    job = cli("new", "train", "../faq.csv", "--model", tiny_model, "--address", URL)
+    assert job.code == 0 and "on the cluster" in job.err, job.err
+    assert yaml.safe_load(job.out)["data"]["train"][0]["source"] == "../faq.csv"
+    Path("job.yaml").write_text(job.out)
+
+    checked = cli("check", "job.yaml", "resources.workers=8", "--json", "--address", URL)
+    assert checked.code == 0, checked.err
+    plan = json.loads(checked.out)
+    assert (plan["device"], plan["rows_per_step"], plan["sharding"]["name"]) == ("cuda", 8, "ddp")
+
+    sweep = yaml.safe_load(cli("new", "sweep", "job.yaml", "--address", URL).out)
+    assert sweep["max_concurrent_trials"] == 4 and sweep["job"]["extends"].endswith("laptop/project/job.yaml")
