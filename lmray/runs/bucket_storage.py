@@ -83,9 +83,9 @@ class BucketRunStorage:
                 self._lease = previous
 
     @contextmanager
-    def syncing_up(self, retry: Retry, *, attempt: str | None = None) -> Iterator[None]:
+    def syncing_up(self, retry: Retry, *, attempt: str | None = None, weights: bool = True) -> Iterator[None]:
         attempt = attempt or secrets.token_hex(8)
-        self._with_retry("reading", lambda: self._mirror.pull(attempt=attempt), retry)
+        self._with_retry("reading", lambda: self._mirror.pull(attempt=attempt, weights=weights), retry)
         stop_action = f"reading {self.location}/{STOP_FILE}"
         with (  # two threads: a slow or failing upload must not delay a stop request
             _PeriodicSync(lambda: self._mirror.push(background=True), log=retry.log, action=f"writing {self.location}"),
@@ -184,7 +184,7 @@ class BucketRunStorage:
                 return self.checkpoints.fetch_file(checkpoint, file)
         if name.startswith("checkpoint-"):
             return self.checkpoints.fetch_all(name)
-        self._mirror.pull(subfolder=f"{name}/")
+        self._mirror.pull(subfolder=f"{name}/", weights=True)
         return self.folder / name
 
     def remove_old_checkpoints(self) -> None:

@@ -20,11 +20,12 @@ from typing import Any
 import numpy as np
 from pydantic_core import from_json
 
+from lmray.runs.event_segments import EVENTS, combine_stamps, read_event_log
 from lmray.runs.listing import RUNS_FOLDER, SUMMARY_FILES, is_run_name, is_running, parse_file, parse_last_event
 from lmray.storage.listings import PacedListing
 from lmray.storage.store import MAX_CONCURRENT_READS, Store
 
-FILES = (*SUMMARY_FILES, "events.jsonl")
+FILES = (*SUMMARY_FILES, EVENTS)
 IDLE_AFTER_S = 24 * 3600
 """A run that has not written for this long is taken for not running, without a look at its locks."""
 NUM_LATEST = 50
@@ -118,7 +119,7 @@ class RunIndex:
 
     def _check(self, path: str) -> _Entry | None:
         """One request for a run that has ended and is unchanged."""
-        files = self._store.scan(f"{RUNS_FOLDER}/{path}").stamps
+        files = combine_stamps(self._store.scan(f"{RUNS_FOLDER}/{path}").stamps)
         if not files:
             return None
 
@@ -132,10 +133,12 @@ class RunIndex:
         def read(name: str) -> bytes:
             if stamps[FILES.index(name)] is None:
                 return b""
+            if name == EVENTS:
+                return read_event_log(self._store, f"{RUNS_FOLDER}/{path}")
             return self._store.get(f"{RUNS_FOLDER}/{path}/{name}") or b""
 
         job, result, diverged = (parse_file(name, read(name)) for name in SUMMARY_FILES)
-        event = {} if result else parse_last_event(read("events.jsonl"))
+        event = {} if result else parse_last_event(read(EVENTS))
         metrics = select_finite(result.get("metrics") or {key: value for key, value in event.items() if "." in key})
         step = metrics.get("train.steps", event.get("step"))
         settings = dict(flatten(job))
@@ -154,11 +157,11 @@ class RunIndex:
     def read_curves(self, path: str) -> Mapping[str, Curve]:
         """The curve of each metric, with at most MAX_POINTS steps and values. Each value is the mean of the steps since
         the one before."""
-        key = f"{RUNS_FOLDER}/{path}/events.jsonl"
-        return self._read_curves(key, self._store.stamp(key))
+        folder = f"{RUNS_FOLDER}/{path}"
+        return self._read_curves(folder, combine_stamps(self._store.scan(folder).stamps).get(EVENTS))
 
-    def _parse_curves(self, key: str, stamp: object) -> Mapping[str, Curve]:
-        events = _parse_events(self._store.get(key) or b"")
+    def _parse_curves(self, folder: str, stamp: object) -> Mapping[str, Curve]:
+        events = _parse_events(read_event_log(self._store, folder))
         names = sorted(name for name in set[str]().union(*events) if "." in name)
         return {name: _downsample(events, name) for name in names}
 

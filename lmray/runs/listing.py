@@ -7,6 +7,7 @@ import shutil
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,11 +16,12 @@ from typing import Any
 import yaml
 
 from lmray.errors import ArtifactError, CapacityError, did_you_mean
+from lmray.runs.event_segments import EVENTS, read_event_log, select_segments
 from lmray.runs.lease import RELEASED, TTL_S
 from lmray.runs.storage import make_run_storage
 from lmray.storage.file_store import FileStore
 from lmray.storage.files import WRITER_LOCK, write_lock
-from lmray.storage.store import Store, read_all
+from lmray.storage.store import MAX_CONCURRENT_READS, Store, read_all
 
 RUNS_FOLDER = "runs"
 LOCKS = (".lock", WRITER_LOCK)
@@ -53,7 +55,10 @@ def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSumma
     sizes = store.sizes(RUNS_FOLDER if len(names) != 1 else f"{RUNS_FOLDER}/{names[0]}")
     documents = read_all(store, [key for name in names for key in _keys(name, *SUMMARY_FILES) if key in sizes])
     unfinished = [name for name in names if f"{RUNS_FOLDER}/{name}/result.json" not in documents]
-    documents |= read_all(store, [key for name in unfinished for key in _keys(name, "events.jsonl") if key in sizes])
+    logs = [key for name in unfinished for key in _keys(name, EVENTS) if key in sizes]
+    with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
+        contents = pool.map(lambda key: read_event_log(store, key.rpartition("/")[0]), logs)
+        documents.update(zip(logs, contents, strict=True))
 
     sizes_by_run = defaultdict[str, dict[str, int]](dict)
     for key, size in sizes.items():
@@ -109,7 +114,8 @@ def _keys(name: str, *files: str) -> list[str]:
 
 def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Mapping[str, bytes]) -> RunSummary:
     job, result, diverged = (parse_file(key, documents.get(key, b"")) for key in _keys(name, *SUMMARY_FILES))
-    event = parse_last_event(documents.get(f"{RUNS_FOLDER}/{name}/events.jsonl", b""))
+    log = f"{RUNS_FOLDER}/{name}/{EVENTS}"
+    event = parse_last_event(documents.get(log, b""))
     metrics = result.get("metrics") or {key: value for key, value in event.items() if "." in key}
     if result.get("status"):
         state = result["status"]
@@ -118,7 +124,8 @@ def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Map
     else:
         state = "failed" if diverged else "unfinished"
     step = metrics.get("train.steps", event.get("step"))
-    stamps = [store.stamp(key) for key in _keys(name, "result.json", "events.jsonl", "job.yaml") if key in sizes]
+    written_last = [*_keys(name, "result.json", "job.yaml"), *select_segments(log, sizes)[-1:]]
+    stamps = [store.stamp(key) for key in written_last if key in sizes]
     return RunSummary(
         name=name,
         kind=job.get("kind", ""),

@@ -31,7 +31,7 @@ class RunStorage(Protocol):
     """True if all machines see `folder` itself."""
 
     def pull(self) -> None:
-        """Syncs `folder` from the store, except for checkpoints. Call it before reading the folder."""
+        """Syncs `folder` from the store, except for checkpoints and weights. Call it before reading the folder."""
         ...
 
     def exists(self) -> bool:
@@ -50,9 +50,12 @@ class RunStorage(Protocol):
         """Like `lmray.storage.files.write_lock`, across all machines."""
         ...
 
-    def syncing_up(self, retry: Retry, *, attempt: str | None = None) -> AbstractContextManager[None]:
+    def syncing_up(
+        self, retry: Retry, *, attempt: str | None = None, weights: bool = True
+    ) -> AbstractContextManager[None]:
         """Uploads files written to `folder` in the background, and all remaining ones on exit. `attempt` is shared by
-        all processes that work on the run together."""
+        all processes that work on the run together. It pulls first, and with `weights` also those that a worker needs
+        to resume; a process that only writes records does without."""
         ...
 
     def syncing_down(self) -> AbstractContextManager[None]:
@@ -134,7 +137,9 @@ class FolderRunStorage:
     def write_lock(self, *, lock_name: str = ".lock", wait_s: float = 0) -> AbstractContextManager[None]:
         return write_lock(self.folder, lock_name=lock_name, wait_s=wait_s)
 
-    def syncing_up(self, retry: Retry, *, attempt: str | None = None) -> AbstractContextManager[None]:
+    def syncing_up(
+        self, retry: Retry, *, attempt: str | None = None, weights: bool = True
+    ) -> AbstractContextManager[None]:
         return nullcontext()
 
     def syncing_down(self) -> AbstractContextManager[None]:

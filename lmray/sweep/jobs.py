@@ -14,6 +14,8 @@ from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
 from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS
 from lmray.resources.spec import ONE_WORKER
 from lmray.runs.archive import RESTART_HINT
+from lmray.runs.storage import make_run_storage
+from lmray.storage.store import open_store
 from lmray.sweep.comparability import check_comparable
 from lmray.sweep.feasibility import check_feasible
 from lmray.sweep.inputs import InputGuard, check_same_inputs, select_planned
@@ -144,3 +146,19 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
         evaluate=job.evaluate.model_copy(update={"tasks": tasks, "engine": None}),
         resources=job.resources.model_copy(update={"workers": ONE_WORKER}),
     )
+
+
+def localize_timing_job(job: EvaluateJob) -> EvaluateJob:
+    """Fetches the weights that a job of `make_timing_job` measures, and returns the job with this node's path of them.
+    The driver's mirror of a bucket, which the job names, has no weights."""
+    (target,) = job.targets
+    result = Path(target.adapter or job.model.source)
+    place = "/".join(result.parent.parts[-4:])  # runs/SWEEP/trials/ID
+    storage = make_run_storage(open_store(job.storage), place)
+    if storage.is_shared:
+        return job
+
+    folder = str(storage.localize(storage.folder / result.name))
+    if target.adapter is not None:
+        return job.model_copy(update={"targets": (target.model_copy(update={"adapter": folder}),)})
+    return job.model_copy(update={"model": job.model.model_copy(update={"source": folder})})

@@ -13,6 +13,7 @@ from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import DataError
 from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
+from lmray.runs.event_segments import EVENTS, combine_stamps, read_event_log
 from lmray.runs.index import flatten, select_finite
 from lmray.runs.listing import RUNS_FOLDER
 from lmray.storage.file_store import FileStore
@@ -23,7 +24,7 @@ from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
 from lmray.sweep.uncertainty import compare_trials, get_margin
-from lmray.sweep.weights import REMOVED_FILE, describe_drift, find_weights, has_weights
+from lmray.sweep.weights import REMOVED_FILE, describe_drift, find_weights, has_weights, locate_result
 from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, VALIDATION
 
 JOB_FILE = "job.yaml"
@@ -32,7 +33,7 @@ OUTCOME_FILES = (
     *(EXAMPLE_LOSSES, EXAMPLE_METRICS, SCORES_FILE, VALIDATION),
 )
 """The files of a trial on which its comparison with the others depends."""
-PROGRESS_FILES = (TRIAL_FILE, "events.jsonl", REMOVED_FILE)
+PROGRESS_FILES = (TRIAL_FILE, EVENTS, REMOVED_FILE)
 Stamps = Mapping[str, tuple[int | str, ...]]
 """The stamps of a sweep's files, by their paths in its folder."""
 
@@ -48,7 +49,7 @@ class SweepFollower:
         self._folder = store.root / self._prefix
         self._scratch = None
         if not isinstance(store, FileStore):
-            # Not the mirror: a pull would fetch the trials' weights, and a trial on this machine may be writing to it.
+            # Not the mirror: a trial on this machine may be writing to it.
             self._scratch = tempfile.TemporaryDirectory(prefix="lmray-sweep-")
             self._folder = Path(self._scratch.name, name)
         self._stamps: Stamps = {}
@@ -77,13 +78,19 @@ class SweepFollower:
         own = self._store.scan(self._prefix).stamps
         stamps = {name: own[name] for name in (JOB_FILE, RESULT_FILE) if name in own}
         for folder, entries in zip(folders, scans, strict=True):
-            for name in entries.stamps.keys() & {*OUTCOME_FILES, *PROGRESS_FILES}:
-                stamps[f"{folder}/{name}"] = entries.stamps[name]
+            files = combine_stamps(entries.stamps)
+            for name in files.keys() & {*OUTCOME_FILES, *PROGRESS_FILES}:
+                stamps[f"{folder}/{name}"] = files[name]
         return stamps
 
     def _download_changes(self, stamps: Stamps) -> None:
         def download(path: str) -> None:
-            self._store.fetch(f"{self._prefix}/{path}", self._folder / path)
+            folder, _, name = path.rpartition("/")
+            if name == EVENTS:
+                (self._folder / folder).mkdir(parents=True, exist_ok=True)
+                (self._folder / path).write_bytes(read_event_log(self._store, f"{self._prefix}/{folder}"))
+            else:
+                self._store.fetch(f"{self._prefix}/{path}", self._folder / path)
 
         for path in self._stamps.keys() - stamps.keys():
             (self._folder / path).unlink(missing_ok=True)
@@ -159,7 +166,7 @@ def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
     if trial is None or trial.details is None:
         raise DataError(f"trial `{trial_id}`", "has no result", allowed="a finished trial")
 
-    # The store is asked too: a running sweep may have begun to remove the weights while they were downloaded.
+    # The store is asked too: a running sweep may have begun to remove the weights since the trial was read.
     place = f"{RUNS_FOLDER}/{folder.name}/trials"
     run = find_weights(folder, trial)
     if run is None or registry.store.get(f"{place}/{run.id}/{REMOVED_FILE}") is not None:
@@ -179,7 +186,7 @@ def register_trial(job: SweepJob, trial: Trial, registry: Artifacts) -> Artifact
     assert output is not None and details is not None
     return registry.register(
         output.artifact,
-        Path(details[details["kind"]]),
+        locate_result(registry.store, trial),
         metrics={name: value for name, value in trial.metrics.items() if not name.startswith("run.")},
         kind=details["kind"],
         base=output.extend_base(details["base"]),

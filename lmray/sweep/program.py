@@ -217,7 +217,7 @@ def _measure_speed(
         metrics = dict(result.metrics)
         metrics.pop("run.seconds", None)  # the evaluation's duration would replace the trial's own
         storage = trial_store.get_storage(trial.id)
-        with storage.syncing_up(Retry()):
+        with storage.syncing_up(Retry(), weights=False):
             write_json(storage.folder / TIMED_METRICS_FILE, metrics)
 
 

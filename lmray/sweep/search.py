@@ -101,7 +101,7 @@ class SearchState:
             return None
         if trial.is_open or is_awaiting_promotion(self.job, trial):
             storage = self._trials.get_storage(trial.id)
-            with storage.syncing_up(Retry()):
+            with storage.syncing_up(Retry(), weights=False):
                 if trial.is_open:
                     open_trial(storage.folder, trial.values)
                 storage.clear_stop()
@@ -116,12 +116,12 @@ class SearchState:
         self._running[trial_id] = time.monotonic()
         storage = self._trials.get_storage(trial_id)
         if not report["replayed"]:
-            with storage.syncing_up(Retry()):
+            with storage.syncing_up(Retry(), weights=False):
                 add_seconds(storage.folder, time.monotonic() - started)
         if not report["done"]:
             return
         if report["state"] == "running" or is_awaiting_promotion(self.job, read_trial(storage.folder)):
-            with storage.syncing_up(Retry()):
+            with storage.syncing_up(Retry(), weights=False):
                 mark_stopped(storage.folder, report["step"])
         self._end(trial_id, is_new=not report["replayed"])
 
@@ -130,7 +130,7 @@ class SearchState:
         started = self._running[trial_id]
         self._running[trial_id] = time.monotonic()
         storage = self._trials.get_storage(trial_id)
-        with storage.syncing_up(Retry()):
+        with storage.syncing_up(Retry(), weights=False):
             add_seconds(storage.folder, time.monotonic() - started)
             state = read_trial(storage.folder).state
             if state == "unfinished" and is_oom:
@@ -181,7 +181,7 @@ class SearchState:
             return trial
         while (trial := self._make_trial()) is not None and not is_ready(trial):
             storage = self._trials.get_storage(trial.id)
-            with storage.syncing_up(Retry()):
+            with storage.syncing_up(Retry(), weights=False):
                 open_trial(storage.folder, trial.values)
             self._stored.append(trial)
         return trial

@@ -71,7 +71,7 @@ def _copy_training(source: RunStorage, target: RunStorage) -> None:
     with target.syncing_up(retry):
         for path in (path for pattern in TRAINING_FILES for path in source.folder.glob(pattern)):
             if path.is_dir():
-                replace_folder(path, target.folder / path.name, link=True)
+                replace_folder(source.localize(path), target.folder / path.name, link=True)
             else:
                 shutil.copyfile(path, target.folder / path.name)
         staging = make_temporary_path(target.folder / checkpoint.name)

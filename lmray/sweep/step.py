@@ -47,7 +47,7 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
     if _has_rungs(job, trial):
         first = count_steps_to_size(get_train_job(job), trial.values)
         until = get_next_rung(job.scheduler, max(reported_step, trial.step - 1, first - 1))
-    with storage.syncing_up(Retry()):
+    with storage.syncing_up(Retry(), weights=False):
         open_trial(storage.folder, trial.values, until=until, metric=_get_rung_metric(job))
     try:
         if not storage.is_stop_requested():
@@ -55,7 +55,7 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
     except Exception as error:
         is_final = isinstance(error, LmrayError) and error.final
         state = "oom" if isinstance(error, OutOfMemoryError) else "failed"
-        with storage.syncing_up(Retry()):
+        with storage.syncing_up(Retry(), weights=False):
             mark_failed(storage.folder, str(error) or type(error).__name__, state=state, is_final=is_final)
         if not is_final:
             raise

@@ -6,7 +6,6 @@ The dense winner becomes an artifact, which any node can fetch, and which the pr
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from lmray.artifacts.artifact import Artifacts
@@ -21,7 +20,7 @@ from lmray.sweep.phases import find_dense_winner, list_pruned_values, list_recov
 from lmray.sweep.record import Trial
 from lmray.sweep.search import Propose
 from lmray.sweep.uncertainty import compare_trials
-from lmray.sweep.weights import find_weights
+from lmray.sweep.weights import find_weights, locate_result
 
 
 class TuneThenPrune:
@@ -70,9 +69,10 @@ class TuneThenPrune:
             raise ArtifactError(f"trial {winner.id}", "is to be pruned, but its weights are gone", hint=RESTART_HINT)
 
         details = run.details
-        artifact = Artifacts(open_store(get_train_job(self._job).storage)).register(
+        store = open_store(get_train_job(self._job).storage)
+        artifact = Artifacts(store).register(
             f"{self._job.name[:58]}-dense",
-            Path(details[details["kind"]]),
+            locate_result(store, run),
             metrics={name: value for name, value in winner.metrics.items() if not name.startswith("run.")},
             kind=details["kind"],
             base=details["base"],

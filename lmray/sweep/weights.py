@@ -13,13 +13,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from lmray.artifacts.artifact import BucketFolder
 from lmray.errors import LmrayError
 from lmray.job import SweepJob
 from lmray.logs import get_logger
 from lmray.runs.checkpoints import REJECTED_PREFIX, clean_up
-from lmray.runs.storage import open_run_storage
+from lmray.runs.storage import make_run_storage, open_run_storage
+from lmray.storage.file_store import FileStore
 from lmray.storage.files import MANIFEST, read_json, write_json
-from lmray.storage.store import open_store
+from lmray.storage.store import Store, open_store
 from lmray.sweep.formatting import format_value
 from lmray.sweep.jobs import make_timing_job
 from lmray.sweep.record import (
@@ -34,6 +36,7 @@ from lmray.sweep.record import (
 from lmray.sweep.retention import Kept, plan_retention
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import get_margin
+from lmray.train.record import RESULT_DIGESTS
 
 logger = get_logger(__name__)
 
@@ -53,13 +56,27 @@ def has_weights(folder: Path, trial: Trial) -> bool:
 
 
 def find_weights(folder: Path, trial: Trial) -> Trial | None:
-    """The run whose `details` name the weights of `trial` on this machine: itself, or the one that trained it again."""
+    """The run whose `details` name the weights of `trial`: itself, or the one that trained it again."""
     for run in (trial, _read_copy(folder, trial)):
         if run is None or (folder / "trials" / run.id / REMOVED_FILE).is_file():
             continue
         if (path := _get_result_folder(run)) is not None and path.is_dir():
             return run
     return None
+
+
+def locate_result(store: Store, run: Trial) -> Path | BucketFolder:
+    """The result of `run`, which comes from `find_weights`, as the registry of the sweep's `store` takes it."""
+    folder = _get_result_folder(run)
+    assert folder is not None
+    if isinstance(store, FileStore) or not folder.is_relative_to(store.root):
+        return folder
+
+    place = folder.parent.relative_to(store.root).as_posix()
+    digests = folder.with_name(RESULT_DIGESTS)
+    if not digests.is_file():  # an earlier release trained it
+        return make_run_storage(store, place).localize(folder)
+    return BucketFolder(f"{place}/{folder.name}", read_json(digests, hint="remove it from the trial's folder"))
 
 
 def describe_drift(job: SweepJob, trial: Trial, run: Trial) -> str | None:

@@ -16,6 +16,8 @@ from lmray.storage.files import write_atomic
 from lmray.train.planning.plan import TrainPlan
 
 RESULT = "result.json"
+RESULT_DIGESTS = "result_digests.json"
+"""In a bucket, the digests of a result that was not registered, so that a sweep can register it without a download."""
 PLAN = "plan.json"
 JOB = "job.yaml"
 DATA = "data.json"

@@ -20,7 +20,7 @@ from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED_FIELDS
-from lmray.storage.files import MANIFEST, write_json
+from lmray.storage.files import MANIFEST, folder_digests, write_json
 from lmray.storage.store import open_store
 from lmray.train.final_evaluation import (
     evaluate_final_model,
@@ -29,7 +29,7 @@ from lmray.train.final_evaluation import (
 from lmray.train.initial_adapter import find_initial_adapter
 from lmray.train.model import TrainedModel
 from lmray.train.planning.preflight import compute_cost
-from lmray.train.record import RESULT
+from lmray.train.record import RESULT, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
 from lmray.train.trainer import Trainer
 
@@ -163,6 +163,8 @@ def _save_result(
         artifact = _register(job, folder, metrics, details)
         ref = artifact.ref
         metrics["model.bytes"] = artifact.num_bytes
+    elif trainer.ctx.uploads_checkpoints:
+        write_json(folder / RESULT_DIGESTS, folder_digests(folder / job.result_folder))
 
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:

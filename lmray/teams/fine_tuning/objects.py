@@ -11,6 +11,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+from lmray.runs.event_segments import read_event_log
 from lmray.storage.store import Store
 from lmray.teams.fine_tuning.record import FineTuningRecord
 from lmray.teams.fine_tuning.request import SupervisedHyperparameters
@@ -33,8 +34,8 @@ Step = Mapping[str, Any]
 
 def read_steps(store: Store, record: FineTuningRecord) -> Iterator[Step]:
     """The steps of the job's run, newest first, each parsed on demand."""
-    log = store.get(f"runs/{record.run_name}/events.jsonl") if record.total_steps is not None else None
-    for line in reversed((log or b"").splitlines()):
+    log = read_event_log(store, f"runs/{record.run_name}") if record.total_steps is not None else b""
+    for line in reversed(log.splitlines()):
         with suppress(ValueError):  # it is being written, or was cut by a kill
             yield json.loads(line)
 

@@ -234,3 +234,20 @@ def test_a_bucket_holds_a_copy_of_the_winner(make, monkeypatch):
     monkeypatch.setattr("lmray.sweep.estimate.open_store", lambda location: object())
     copied = estimate_sweep_disk(job, job.job, sizes, 8)
     assert (copied.peak_bytes, copied.final_bytes) == (linked.peak_bytes + 100, linked.final_bytes + 100)
+
+
+@pytest.mark.slow
+def test_the_driver_fetches_no_weights_to_follow_its_trials(make, bucket, bucket_server, tmp_path, monkeypatch):
+    class OnAnotherNode(FullModels):
+        def _train(self, job, place, until):
+            with monkeypatch.context() as patch:
+                patch.setenv("LMRAY_CACHE", str(tmp_path / "worker"))
+                super()._train(job, place, until)
+            open_run_storage(job, place).refresh()
+
+    job = make(space=SPACE, scheduler="none", max_concurrent_trials=1, storage=bucket)
+    bucket_server.requests.clear()
+    result = OnAnotherNode(job).run()
+    fetched = [one for one in bucket_server.requests if one.startswith("GET") and one.endswith(".safetensors")]
+    assert [one.split("/")[-3] for one in fetched] == [result.details["best"]], "these trials record no digests"
+    assert read_registered_rate(job, result) == 0.03

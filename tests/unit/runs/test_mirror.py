@@ -163,3 +163,15 @@ def test_corrupt_index_is_rebuilt(machine):
     one.pull()
     one.push()
     assert files(one) == {"a": "1"}
+
+
+def test_weights_are_downloaded_only_on_request_and_stay_in_the_bucket(machine):
+    worker, head = machine("worker"), machine("head")
+    write(worker, **{"model__config_json": "{}", "model__model.safetensors": "new", "quantized__model.gguf": ""})
+    worker.push()
+    write(head, **{"model__model.safetensors": "a leftover"})
+    head.pull(attempt="2")
+    head.push()
+    assert files(head) == {"model/config.json": "{}"}
+    head.pull(attempt="2", weights=True)
+    assert files(head) == files(worker)

@@ -7,13 +7,19 @@ from pathlib import Path
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.job import TrainJob
+from lmray.job import EvaluateJob, Target, TrainJob
 from lmray.metrics.events import read_events
+from lmray.programs import open_local_context, run_program
 from lmray.runs import bucket_storage
+from lmray.runs.storage import open_run_storage
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.files import MANIFEST
 from lmray.storage.store import open_store, run_folder
+from lmray.sweep.jobs import localize_timing_job
+from lmray.sweep.record import read_trial
+from lmray.sweep.weights import locate_result
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
+from lmray.train.record import RESULT_DIGESTS
 
 
 @pytest.fixture(params=["folder", "bucket"])
@@ -111,3 +117,29 @@ def test_a_kill_at_any_request_loses_nothing_and_leaves_nothing(
         assert curve(one) == expected, what
         assert left(one) == left(whole), what
         assert len(Artifacts(open_store(one.storage)).versions("kept")) == 1, what
+
+
+def test_the_head_registers_a_trial_without_its_weights(tiny_model, tiny_data, bucket, bucket_server, machine):
+    one = tiny_job(tiny_model, tiny_data, bucket, adapter="full", train__max_steps=1)
+    place = "runs/sweep/trials/001"
+    machine("worker")
+    with open_local_context(one, place) as context:
+        weights = Path(run_program(one, context).details["model"], "model.safetensors").read_bytes()
+
+    machine("head")
+    bucket_server.downloaded_bytes = 0
+    storage = open_run_storage(one, place)
+    storage.pull()
+    trial = read_trial(storage.folder)
+    registry = Artifacts(open_store(bucket))
+    artifact = registry.register("best", locate_result(registry.store, trial), kind="model", base={})
+    assert bucket_server.downloaded_bytes < len(weights)
+    assert registry.read_file(artifact, "model.safetensors") == weights
+
+    machine("other")
+    model = one.model.model_copy(update={"source": trial.details["model"]})
+    timing = EvaluateJob.model_construct(storage=bucket, model=model, targets=(Target(label="trial"),))
+    assert Path(localize_timing_job(timing).model.source, "model.safetensors").read_bytes() == weights
+
+    (storage.folder / RESULT_DIGESTS).unlink()  # as in a trial of an earlier release
+    assert registry.register("best", locate_result(registry.store, trial), kind="model", base={}) == artifact

@@ -1,0 +1,107 @@
+"""A model in a bucket: planning needs none of its weights, and any node loads what was trained on it."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.errors import ArtifactError
+from lmray.launcher.preamble import TrainPreamble
+from lmray.models.loading.hub_models import SINGLE, fetch_weights, read_headers
+from lmray.models.loading.source import find_model
+from lmray.storage.files import sha256_file
+from lmray.storage.store import open_store
+from lmray.testing.jobs import curve, run_here, tiny_job
+
+
+@pytest.fixture
+def url(bucket, tiny_model) -> str:
+    store = open_store(f"{bucket}/models/tiny")
+    for path in tiny_model.iterdir():
+        store.put(path.name, path)
+    return store.location
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    """Switches to a node with an empty cache, and returns that."""
+
+    def become(name: str):
+        monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / name))
+        return tmp_path / name
+
+    return become
+
+
+@pytest.mark.parametrize("is_registered", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_plan_train_and_load_on_three_nodes(url, bucket, tiny_model, tiny_data, node, tmp_path, is_registered):
+    changes = {"output": {"artifact": "tuned"}, "train__max_steps": 1, "model__chat_template": "plain"}
+    local = tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes)
+    run_here(local, tmp_path / "scratch")
+    expected = load_file(find_model("artifact:tuned", storage=local.storage).folder / SINGLE)
+    local_plan = TrainPreamble(local).make_plan(local)
+
+    if is_registered:
+        url = "artifact:" + Artifacts(open_store(bucket)).register("base", tiny_model, kind="model", base={}).ref
+    open_store(bucket).put("rows.jsonl", tiny_data)
+    job = tiny_job(url, f"{bucket}/rows.jsonl", bucket, **changes)
+    head = node("head")
+    plan = TrainPreamble(job).make_plan(job)
+    assert plan.data["digest"] == local_plan.data["digest"]
+
+    run_here(job, node("worker") / "scratch")
+    node("head")
+    assert TrainPreamble(job).result is not None and curve(job) == curve(local)
+    assert not [path for path in head.rglob("*model.safetensors") if path.is_file()]
+
+    node("replica")
+    merged = load_file(find_model("artifact:tuned", storage=bucket).folder / SINGLE)
+    torch.testing.assert_close(merged, expected, rtol=0, atol=0)
+
+
+def test_a_registered_model_is_described_without_its_weights(bucket, bucket_server, tiny_model, node):
+    Artifacts(open_store(bucket)).register("base", tiny_model, kind="model", base={})
+    node("head")
+    model = find_model("artifact:base", storage=bucket, weights=False)
+    bucket_server.downloaded_bytes = 0
+    assert read_headers(model.folder, [SINGLE]) == read_headers(tiny_model, [SINGLE])
+    assert 0 < bucket_server.downloaded_bytes < (tiny_model / SINGLE).stat().st_size / 10
+    assert model.digest == find_model(str(tiny_model)).digest
+    assert (find_model("artifact:base", storage=bucket).folder / SINGLE).is_file()
+
+
+def test_checksums_give_the_digest_of_the_folder_and_are_verified(url, tiny_model):
+    store = open_store(url)
+    store.put("SHA256SUMS", f"{sha256_file(tiny_model / SINGLE)}  {SINGLE}\n".encode())
+    assert find_model(url, weights=False).digest == find_model(url).digest == find_model(str(tiny_model)).digest
+
+    store.put("SHA256SUMS", f"{'0' * 64}  {SINGLE}\n".encode())
+    with pytest.raises(ArtifactError, match="corrupt"):
+        find_model(url)
+    store.put("SHA256SUMS", b"")
+    with pytest.raises(ArtifactError, match=f"no line for {SINGLE}"):
+        find_model(url)
+
+
+def test_replaced_weights_are_another_model(url, tiny_model):
+    planned = find_model(url, weights=False)
+    open_store(url).put(SINGLE, (tiny_model / SINGLE).read_bytes()[:-4] + b"else")
+    with pytest.raises(ArtifactError, match="replaced"):
+        fetch_weights(planned.folder)
+    assert not (planned.folder / SINGLE).exists()
+    assert find_model(url, weights=False).digest != planned.digest
+
+
+def test_wrong_addresses_and_incomplete_uploads_are_refused(url, bucket, tiny_model):
+    with pytest.raises(ArtifactError, match="contains no model, found tiny"):
+        find_model(f"{bucket}/models")
+    with pytest.raises(ArtifactError, match="no such file"):
+        find_model(f"{bucket}/none.gguf")
+    with pytest.raises(ArtifactError, match="no revision"):
+        find_model(url, "main")
+
+    open_store(url).put(SINGLE, (tiny_model / SINGLE).read_bytes()[:-4])
+    with pytest.raises(ArtifactError, match="not a complete"):
+        read_headers(find_model(url, weights=False).folder, [SINGLE])
