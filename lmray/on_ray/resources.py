@@ -24,6 +24,7 @@ from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
 from lmray.on_ray.reservation import has_nodes, reserve
+from lmray.on_ray.runtime_env import get_setup_timeout_s, read_own_runtime_env
 from lmray.resources.capacity import count_fitting_workers
 from lmray.resources.cuda import format_cuda_install_command
 from lmray.resources.hardware import Machine, get_local_machine
@@ -107,7 +108,10 @@ def _probe_nodes(nodes: Sequence[dict], speed_in: str | None, on_gpu: bool) -> l
         if not running:
             break
 
-        ready, _ = ray.wait(list(running.values()), num_returns=len(running), timeout=PROBE_TIMEOUT_S)
+        timeout_s = PROBE_TIMEOUT_S
+        if attempt == 1:  # a node that has just been added first installs the job's packages
+            timeout_s += get_setup_timeout_s(read_own_runtime_env())
+        ready, _ = ray.wait(list(running.values()), num_returns=len(running), timeout=timeout_s)
         for index, probe in list(running.items()):
             if probe in ready:
                 machines[index] = _get_probe_result(running.pop(index))

@@ -35,8 +35,13 @@ INHERITED_VARIABLE = "LMRAY_INHERITED_VARIABLES"
 """In a job, the names of the user's `env_vars`. The job's other variables describe that one submission."""
 PACKAGE_KEYS = ("pip", "uv", "conda", "py_executable", "image_uri")
 """The fields that say where a job's packages come from."""
-ALLOWED_KEYS = (*PACKAGE_KEYS, "env_vars", "config")
+ALLOWED_KEYS = ("pip", "uv", "conda", "image_uri", "env_vars", "config")
+"""What a user may give. Ray would apply a `py_executable` to the workers, but not to the entrypoint."""
 SETUP_TIMEOUT_KEY = "setup_timeout_seconds"
+DEFAULT_SETUP_TIMEOUT_S = 600
+"""Ray's own."""
+UNLIMITED_SETUP_S = 3600
+"""Stands in for a timeout of -1, so that a node which never answers is given up in the end."""
 MAX_INLINE_BYTES = 64 * 2**10
 """Of compressed files in an entrypoint. Linux allows 128 KiB for an argument, and base64 adds a third."""
 _NODE_VARIABLE = re.compile(r"\$\{\w+\}")
@@ -97,6 +102,14 @@ def has_packages(runtime_env: Mapping[str, Any]) -> bool:
     return any(runtime_env.get(key) for key in PACKAGE_KEYS)
 
 
+def get_setup_timeout_s(runtime_env: Mapping[str, Any]) -> float:
+    """How long a new node may take to install `runtime_env` before it starts a task."""
+    if not has_packages(runtime_env):
+        return 0.0
+    timeout_s = (runtime_env.get("config") or {}).get(SETUP_TIMEOUT_KEY, DEFAULT_SETUP_TIMEOUT_S)
+    return timeout_s if timeout_s > 0 else UNLIMITED_SETUP_S
+
+
 def load_runtime_env(source: RuntimeEnvSource) -> RuntimeEnv:
     """Validates `source`, and reads the requirements file that it names. Raises ConfigError."""
     from ray.runtime_env import RuntimeEnv as RayRuntimeEnv  # noqa: PLC0415  # a job's supervisor does without Ray
@@ -148,7 +161,7 @@ def _check_fields(fields: Mapping[str, Any], where: str) -> None:
 
     sources = [key for key in PACKAGE_KEYS if fields.get(key)]
     if len(sources) > 1:
-        raise ConfigError(where, f"has {' and '.join(sources)}", allowed=f"one of {', '.join(PACKAGE_KEYS)}")
+        raise ConfigError(where, f"has {' and '.join(sources)}", allowed="one of them")
     if not isinstance(fields.get("image_uri", ""), str):
         raise ConfigError(where, "its `image_uri` is not text", allowed="a name such as REGISTRY/lmray:TAG")
 
@@ -156,7 +169,7 @@ def _check_fields(fields: Mapping[str, Any], where: str) -> None:
 def _check_packages(runtime_env: RuntimeEnv, where: str) -> None:
     for key in runtime_env.keys() & PACKAGE_KEYS:
         if needs_working_dir(key, runtime_env[key]):
-            allowed = "packages, a requirements file of this machine, or the absolute path of the nodes' interpreter"
+            allowed = "a list of packages, or the path of a requirements file on this machine"
             raise ConfigError(where, f"its `{key}` depends on a working directory", allowed=allowed)
 
         text = _NODE_VARIABLE.sub("", json.dumps(runtime_env[key])).replace("://:@", "://")

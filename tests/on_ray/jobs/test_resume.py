@@ -18,6 +18,7 @@ from lmray.launcher.resumption import give_up_endpoint
 from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
 from lmray.on_ray.jobs import resume
 from lmray.on_ray.jobs.resume import resume_job, resume_lost_jobs
+from lmray.on_ray.runtime_env import use_runtime_env
 from lmray.scheduling.queue import HAD_TURN_KEY, ResourceRequest, parse_request
 from lmray.storage.file_store import FileStore
 
@@ -243,6 +244,19 @@ def test_jobs_that_ran_keep_their_turn_through_two_restarts(world):
     assert world.resume_lost() == ["chat-2", "running-2", "waiting-2"]
     resume_job("failed", world.store)
     assert [job.id for job in world.submitted if HAD_TURN_KEY in job.metadata] == ["chat-2", "running-2"]
+
+
+def test_a_given_runtime_env_fills_in_only_what_a_job_lacks(world, capsys):
+    world.add("bare", JobFiles("kind: train", runtime_env={"pip": None}))
+    world.add("own", JobFiles("kind: train", runtime_env={"pip": ["own"], "env_vars": {"TEAM": None, "TZ": "UTC"}}))
+    with use_runtime_env({"uv": ["given"], "env_vars": {"TEAM": "search", "TZ": "CET", "OTHER": "1"}}):
+        world.resume_lost()
+
+    bare, own = (job.env for job in world.submitted)
+    assert bare["uv"]["packages"] == ["given"] and "pip" not in bare and bare["env_vars"]["OTHER"] == "1"
+    assert own["pip"] == ["own"] and "uv" not in own
+    assert [own["env_vars"].get(name) for name in ("TEAM", "TZ", "OTHER")] == ["search", "UTC", None]
+    assert "resumes without" not in capsys.readouterr().err
 
 
 def test_remote_modules_come_back_and_a_lost_image_is_named(world, capsys):
