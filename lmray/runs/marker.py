@@ -30,17 +30,21 @@ class StoreMarker:
 
     def check(self, storage: RunStorage) -> None:
         """Raises UnsharedStoreError unless `storage`, as a worker has opened it, is the driver's. Writes nothing."""
-        if self.file_name is None:
-            is_same = storage.location == self.location
-        else:
-            is_same = storage.is_shared and (storage.folder / self.file_name).is_file()
-        if is_same:
+        if self._matches(storage):
             return
 
         found = f"a worker on {platform.node()} does not see {self.location} of the driver on {self.host}"
         if storage.location != self.location:
             found += f", and would write to {storage.location}"
         raise _make_error(found)
+
+    def _matches(self, storage: RunStorage) -> bool:
+        if self.file_name is None:
+            return storage.location == self.location
+        try:
+            return storage.is_shared and (storage.folder / self.file_name).is_file()
+        except PermissionError:  # the path leads into the home of another user of this node
+            return False
 
 
 def find_unshared_error(traceback: str) -> UnsharedStoreError | None:

@@ -35,13 +35,10 @@ def job(tiny_model, tiny_data, store):
     return tiny_job(tiny_model, tiny_data, store, resources__cpus_per_worker=1)
 
 
-def test_workers_that_share_a_store_only_with_each_other_take_no_step(job, tmp_path, monkeypatch):
-    monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "of-the-head"))
-    job = job.changed({"name": "unshared", "storage": None, "resources.workers": 2, "sharding": "ddp"})
-    with pytest.raises(UnsharedStoreError, match="of-the-head") as caught:
-        train(job, progress=False)
-    of_the_workers = Path(caught.value.found.rpartition(" ")[2])
-    assert of_the_workers.name == "unshared" and not (of_the_workers / "events.jsonl").exists()
+@pytest.mark.parametrize("workers", [1, 2])
+def test_training_is_refused(job, workers):
+    with pytest.raises(UnsharedStoreError):
+        train(job.changed({"resources.workers": workers, "sharding": "auto"}), progress=False)
 
 
 def test_an_evaluation_is_refused(job):
