@@ -13,13 +13,22 @@ auth:
 file_mounts:
   ~/lmray: .
   ~/.ray/auth_token: ~/.ray/auth_token
+  # Optional lines of NAME=VALUE that Ray starts with: HF_TOKEN for gated models, a bucket's credentials.
+  # ~/.lmray/credentials.env: ~/.lmray/credentials.env
 # Secrets in the checkout stay here. The patterns apply to all of `file_mounts`, so none may match auth_token.
 rsync_exclude: [.git, .venv, "**/__pycache__", "*.key", "*.token", "*.pem", keys.yaml, .env]
 
 # `ray up`, `exec` and `down` find `ray` by the PATH of ~/.bashrc.
 setup_commands:
   - test -d ~/venv || python3.11 -m venv ~/venv
-  - ~/venv/bin/pip install --quiet --constraint ~/lmray/constraints.txt ~/lmray
+  # The extras of the CUDA image, on every machine: the head checks a job for the packages that its workers need.
+  - >-
+    ~/venv/bin/pip install --quiet --constraint ~/lmray/constraints.txt
+    "$HOME/lmray[embeddings,guided,gpu,quant,deepspeed,samples,tracing]"
+  # vLLM pins its own torch, so it gets its own environment. Remove this step if no machine has a GPU.
+  - >-
+    python3.11 -m venv ~/vllm && ~/vllm/bin/pip install --quiet vllm==0.32.0
+    && ~/vllm/bin/python -m flashinfer download-kernels && ln -sf ~/vllm/bin/vllm ~/venv/bin/vllm
   - grep -qs venv/bin ~/.bashrc || echo 'export PATH=~/venv/bin:$PATH' >> ~/.bashrc
 
 # The store is /srv/lmray. Jobs of the cluster inherit these variables. The second version of Ray's autoscaler starts no
@@ -27,12 +36,14 @@ setup_commands:
 head_start_ray_commands:
   - ray stop
   - >-
+    if [ -e ~/.lmray/credentials.env ]; then set -a; . ~/.lmray/credentials.env; set +a; fi;
     ulimit -n $(ulimit -Hn); RAY_AUTH_MODE=token LMRAY_STORE=/srv/lmray RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=1
     RAY_SERVE_ENABLE_HA_PROXY=1 RAY_enable_autoscaler_v2=0
     ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml --disable-usage-stats
 worker_start_ray_commands:
   - ray stop
   - >-
+    if [ -e ~/.lmray/credentials.env ]; then set -a; . ~/.lmray/credentials.env; set +a; fi;
     ulimit -n $(ulimit -Hn); RAY_AUTH_MODE=token LMRAY_STORE=/srv/lmray RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=1
     RAY_SERVE_ENABLE_HA_PROXY=1
     ray start --address=$RAY_HEAD_IP:6379 --disable-usage-stats

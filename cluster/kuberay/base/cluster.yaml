@@ -34,6 +34,10 @@ spec:
           - name: ray
             image: lmray
             securityContext: *container
+            # Each key of this Secret becomes a variable: HF_TOKEN for gated models, a bucket's credentials.
+            # A pod reads it only when it starts.
+            envFrom: &credentials
+              - secretRef: {name: credentials, optional: true}
             env: &env
               - {name: LMRAY_STORE, value: /store}
               - {name: HF_HOME, value: /store/huggingface}
@@ -100,6 +104,7 @@ spec:
             - name: ray
               image: lmray
               securityContext: *container
+              envFrom: *credentials
               env: *env
               lifecycle: &saves
                 # Drains the Ray node, then waits up to two minutes for lmray's workers on it: training saves a
@@ -133,6 +138,7 @@ spec:
             - name: ray
               image: lmray
               securityContext: *container
+              envFrom: *credentials
               env: *env
               lifecycle: *saves
               resources:

@@ -2,6 +2,8 @@ apiVersion: ray.io/v1
 kind: RayJob
 metadata:
   name: function-calls
+  annotations:
+    kueue.x-k8s.io/elastic-job: "true"  # Kueue refuses an autoscaled cluster without it; nothing else reads it
 spec:
   entrypoint: python -m lmray run /opt/lmray/configs/train/demo.yaml --json  # a path in the image, or below /store
   submissionMode: HTTPMode

@@ -14,8 +14,7 @@ spec:
           http.api_keys_file: /etc/lmray/keys
           resources.cpus_per_worker: 3
           autoscaling.max_replicas: 2
-        deployments:
-          - name: gateway
-            # Off the head, so that it can outlast it, and off GPU pods, so that they can scale down.
-            ray_actor_options: {num_cpus: 0, label_selector: {pool: cpu}}
+          # Off the head, so that a gateway can outlast it, and off GPU pods, so that they can scale down. A selector
+          # under `deployments` would make Ray build the application there too, where it cannot read the node types.
+          http.gateways.label_selector: {pool: cpu}
   rayClusterDeletionDelaySeconds: 300  # answers that have begun end on the old cluster

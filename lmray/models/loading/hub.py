@@ -28,7 +28,10 @@ HUB_PREFIX = "hf:"
 """Prefix that distinguishes a Hub location from a local folder."""
 NETWORK_HINT = "check the network, HF_ENDPOINT and HF_HUB_OFFLINE"
 XET_HINT = f"{NETWORK_HINT}; HF_HUB_DISABLE_XET=1 uploads to a Hub without Xet storage"
-LOGIN_HINT = "provide a token with `hf auth login` or HF_TOKEN"
+LOGIN_HINT = (
+    "provide a token with `hf auth login` or HF_TOKEN. A cluster does not get your machine's: set HF_TOKEN on all its "
+    "nodes, by the Kubernetes Secret `credentials` or the environment file `credentials.env` (docs/clusters.md)"
+)
 CONNECTION_ERRORS = (ConnectionError, TimeoutError, LocalEntryNotFoundError)
 HTTP_CLIENTS = ("httpx", "httpcore", "requests")
 """Packages whose errors also mean a connection failure; which one `huggingface_hub` uses depends on its version."""

@@ -121,6 +121,18 @@ def test_pods_keep_their_memory_and_share_the_store(applied):
         )
 
 
+def test_every_pod_gets_the_secret_of_the_first_steps_and_starts_without_it(applied):
+    steps = (KUBERAY.parent / "README.md").read_text(encoding="utf-8")
+    (name,) = re.findall(r"create secret generic (\S+) --from-file=HF_TOKEN=", steps)
+    for container in containers(applied):
+        assert container["envFrom"] == [{"secretRef": {"name": name, "optional": True}}]
+
+
+def test_kueue_is_told_that_the_job_autoscales():
+    job = of_kind(composed(KUBERAY / "job"), "RayJob")
+    assert job["metadata"]["annotations"]["kueue.x-k8s.io/elastic-job"] == "true"
+
+
 def test_a_worker_has_time_to_save(applied):
     for group in [group for cluster in clusters(applied) for group in cluster["workerGroupSpecs"]]:
         pod = group["template"]["spec"]
@@ -147,8 +159,9 @@ def test_the_head_is_protected_and_finds_redis():
 
 def test_the_gateway_selects_a_group_that_is_always_there():
     service = of_kind(composed(KUBERAY / "service"), "RayService")["spec"]
-    (gateway,) = yaml.safe_load(service["serveConfigV2"])["applications"][0]["deployments"]
-    selector = gateway["ray_actor_options"]["label_selector"]
+    (application,) = yaml.safe_load(service["serveConfigV2"])["applications"]
+    assert "label_selector" not in str(application.get("deployments")), "Ray would build it on a worker pod"
+    selector = application["args"]["http.gateways.label_selector"]
     (group,) = (one for one in groups(service["rayClusterConfig"]) if selector.items() <= one.get("labels", {}).items())
     assert group["minReplicas"] >= 1
 
