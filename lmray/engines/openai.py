@@ -23,6 +23,7 @@ from lmray.engines._remote.adapters import check_applied
 from lmray.engines._remote.completions import TextCodec, TokenIdCodec, supports_piecewise_tokenization
 from lmray.engines._remote.engine import RemoteEngine, RemoteSettings
 from lmray.engines._remote.server import ServerAddress, ServerClient, fetch_models, read_api_key
+from lmray.engines._vllm.support import Support
 from lmray.engines.base import Capabilities, EngineConfig, check_length
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.loading.adapter_folder import read_adapter_folder
@@ -109,7 +110,17 @@ class Openai(EngineConfig):
         by_id = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
         by_text = partial(TextCodec, tokenizer=tokenizer, sends_neutral=is_extended)
         codec = by_id if self.tokens == "ids" else by_text
-        remote = RemoteSettings(self.name, model, self.model, codec, self.adapters, stop_token_ids=stop_token_ids)
+        # This only warns, since the server's release and arguments are not known.
+        check_targets = Support(model.config, None).check_targets if base_card.get("owned_by") == "vllm" else None
+        remote = RemoteSettings(
+            self.name,
+            model,
+            self.model,
+            codec,
+            self.adapters,
+            stop_token_ids=stop_token_ids,
+            check_targets=check_targets,
+        )
         return RemoteEngine(ServerClient(address), remote, self.capabilities(model))
 
     def capabilities(self, model: Any) -> Capabilities:

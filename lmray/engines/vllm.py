@@ -8,17 +8,17 @@ The driver and the gateway import this file, so what needs torch is imported whe
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field, PrivateAttr, field_validator
 
 from lmray.config import HoldsPath, OmitDefaultFromRunKey
 from lmray.engines._vllm.arguments import check_heads, check_num_gpus, choose_parallelism, has_option, read_sizes
-from lmray.engines._vllm.installation import find_installation
+from lmray.engines._vllm.installation import Installation, find_installation
 from lmray.engines.base import Engine, EngineConfig, Placement
-from lmray.errors import ConfigError
+from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.models.architectures import get_architecture
 from lmray.models.pooling.spec import PoolingTask, find_pooling_task, get_pooling_task
 
@@ -61,6 +61,8 @@ class Vllm(EngineConfig):
     """Read timeout: maximum seconds without data from the server, before and during a response. If no other request
     got a token in that time either, the server counts as hung."""
 
+    _installation: Installation | None = PrivateAttr(default=None)
+
     @field_validator("arguments")
     @classmethod
     def _check_arguments(cls, arguments: tuple[str, ...]) -> tuple[str, ...]:
@@ -102,10 +104,32 @@ class Vllm(EngineConfig):
     def check_installed(self) -> None:
         find_installation(self.python)
 
+    def with_installation(self, installation: Installation | None) -> Vllm:
+        """A copy whose checks are for the vLLM of another node."""
+        changed = self.model_copy()
+        changed._installation = installation
+        return changed
+
+    def _find_checked_installation(self) -> Installation | None:
+        try:
+            return self._installation or find_installation(self.python)
+        except (CapacityError, ConfigError):  # the node that starts the server may have another, and checks again
+            return None
+
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
         from lmray.engines._vllm import launch  # noqa: PLC0415
 
-        launch.check(self, model, adapters)
+        launch.check(self, model, adapters, self._find_checked_installation())
+
+    def check_targets(self, model: Any, modules: Collection[str]) -> None:
+        """Raises ConfigError unless vLLM applies an adapter that is yet to be trained on `modules`."""
+        from lmray.engines._vllm.support import Support  # noqa: PLC0415
+
+        support = Support(model.config, self._find_checked_installation(), self.arguments)
+        try:
+            support.check_targets("adapter.target_modules", modules)
+        except ArtifactError as error:
+            raise ConfigError(error.where, error.found, hint="list the other layers, or use `native`") from None
 
     def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
         """Blocks until the server is ready. Raises as `check_installed`, and RemoteError with the tail of the server's

@@ -207,8 +207,11 @@ def _check_engine(
         raise ConfigError("evaluate.engine", found, hint="use `vllm` or `native`")
     for label, resolved in prepared.models.items():
         model = load_empty_model(resolved.folder, **_get_model_options(job, resolved, prepared.model))
+        adapter = adapters[label]
+        folders = {adapter.name: adapter.folder} if adapter else {}
+        as_started = engine.model_copy(update={"max_adapters": len(folders)})
         try:
-            engine.fit_to(model).check(model, {adapter.name: adapter.folder} if (adapter := adapters[label]) else {})
+            as_started.fit_to(model).check(model, folders)
         except ConfigError as error:
             where = f"evaluate.{error.where}" if error.where.startswith("engine") else error.where
             raise ConfigError(where, error.found, allowed=error.allowed, hint=error.hint) from None

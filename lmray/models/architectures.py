@@ -24,6 +24,8 @@ Feature = Literal[
 ]
 Release = tuple[int, int]
 """A major and a minor version."""
+FUTURE_VLLM: Release = (0, 37)
+"""The first release of vLLM of which nothing is known. What needs it runs on no known release."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,9 @@ class Architecture:
     """`w8a8` smooths it: `input_layernorm` feeds only the attention's projections, `post_attention_layernorm` only the
     MLP's, and both multiply by their weight. Gemma's multiply by one plus it, and OLMo 2 has them after each block."""
     vllm_float16: bool = True
-    """False if vLLM 0.35 refuses to run it in float16."""
+    """False if vLLM 0.36 refuses to run it in float16."""
+    vllm_since: Release | None = None
+    """The first vLLM that loads it, if 0.32 does not. `lmray.engines._vllm.support` has the limits of its adapters."""
     vllm_head_dim_since: Release | None = None
     """The first vLLM that reads its `head_dim`, if earlier ones take the hidden size over the heads instead. These
     cannot load it once it has lost heads."""
@@ -71,7 +75,6 @@ class Architecture:
 
 _DENSE: dict[str, Any] = {"liger_kernels": True, "prefix_sharing": True, "context_parallel": True}
 _LLAMA_LIKE = {**_DENSE, "paged_engine": True, "pruning": True, "smoothquant": True}
-_QWEN_HYBRIDS = ("qwen3_5_moe", "qwen4", "qwen4_moe")
 _ROWS = (
     Architecture("llama", "Llama", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
     Architecture("mistral", "Mistral", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
@@ -94,13 +97,18 @@ _ROWS = (
     Architecture("qwen3_vl", prefix_sharing=True, causal_images=True),
     Architecture("qwen3_5", recurrence="gated_delta_rule", liger_kernels=True, causal_images=True),
     Architecture("qwen3_5_text", recurrence="gated_delta_rule", liger_kernels=True),
-    *(Architecture(name, recurrence="gated_delta_rule", causal_images=True) for name in _QWEN_HYBRIDS),
-    *(Architecture(f"{name}_text", recurrence="gated_delta_rule") for name in _QWEN_HYBRIDS),
+    Architecture("qwen3_5_moe", recurrence="gated_delta_rule", causal_images=True),
+    Architecture("qwen4", recurrence="gated_delta_rule", causal_images=True, vllm_since=FUTURE_VLLM),
+    Architecture("qwen4_moe", recurrence="gated_delta_rule", causal_images=True, vllm_since=(0, 36)),
+    Architecture("qwen3_5_moe_text", recurrence="gated_delta_rule"),
+    Architecture("qwen4_text", recurrence="gated_delta_rule", vllm_since=FUTURE_VLLM),
+    Architecture("qwen4_moe_text", recurrence="gated_delta_rule", vllm_since=FUTURE_VLLM),
     Architecture("qwen3_next", recurrence="gated_delta_rule"),
     Architecture("nemotron_h", recurrence="mamba2"),
     *(Architecture(name, embeds_images_only=True) for name in ("idefics3", "smolvlm", "llava", "mistral3")),
+    Architecture("mistral4", vllm_since=FUTURE_VLLM),  # in the format of `transformers`
     # The result of `shape: hetero`. Its model class is lmray's own (`hetero.py`), built of Mistral's layers.
-    Architecture("nemotron-nas", paged_engine=True, hetero_pruning=True),
+    Architecture("nemotron-nas", paged_engine=True, hetero_pruning=True, vllm_since=FUTURE_VLLM),
 )
 ARCHITECTURES = {row.model_type: row for row in _ROWS}
 _HEADINGS: dict[Feature, str] = {
@@ -138,10 +146,24 @@ def format_release(release: Release) -> str:
 
 def render_support_matrix() -> str:
     """The table in Markdown, architecture by feature."""
-    rows = [["`model_type`", *_HEADINGS.values()], ["---", *[":-:"] * len(_HEADINGS)]]
+    rows = [["`model_type`", *_HEADINGS.values(), "vLLM"], ["---", *[":-:"] * (len(_HEADINGS) + 1)]]
     for label, row in [*((f"`{row.model_type}`", row) for row in _ROWS), ("any other", Architecture(""))]:
         cells = {feature: "yes" if getattr(row, feature) else "no" for feature in _HEADINGS}
         if row.embeds_images_only:
             cells |= dict.fromkeys(("fused_kernels", "prefix_sharing", "paged_engine"), "as its decoder")
-        rows.append([label, *cells.values()])
+        if row.vllm_since == FUTURE_VLLM:
+            cells["vllm_float16"] = "no"
+        rows.append([label, *cells.values(), _describe_vllm(row)])
     return "".join(f"| {' | '.join(cells)} |\n" for cells in rows)
+
+
+def _describe_vllm(row: Architecture) -> str:
+    if not row.model_type:
+        return "not checked"
+    if row.vllm_since == FUTURE_VLLM:
+        return "no"
+    if row.vllm_since is not None:
+        return f"from {format_release(row.vllm_since)}"
+    if row.vllm_head_dim_since is not None:
+        return f"yes; with pruned heads from {format_release(row.vllm_head_dim_since)}"
+    return "yes"

@@ -57,7 +57,8 @@ class Pace:
 
 def install(folder: Path, pace: Pace | None = None) -> Path:
     """Makes `folder` an environment whose vLLM is the stand-in, and returns its interpreter, for `engine.python`.
-    Another call changes the pace of the servers that start afterwards."""
+    Another call changes the pace of the servers that start afterwards. With `folder/bin` at the end of `PATH`, it is
+    the node's `vllm` command."""
     arguments = ", ".join(f"{name}={value!r}" for name, value in asdict(pace or Pace()).items())
     import_path = f"{folder.resolve()}:{Path(__file__).resolve().parents[2]}"
     files = {
@@ -66,6 +67,9 @@ def install(folder: Path, pace: Pace | None = None) -> Path:
         f"vllm-{VERSION}.dist-info/METADATA": f"Name: vllm\nVersion: {VERSION}\n",
         "python": f'#!/bin/sh\nPYTHONPATH={shlex.quote(import_path)} exec {shlex.quote(sys.executable)} -B "$@"\n',
     }
+    files["bin/python"] = files["python"]
+    python = shlex.quote(str(folder.resolve() / "python"))
+    files["bin/vllm"] = f'#!/bin/sh\nexec {python} -m vllm.entrypoints.cli.main "$@"\n'
     for name, text in files.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""The parts of an adapter that vLLM 0.32 loads without applying them. It only logs that, and answers without them."""
+"""The parts of an adapter that any vLLM loads without applying them. It only logs that, and answers without them."""
 
 from __future__ import annotations
 
@@ -27,6 +27,10 @@ def check_applied(adapter: AdapterFolder, model: Any) -> None:
     if targets and targets != _EXPERT_PARAMETERS:
         found = f"has `target_parameters` {', '.join(sorted(targets))}, which vLLM does not apply"
         raise ArtifactError(where, found, allowed=" together with ".join(sorted(_EXPERT_PARAMETERS)), hint=_HINT)
+
+
+def list_adapted_modules(adapter: AdapterFolder) -> set[str]:
+    return {key.rpartition(".lora_")[0] for key in adapter.tensors}
 
 
 def check_named(adapter: AdapterFolder, folder: Path, model: Any) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.engines._images import ImageTokens
-from lmray.engines._remote.adapters import check_applied, check_named
+from lmray.engines._remote.adapters import check_applied, check_named, list_adapted_modules
 from lmray.engines._remote.completions import CompletionCodec
 from lmray.engines._remote.images import ImageCodec
 from lmray.engines._remote.server import ServerClient, translate_status
@@ -60,6 +60,8 @@ class RemoteSettings:
     """Template of an adapter's name on the server. None: adapters are loaded by path, under generated names."""
     max_rank: int | None = None
     stop_token_ids: tuple[int, ...] = ()
+    check_targets: Callable[[str, set[str]], None] | None = None
+    """Takes an adapter's path and its modules, and raises ArtifactError unless this server applies LoRA to all."""
 
 
 @dataclass(frozen=True)
@@ -239,6 +241,8 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
     async def _load_adapter(self, handle: str, folder: Path) -> _ServerAdapter:
         adapter = await asyncio.to_thread(read_adapter_folder, folder, self._remote.model)
         check_rank(adapter, self._remote.max_rank)
+        if self._remote.check_targets is not None:
+            self._remote.check_targets(str(adapter.path), list_adapted_modules(adapter))
         if (template := self._remote.adapter_name) is not None:
             check_named(adapter, folder, self._remote.model)
             return _ServerAdapter(await self._resolve_name(handle, template), None)

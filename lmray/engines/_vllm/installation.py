@@ -6,17 +6,20 @@ import os
 import re
 import shutil
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from lmray.errors import CapacityError, ConfigError
 from lmray.logs import get_logger
+from lmray.models.architectures import Release, format_release
 
 MIN_VERSION = (0, 12)
 """Earlier versions lack options that the server is started with."""
 MIN_TESTED_VERSION = (0, 32)
-REQUIREMENT = "vllm==0.32.0"
-"""What the hints tell pip to install: the tested version, which `cluster/Dockerfile` installs too."""
+PINNED_VERSION = (0, 32)
+REQUIREMENT = f"vllm=={format_release(PINNED_VERSION)}.0"
+"""What the hints tell pip to install, and what `cluster/Dockerfile` installs."""
+BNB_PLUGIN = "vllm-bnb-plugin"
 INSTALL = f"python -m venv ~/vllm && ~/vllm/bin/pip install {REQUIREMENT} && ~/vllm/bin/vllm download-kernels"
 _INSTALL_HINT = f"install vLLM with `{INSTALL}`, and set `engine.python=~/vllm/bin/python`"
 _FIND_VERSION = """\
@@ -29,6 +32,7 @@ def find_version():
     return version(name) + ("+cpu" if "cpu" in name else "")
 """
 """Also for builds with another name. vLLM recognizes its CPU build by the suffix."""
+_DESCRIBE = f"{_FIND_VERSION}print(find_version(), any(metadata.distributions(name={BNB_PLUGIN!r})))"
 _MAIN = f"""{_FIND_VERSION}
 import runpy
 found = find_version()
@@ -47,6 +51,20 @@ class Installation:
     """What stands for `vllm` on a command line."""
     programs: Path
     """The environment's `bin` folder."""
+    version: str | None = None
+    """None for a command that has no interpreter beside it."""
+    has_bnb_plugin: bool = False
+
+    @property
+    def release(self) -> Release | None:
+        """None if the version does not tell: a build from source may be numbered 0.1."""
+        match = re.match(r"(\d+)\.(\d+)", self.version or "")
+        if match is None:
+            return None
+        release = int(match[1]), int(match[2])
+        if "dev" in match.string and release < MIN_VERSION:
+            return None
+        return release
 
     def make_environment(self) -> dict[str, str]:
         """This process's variables, as if vLLM's environment were activated. FlashInfer looks for `ninja` on `PATH`."""
@@ -67,27 +85,33 @@ def find_installation(python: str | None) -> Installation:
     else:
         interpreter = Path(found).absolute()
         installation = Installation((found, "-c", _MAIN), interpreter.parent)
-    if (version := _read_version(interpreter, installation)) is not None:
-        _check_version(version, interpreter)
+    installation = _read_packages(interpreter, installation)
+    if installation.version is not None:
+        _check_version(installation, interpreter)
     elif python is not None:  # a command may be a wrapper, with no interpreter beside it
         raise CapacityError("engine.python", f"the environment of `{program}` has no vLLM", hint=_INSTALL_HINT)
     return installation
 
 
-def _read_version(python: Path, installation: Installation) -> str | None:
-    command = [python, "-c", _FIND_VERSION + "print(find_version())"]
+def _read_packages(python: Path, installation: Installation) -> Installation:
+    """`installation` with its version and plug-in, if `python` has vLLM."""
+    command = [python, "-c", _DESCRIBE]
     try:
         output = subprocess.check_output(command, env=installation.make_environment(), stderr=subprocess.DEVNULL)
     except (OSError, subprocess.CalledProcessError):
-        return None
-    return output.decode(errors="replace").strip().rpartition("\n")[2]
+        return installation
+    last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
+    version, _, has_plugin = last_line.partition(" ")
+    return replace(installation, version=version or None, has_bnb_plugin=has_plugin == "True")
 
 
-def _check_version(version: str, python: Path) -> None:
-    if "dev" in version:  # a build from source may be numbered 0.1
+def _check_version(installation: Installation, python: Path) -> None:
+    version = installation.version
+    release = installation.release
+    if release is None:
         return
-    release = tuple(map(int, re.findall(r"\d+", version)[:2]))
-    oldest, tested = (".".join(map(str, limit)) for limit in (MIN_VERSION, MIN_TESTED_VERSION))
+    oldest = format_release(MIN_VERSION)
+    tested = format_release(MIN_TESTED_VERSION)
     if release < MIN_VERSION:
         hint = f"run `{python} -m pip install --upgrade {REQUIREMENT}`"
         raise ConfigError("engine.python", f"`{python}` has vLLM {version}", allowed=f"{oldest} or later", hint=hint)

@@ -6,6 +6,7 @@ import json
 import math
 import os
 import re
+import shutil
 import tempfile
 from collections.abc import Mapping
 from functools import partial
@@ -16,7 +17,7 @@ import psutil
 import torch
 
 from lmray.engines._images import ImageTokens
-from lmray.engines._remote.adapters import check_applied
+from lmray.engines._remote.adapters import check_applied, list_adapted_modules
 from lmray.engines._remote.completions import TokenIdCodec
 from lmray.engines._remote.engine import RemoteSettings, check_rank
 from lmray.engines._remote.process import ServerProcess
@@ -33,6 +34,7 @@ from lmray.engines._vllm.compile_cache import prepare_compile_cache
 from lmray.engines._vllm.engine import CpuEngine, CpuLoraEngine, VllmEngine, VllmPoolingEngine
 from lmray.engines._vllm.installation import Installation, find_installation
 from lmray.engines._vllm.memory import list_memory_options
+from lmray.engines._vllm.support import Support
 from lmray.engines.base import LOOPBACK, Capabilities, Placement, check_length
 from lmray.errors import ConfigError
 from lmray.logs import get_logger
@@ -62,7 +64,7 @@ _MISSING_KERNELS = re.compile(rb"WARNING.*?\] (.*download-kernels.*)")
 logger = get_logger(__name__)
 
 
-def check(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
+def check(engine: Any, model: Any, adapters: Mapping[str, Path], installation: Installation | None = None) -> None:
     check_length(model, engine.max_length)
     if isinstance(model.config, HeteroConfig):
         problem = "the model's layers differ in width, and vLLM cannot read such a config without custom code"
@@ -70,10 +72,14 @@ def check(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
     check_heads(model.config.get_text_config(), read_sizes(engine.arguments).get("tensor", 1))
     if task := get_pooling_task(model.config):
         _check_pooling(Path(model.name_or_path), task)
+
+    support = Support(model.config, installation, engine.arguments)
+    support.check_model(with_lora=engine.max_adapters > 0)
     for folder in adapters.values():
         adapter = read_adapter_folder(folder, model)
         check_rank(adapter, engine.max_lora_rank)
         check_applied(adapter, model)
+        support.check_targets(str(adapter.path), list_adapted_modules(adapter))
 
 
 def _check_pooling(folder: Path, task: PoolingTask) -> None:
@@ -95,7 +101,8 @@ def _check_pooling(folder: Path, task: PoolingTask) -> None:
 def start(
     engine: Any, model: Any, placement: Placement, *, stop_token_ids: tuple[int, ...], threads: int
 ) -> VllmEngine:
-    process = start_server(engine, model, placement, threads=threads)
+    installation = find_installation(engine.python)
+    process = start_server(engine, model, placement, threads=threads, installation=installation)
     assert process.folder is not None
     address = ServerAddress(
         "http://vllm", read_timeout_s=engine.read_timeout_s, is_subprocess=True, socket=str(process.folder / SOCKET)
@@ -108,7 +115,10 @@ def start(
     sizes = engine.max_batch_size, engine.max_adapters, engine.max_length, vocab_size
     capabilities = Capabilities(*sizes, supports_structured_output=True, supports_images=has_images)
     codec = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
-    remote = RemoteSettings(engine.name, model, BASE_NAME, codec, None, engine.max_lora_rank, stop_token_ids)
+    support = Support(model.config, installation, engine.arguments)
+    remote = RemoteSettings(
+        engine.name, model, BASE_NAME, codec, None, engine.max_lora_rank, stop_token_ids, support.check_targets
+    )
     return _choose_engine_class(engine, model)(ServerClient(address), remote, capabilities, process)
 
 
@@ -120,9 +130,12 @@ def _choose_engine_class(engine: Any, model: Any) -> type[VllmEngine]:
     return CpuLoraEngine if engine.max_adapters else CpuEngine
 
 
-def start_server(engine: Any, model: Any, placement: Placement, *, threads: int) -> ServerProcess:
+def start_server(
+    engine: Any, model: Any, placement: Placement, *, threads: int, installation: Installation | None = None
+) -> ServerProcess:
     """Starts this node's server, with its sockets in a folder that only this user can enter, and does not wait."""
-    installation = find_installation(engine.python)
+    installation = installation or find_installation(engine.python)
+    Support(model.config, installation, engine.arguments).check_model(with_lora=engine.max_adapters > 0)
     arguments = list_arguments(engine, model, placement)
     fetch_weights(Path(model.name_or_path))
     is_short = len(os.fsencode(tempfile.gettempdir())) <= MAX_TEMPORARY_PATH
@@ -213,6 +226,9 @@ def make_environment(engine: Any, installation: Installation, placement: Placeme
         "VLLM_HOST_IP": placement.host_ip,  # or vLLM finds it by the route to a public DNS server
         "HF_HUB_OFFLINE": "1",  # never treat a missing path as a Hub repository
     }
+    if not _has_nvcc(variables):
+        # DeepGEMM compiles its kernels for block-wise FP8, and vLLM before 0.34 chooses it even without a compiler.
+        variables.setdefault("VLLM_USE_DEEP_GEMM", "0")
     if not has_option(engine.arguments, "--otlp-traces-endpoint"):
         # They are the replica's. vLLM's workers would export to their address, or die of a protocol that they lack.
         variables = {name: value for name, value in variables.items() if not name.startswith("OTEL_")}
@@ -225,3 +241,12 @@ def make_environment(engine: Any, installation: Installation, placement: Placeme
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         variables["CUDA_VISIBLE_DEVICES"] = visible.split(",")[index] if visible else str(index)
     return variables
+
+
+def _has_nvcc(variables: Mapping[str, str]) -> bool:
+    """Whether DeepGEMM finds CUDA's compiler in an environment with these variables."""
+    if variables.get("DG_JIT_NVCC_COMPILER"):
+        return True
+    home = variables.get("CUDA_HOME") or variables.get("CUDA_PATH")
+    folders = [f"{home}/bin"] if home else [variables["PATH"], "/usr/local/cuda/bin"]
+    return shutil.which("nvcc", path=os.pathsep.join(folders)) is not None

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from lmray.engines.base import EngineConfig
+from lmray.engines.vllm import Vllm
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import TrainJob
 from lmray.methods.grpo import UPDATES_PER_ROUND, Grpo
@@ -41,6 +42,8 @@ def check_rollouts(
         _check_engine(job, engine)
         model = load_empty_model(folder, dtype="float32", trust_remote_code=job.model.trust_remote_code)
         engine.check(model, {})
+        if isinstance(engine, Vllm):
+            engine.check_targets(model, [linear.name for linear in shape.adapted])
         if job.resources.gpus_per_rollout_worker:
             engine.count_gpus(job.resources.gpus_per_rollout_worker, model.config)
     if job.resources.num_gpus and engine.loads_job_model:

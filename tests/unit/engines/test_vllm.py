@@ -18,9 +18,12 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
+import torch
 from fastapi import FastAPI
 from fastapi import Request as HttpRequest
 from fastapi.responses import JSONResponse
+from peft import LoraConfig
+from safetensors.torch import save_file
 
 from lmray.config.places import cache_root
 from lmray.engines._remote import process as watchdog_process
@@ -294,6 +297,31 @@ def test_missing_or_old_vllm_is_named(empty, tmp_path):
         Vllm(python=str(vllm_command.install(tmp_path / "other", "other", module="other"))).check_installed()
     with pytest.raises(ConfigError, match=r"has vLLM 0.9.2\n  allowed: 0.12 or later"):
         start(empty, python=str(vllm_command.install(tmp_path / "old", version="0.9.2")))
+
+
+def test_lora_that_this_release_ignores_is_rejected_before_start_and_on_demand(
+    server, notes, empty, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("FAKE_VLLM_UPSTREAM", server)
+    folder = tmp_path / "adapter"
+    LoraConfig(r=4, target_modules=["lm_head"]).save_pretrained(str(folder))
+    factors = {"A": torch.ones(4, empty.config.hidden_size), "B": torch.ones(empty.config.vocab_size, 4)}
+    tensors = {f"base_model.model.lm_head.lora_{side}.weight": factor for side, factor in factors.items()}
+    save_file(tensors, folder / "adapter_model.safetensors")
+
+    python = str(vllm_command.install(tmp_path / "environment", version="0.36.0"))
+    with pytest.raises(ArtifactError, match=r"lm_head.*0.36"):
+        Vllm(python=python, max_length=64).check(empty, {"a": folder})
+
+    async def main():
+        engine = start(empty, python=python)
+        try:
+            await engine.add_adapter("a", folder)
+        finally:
+            await engine.close()
+
+    with pytest.raises(ArtifactError, match=r"lm_head.*0.36"):
+        asyncio.run(main())
 
 
 def test_excessive_lora_rank_is_rejected_before_start(empty, model_folder, tmp_path):

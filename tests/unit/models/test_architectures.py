@@ -45,5 +45,5 @@ def test_gguf_export_matches_table(model_type, tmp_path):
 def test_support_matrix_has_a_row_per_architecture_and_one_for_the_rest():
     _, _, *rows = render_support_matrix().splitlines()
     assert len(rows) == len(ARCHITECTURES) + 1
-    assert "| `qwen3` | no | yes | yes | yes | no | yes | yes | no | yes | yes | yes |" in rows
-    assert rows[-1] == "| any other | no | no | no | no | no | no | no | no | no | no | yes |"
+    assert "| `qwen3` | no | yes | yes | yes | no | yes | yes | no | yes | yes | yes | yes |" in rows
+    assert rows[-1] == "| any other | no | no | no | no | no | no | no | no | no | no | yes | not checked |"

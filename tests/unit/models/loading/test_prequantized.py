@@ -27,6 +27,7 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 from tests.gpu.mxfp4 import set_quantization, write_mxfp4_model
+from tests.unit.engines import vllm_command
 
 pytestmark = pytest.mark.integration
 ENGINES = ("native", "vllm", "llama_cpp")
@@ -144,7 +145,10 @@ def test_the_docs_table_holds(wide_model, tiny_data, tmp_path, method, cells):
     def generate(engine):
         tree = {"kind": "generate", "name": engine, "model": {"source": str(folder)}, "sampling": {"max_tokens": 2}}
         tree |= {"data": {"sources": [{"source": str(tiny_data)}], "max_rows": 1}}
-        job = decode(GenerateJob, Document("job", tree | {"engine": {"name": engine, "max_length": 200}}))
+        tree["engine"] = {"name": engine, "max_length": 200}
+        if engine == "vllm":
+            tree["engine"]["python"] = str(vllm_command.install(tmp_path / "vllm"))
+        job = decode(GenerateJob, Document("job", tree))
         prepare_generation(job)
         return partial(run_in_process, job) if engine == "native" else None
 
