@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_map_only
 
 from lmray.logs import get_logger
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.lazy_model import LazyModel
 from lmray.pruning.importance.base import find_output_part, temporary_hooks
 from lmray.pruning.structure import UNIT_KINDS, PrunableStructure, get_linear
+from lmray.torch_internals import tree_map_only
 
 MIN_RIDGE = 0.01
 """The least penalty, relative to an input's own energy. It is inputs / tokens if that is more."""
