@@ -1,13 +1,15 @@
 """State that the gateways of an endpoint share: JSON documents in the store, changed by compare-and-swap.
 
 A gateway works on its copy of a document, and a background task merges its changes into the stored one. An idle
-document costs nothing. While the store is unavailable, the gateway uses its copy and merges later.
+document costs nothing. While the store is unavailable, the gateway uses its copy and merges later. In a bucket, the
+gateways take turns, so that together they write a document at most once a second.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import math
 import random
 import time
 import uuid
@@ -21,7 +23,8 @@ from typing import Generic, TypeVar
 from pydantic import TypeAdapter
 
 from lmray.logs import get_logger
-from lmray.storage.retry import StoreUnavailableError
+from lmray.storage.bucket_store import is_bucket_url
+from lmray.storage.retry import StoreThrottledError, StoreUnavailableError
 from lmray.storage.store import Store
 
 State = TypeVar("State")
@@ -31,6 +34,12 @@ SYNC_INTERVAL_S = 1.0
 SYNC_TIMEOUT_S = 2.0
 """Duration of a sync after which the store counts as unavailable, until a sync succeeds."""
 RETRY_INTERVAL_S = 5.0
+BUCKET_WRITE_INTERVAL_S = 1.0
+"""The least time between two writes of a document in a bucket. Google Cloud Storage rejects more frequent ones."""
+TURN_DELAY = 0.3
+"""The part of that interval that a gateway waits on top. It shrinks with each turn that goes to another gateway."""
+MAX_THROTTLED = 3
+"""The 429 responses in one sync after which the store counts as unavailable."""
 MAX_CONFLICTS = 20
 MAX_JITTER_S = 0.02
 _EXECUTOR = ThreadPoolExecutor(16, thread_name_prefix="lmray-shared")
@@ -38,6 +47,13 @@ _EXECUTOR = ThreadPoolExecutor(16, thread_name_prefix="lmray-shared")
 _SYNCING: dict[asyncio.Task[None], SharedDocument] = {}
 _get_adapter = cache(TypeAdapter)
 logger = get_logger(__name__)
+
+
+class _TooSoonError(Exception):
+    """The document may be written again only in `wait_s`."""
+
+    def __init__(self, wait_s: float):
+        self.wait_s = wait_s
 
 
 class SharedDocument(ABC, Generic[State]):
@@ -52,6 +68,13 @@ class SharedDocument(ABC, Generic[State]):
         """The stored document as of the last sync."""
         self.is_offline = False
         """Whether the last sync failed or is overdue."""
+        self._write_interval_s = BUCKET_WRITE_INTERVAL_S if is_bucket_url(store.location) else 0.0
+        self._seen: bytes | None = None
+        """The stored document as it was last read or written."""
+        self._written_s = -math.inf
+        """When that was written, on this process's monotonic clock."""
+        self._num_waits = 0
+        """How often the running sync has waited for its turn."""
         self._is_due = False
         self._num_started = self._num_finished = 0
         self._task: asyncio.Task[None] | None = None
@@ -79,9 +102,13 @@ class SharedDocument(ABC, Generic[State]):
         if self._num_started == self._num_finished:
             self.schedule_sync()
             self._hurry.set()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SYNC_TIMEOUT_S):
-                await self._progress.wait()
+        progress = self._progress
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SYNC_TIMEOUT_S):
+                    await progress.wait()
+            if progress.is_set() or self.is_offline or not self._num_waits:  # waiting for a turn is not being overdue
+                return
 
     async def sync(self) -> None:
         """Writes the changes so far and reads those of other gateways, unless `is_offline` afterwards."""
@@ -105,9 +132,8 @@ class SharedDocument(ABC, Generic[State]):
 
     async def _sync_once(self) -> None:
         self._num_started += 1
-        overdue = asyncio.get_running_loop().call_later(SYNC_TIMEOUT_S, self._go_offline, "no response")
         try:
-            await self._exchange()
+            await self._exchange_in_turn()
         except Exception as error:  # no failure of the store may fail a request
             self._is_due = True
             self._go_offline(str(error))
@@ -118,7 +144,31 @@ class SharedDocument(ABC, Generic[State]):
             self._wake_waiters()
         finally:
             self._num_finished += 1
-            overdue.cancel()
+            self._num_waits = 0
+
+    async def _exchange_in_turn(self) -> None:
+        """Repeats the exchange until the document may be written. Each try includes the changes since the last."""
+        num_throttled = 0
+        while self._num_waits < MAX_CONFLICTS:
+            overdue = asyncio.get_running_loop().call_later(SYNC_TIMEOUT_S, self._go_offline, "no response")
+            try:
+                await self._exchange()
+                return
+            except _TooSoonError as error:
+                wait_s = error.wait_s
+            except StoreThrottledError:
+                num_throttled += 1
+                if num_throttled == MAX_THROTTLED:
+                    raise
+                wait_s = self._write_interval_s
+            finally:
+                overdue.cancel()
+
+            # Who has waited longest wakes first, so that no gateway starves.
+            self._num_waits += 1
+            delay_s = self._write_interval_s * TURN_DELAY / (self._num_waits + random.random())
+            await asyncio.sleep(wait_s + delay_s)
+        raise StoreUnavailableError(f"{MAX_CONFLICTS} turns in a row went to other gateways")
 
     def _go_offline(self, reason: str) -> None:
         if not self.is_offline:
@@ -146,11 +196,29 @@ class SharedDocument(ABC, Generic[State]):
             result = change(state)
             if (after := adapter.dump_python(state)) == before:
                 return state, result
-            content = json.dumps({**after, "writer": self._writer}, separators=(",", ":")) + "\n"
-            if self._store.compare_and_swap(self._key, document, content.encode()):
+            fields = {**after, "writer": self._writer}
+            if self._write_interval_s:
+                self._check_turn(document)
+                fields["written_s"] = time.time()
+            content = (json.dumps(fields, separators=(",", ":")) + "\n").encode()
+            if self._store.compare_and_swap(self._key, document, content):
+                self._seen = content
+                self._written_s = time.monotonic()
                 return state, result
             time.sleep(random.uniform(0.0, MAX_JITTER_S))
         raise StoreUnavailableError(f"{MAX_CONFLICTS} writes in a row conflicted with those of other gateways")
+
+    def _check_turn(self, document: bytes | None) -> None:
+        """Raises _TooSoonError if the stored `document` must not be replaced yet."""
+        if document != self._seen:  # the age is taken once, so a writer whose clock is ahead delays one turn at most
+            self._seen = document
+            self._written_s = time.monotonic() - _read_age_s(document)
+
+        wait_s = self._written_s + self._write_interval_s - time.monotonic()
+        # A sync that has only just begun lets those go first that are waiting already.
+        margin_s = 0.0 if self._num_waits else self._write_interval_s * TURN_DELAY
+        if wait_s + margin_s > 0:
+            raise _TooSoonError(wait_s)
 
     def _decode(self, document: bytes | None) -> State:
         try:
@@ -158,6 +226,13 @@ class SharedDocument(ABC, Generic[State]):
         except ValueError:
             logger.warning("%s/%s is corrupt; rebuilding it", self._store.location, self._key)
             return self._state_type()
+
+
+def _read_age_s(document: bytes | None) -> float:
+    try:
+        return max(0.0, time.time() - json.loads(document or b"{}")["written_s"])
+    except (ValueError, LookupError, TypeError):  # it is missing, corrupt, or of an earlier release
+        return math.inf
 
 
 async def run_in_store_thread(operation: Callable[[], T]) -> T:

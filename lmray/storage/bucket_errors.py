@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from lmray.errors import CapacityError, LmrayError, RemoteError
-from lmray.storage.retry import StoreUnavailableError
+from lmray.storage.retry import StoreThrottledError, StoreUnavailableError
 
 CREDENTIALS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (`aws configure export-credentials` prints a profile's)",
@@ -45,6 +45,8 @@ def translate_error(
             reason = _os_reason(debug_info)
             return StoreUnavailableError(f"the credential service for {location} is not responding{reason}")
         return CapacityError(location, "no credentials were found", hint=set_credentials)
+    if status_code == 429:
+        return StoreThrottledError(f"{location} returned {response}")
     if is_transient:
         return StoreUnavailableError(f"{location} returned {response or (code and code.group(1))}")
     if status is None and "HTTP error" not in text and "LOCATION" not in text:  # no request was sent

@@ -36,6 +36,10 @@ class StoreUnavailableError(OSError):
     """An object store is failing, overloaded or not responding."""
 
 
+class StoreThrottledError(StoreUnavailableError):
+    """An object store asks for fewer requests."""
+
+
 def log_line(text: str) -> None:
     """Logs a formatted line: as a warning if it starts with "warning: ", else as info."""
     if text.startswith("warning: "):

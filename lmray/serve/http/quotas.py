@@ -33,6 +33,8 @@ REQUEST_SPANS_S = {"requests_per_minute": MINUTE_S}
 TOKEN_SPANS_S = {"tokens_per_minute": MINUTE_S, "tokens_per_day": DAY_S}
 LEASE_WAIT_S = 2.0
 """Time that a request waits for another gateway to return concurrency; a holder syncs every second."""
+HANDOVER_WRITES = 4
+"""One gateway asks, another returns, and the first takes; a renewal may come between. In a bucket, each takes a turn."""
 LEASE_POLL_S = 0.1
 LEASE_IDLE_S = 10.0
 """Time for which a gateway keeps a lease that it does not need."""
@@ -144,7 +146,7 @@ class SharedRateLimiter(RateLimiter, SharedDocument[KeyUsage]):
 
     async def prepare_admit(self) -> None:
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + LEASE_WAIT_S
+        deadline_s = loop.time() + LEASE_WAIT_S + HANDOVER_WRITES * self._write_interval_s
         is_late = False
         while await self._catch_up(REQUEST_SPANS_S | TOKEN_SPANS_S) and not self.has_capacity():
             if is_late or self.num_running + self._num_waiting >= (self.max_concurrent or 0):

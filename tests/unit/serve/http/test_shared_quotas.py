@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 from contextlib import ExitStack
+from itertools import pairwise
 
 import pytest
 
@@ -15,6 +17,7 @@ from lmray.serve.http import quotas
 from lmray.serve.http.quotas import DAY_S, RateLimiters
 from lmray.serve.keys import ApiKey
 from lmray.serve.shared import flush_documents
+from lmray.storage.retry import StoreThrottledError
 from tests.unit.serve.flaky import FlakyStore
 from tests.unit.serve.http.test_quotas import Clock, key
 
@@ -238,3 +241,39 @@ def test_corrupt_or_removed_usage_starts_at_zero(make, caplog):
 
     asyncio.run(main())
     assert "key-a.json is corrupt" in caplog.text
+
+
+@pytest.fixture
+def writes(monkeypatch) -> list[dict]:
+    """Makes every store a bucket with short turns, which answers the second write with 429. Collects what it stores."""
+    monkeypatch.setattr(shared, "is_bucket_url", lambda location: True)
+    monkeypatch.setattr(shared, "BUCKET_WRITE_INTERVAL_S", 0.02)
+    swap = FlakyStore.compare_and_swap
+    documents = []
+    throttles = iter([False, True])
+
+    def record(store, key, expected, content):
+        if next(throttles, False):
+            raise StoreThrottledError("429")
+        if is_swapped := swap(store, key, expected, content):
+            documents.append(json.loads(content))
+        return is_swapped
+
+    monkeypatch.setattr(FlakyStore, "compare_and_swap", record)
+    return documents
+
+
+def test_gateways_take_turns_in_a_bucket_and_a_429_keeps_the_bound(make, writes):
+    gateways = [make(requests_per_minute=60) for _ in range(3)]
+
+    async def main() -> int:
+        admitted = await asyncio.gather(*(gateway.ask() for gateway in gateways * 60))
+        await flush_documents()
+        return sum(admitted)
+
+    num_admitted = asyncio.run(main())
+    assert 60 <= num_admitted <= 60 + 2 * compute_slack(60)
+    writes.sort(key=lambda document: document["written_s"])
+    assert sum(writes[-1]["windows"]["requests_per_minute"].values()) == num_admitted
+    gaps = [later["written_s"] - earlier["written_s"] for earlier, later in pairwise(writes)]
+    assert min(gaps) >= shared.BUCKET_WRITE_INTERVAL_S, "a busy machine only widens them"
