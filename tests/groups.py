@@ -22,7 +22,7 @@ GROUPS = {
     "dry-run": ("dry_run/",),
     "vllm": ("vllm/", "contracts/test_engines.py"),
     "flower": ("federated/",),
-    "tutorials": ("e2e/test_tutorials.py",),
+    "tutorials": ("e2e/test_tutorials.py", "e2e/test_gpu_day.py"),
     "api": ("e2e/test_fine_tuning_api.py", "e2e/test_tracing.py"),
     "serve": ("on_ray/serve/", "e2e/test_client_libraries.py"),
     "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
