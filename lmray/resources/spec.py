@@ -16,8 +16,8 @@ class Workers(Config):
     """A number, or `{min: 1, max: 4}` for elastic training: the run starts with as many workers as fit, and restarts
     from its last checkpoint when that number changes.
 
-    The global batch is always that of `max` workers, so the loss curve does not depend on the number of workers, except
-    through dropout or noise, which each worker samples itself.
+    The global batch is `train.global_batch_size`, or else that of `max` workers. So the loss curve does not depend on
+    the number of workers, except through dropout or noise, which each worker samples itself.
     """
 
     min: Annotated[int, Field(ge=1)]
