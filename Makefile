@@ -196,7 +196,7 @@ test-newest: install-newest  ## the quick tests, sharding and Ray on the newest 
 	  equivalences.py loading.py sharded_io.py)
 	@$(NEWEST)/python -m pytest -m "not gpu and not slow" tests/on_ray/jobs/test_submission.py
 	@$(NEWEST)/python -m pytest -m "not gpu and not slow" $(addprefix tests/on_ray/,test_private.py test_autoscaler.py \
-	  jobs/test_enqueue.py train serve/test_routing.py serve/test_haproxy.py serve/test_endpoint.py)
+	  test_fallbacks.py jobs/test_enqueue.py train serve/test_routing.py serve/test_haproxy.py serve/test_endpoint.py)
 
 # What is newest changes without this repository, so every run upgrades.
 .PHONY: install-newest
@@ -208,12 +208,15 @@ install-newest: | $(READY)
 
 test-oldest: $(OLDEST)/.ready  ## the quick tests on the lowest versions that pyproject.toml allows
 	@$(OLDEST)/python $(QUICK) --ignore tests/architecture/test_types.py
+	@PYTHONPATH=$(CURDIR)/.venv/oldest/training $(OLDEST)/python -m pytest tests/e2e/test_other_rays.py -k "not edited"
 
+# The quick tests start an endpoint, so they get the oldest Ray that can. The oldest that can train lies beside it.
 $(OLDEST)/.ready: pyproject.toml | $(READY)
 	@$(BIN)/python -m venv --clear .venv/oldest
 	@$(OLDEST)/python -m pip --disable-pip-version-check install --quiet uv
 	@PATH="$(CURDIR)/$(OLDEST):$$PATH" $(OLDEST)/python .ci/uv.py install --quiet --resolution lowest-direct \
-	  --editable ".[dev]"
+	  --editable ".[dev]" "ray>=2.60"
+	@$(OLDEST)/python -m pip --disable-pip-version-check install --quiet --no-deps --target .venv/oldest/training ray==2.58.0
 	@touch $@
 
 llama-cpp: .venv/llama-cpp/bin/llama-server  ## installs llama.cpp, without which the tests of its engine are skipped
