@@ -46,6 +46,7 @@ _HEAD_LORA_SINCE: dict[str, Release] = {
 _FUSED_QKV_DROPPED_SINCE = (0, 35)
 _SHARED_GATE_APPLIED_SINCE = (0, 35)
 _Z_WITHOUT_QKV_SINCE = (0, 34)
+_GEMMA4_STACKED_EXPERTS_SINCE = (0, 35)
 _MERGE_HINT = "serve it with `merged: true`, or use `engine: {name: native}`"
 logger = get_logger(__name__)
 
@@ -153,6 +154,9 @@ class Support:
     def _rejects(self, name: str) -> bool:
         if name == "lm_head":
             return any(self._is_before(_HEAD_LORA_SINCE.get(model_type)) for model_type in self._model_types)
+        if name == "experts" and "gemma4_text" in self._model_types:
+            is_converted = has_option(self.arguments, "--enable-mixed-moe-lora-format")
+            return self._is_before(_GEMMA4_STACKED_EXPERTS_SINCE) and not is_converted
         # vLLM expects `gate_proj` and `up_proj`, which this architecture does not have.
         return name == "gate_up_proj" and "glm4" in self._model_types and self._is_before(FUTURE_VLLM)
 

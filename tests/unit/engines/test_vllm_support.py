@@ -78,6 +78,8 @@ def test_a_model_without_lora_runs_without_adapters():
         ("glm4", "gate_up_proj", (), (27, 32, 34, 35, 36)),
         ("qwen3_5_moe", "shared_expert_gate", (), (27, 32, 34)),
         ("qwen3_5", "in_proj_z", (), (27, 32)),
+        ("gemma4", "experts", (), (27, 32, 34)),
+        ("gemma4", "experts", ("--enable-mixed-moe-lora-format",), ()),
         ("glm4_moe_lite", "kv_b_proj", (), MINORS),
     ],
 )
@@ -116,6 +118,7 @@ def test_a_machine_without_vllm_warns_and_the_node_refuses(tiny_model, tmp_path,
     engine.check(model, {})
 
 
+@pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings=True`")
 def test_rollouts_that_would_ignore_a_target_are_refused_in_the_plan(tiny_model, tiny_data, tmp_path):
     engine = {"name": "vllm", "python": str(vllm_command.install(tmp_path / "vllm", version="0.36.0"))}
     method = {"name": "grpo", "rewards": ["exact_match"], "engine": engine, "max_completion_length": 4}
