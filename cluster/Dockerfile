@@ -6,13 +6,14 @@
 #                        for CUDA 12.6; the one for CPUs makes a CPU image 5 GB smaller.
 #   EXTRAS               lmray's extras, in place of the device's default, like guided,gpu,quant,deepspeed,trackers
 #   VLLM                 what to install into /opt/vllm for `engine: vllm`: a requirement or a wheel's URL; empty for
-#                        nothing. Default: with DEVICE=cuda, for which PyPI's wheel is built, the release named below.
+#                        nothing. Default: with DEVICE=cuda, for which PyPI's wheel is built, the release named below,
+#                        with the packages of cluster/vllm-constraints.txt.
 FROM python:3.11-slim-bookworm
 
 # KubeRay probes with wget, the preStop hook needs pgrep, Triton and torch.compile need compilers, NCCL loads
-# libibverbs for RDMA.
+# libibverbs for RDMA, and DeepSpeed builds its NVMe offload against libaio.
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends g++ gcc ibverbs-providers libc6-dev libibverbs1 procps wget \
+ && apt-get install --yes --no-install-recommends g++ gcc ibverbs-providers libaio-dev libc6-dev libibverbs1 procps wget \
  && rm -rf /var/lib/apt/lists/* \
  && useradd --uid 1000 --create-home lmray
 
@@ -22,8 +23,13 @@ ARG PIP_EXTRA_INDEX_URL
 # vLLM pins its own torch and transformers, so it gets its own environment. lmray finds the command on the PATH.
 # Without nvcc, FlashInfer runs only on precompiled kernels. These are the commands behind `vllm download-kernels`,
 # which itself may look for a GPU. Before CUDA 12.9, only the cubins are published.
+# DeepGEMM needs nvcc too, so block-wise FP8 runs on other kernels: lmray sets VLLM_USE_DEEP_GEMM=0 where nvcc is missing.
+COPY cluster/vllm-constraints.txt /opt/lmray/cluster/
 ARG VLLM=auto
-RUN case "$VLLM:$DEVICE" in auto:cuda) VLLM=vllm==0.32.0 ;; auto:* | :*) exit 0 ;; esac; \
+RUN case "$VLLM:$DEVICE" in \
+      auto:cuda) VLLM="vllm==0.36.0 --constraint /opt/lmray/cluster/vllm-constraints.txt" ;; \
+      auto:* | :*) exit 0 ;; \
+    esac; \
     case "$DEVICE" in cuda) kernels=download-kernels ;; cuda12) kernels=install-cubin-wheel ;; *) kernels= ;; esac; \
     python -m venv /opt/vllm \
  && /opt/vllm/bin/pip install --no-cache-dir $VLLM \

@@ -72,7 +72,9 @@ def found(folder):
 
 @pytest.mark.parametrize("path", BODIES)
 def test_every_field_is_applied_refused_or_harmless(found, path):
-    assert sorted(found[path]["body"]) == sorted([*APPLIED[path], *REFUSED[path], *HARMLESS])
+    # Only releases after 0.32 have this field. It labels the tokens with the version of the weights, and changes none.
+    fields = found[path]["body"].keys() - {"return_weight_versions"}
+    assert sorted(fields) == sorted([*APPLIED[path], *REFUSED[path], *HARMLESS])
 
 
 @pytest.mark.parametrize("path", BODIES)

@@ -91,7 +91,12 @@ def test_the_image_has_the_versions_that_lmray_is_tested_with():
 def test_everything_that_the_image_copies_is_there():
     sent = re.findall(r"^!(.*)", (ROOT / ".dockerignore").read_text(encoding="utf-8"), re.MULTILINE)
     for line in re.findall(r"^COPY (.*)", (CLUSTER / "Dockerfile").read_text(encoding="utf-8"), re.MULTILINE):
-        assert all((ROOT / one).exists() and one.partition("/")[0] in sent for one in line.split()[:-1]), line
+        for one in line.split()[:-1]:
+            assert (ROOT / one).exists() and (one in sent or one.partition("/")[0] in sent), line
+
+
+def test_the_constraints_of_vllm_are_those_of_the_pinned_release():
+    assert VLLM_REQUIREMENT in (CLUSTER / "vllm-constraints.txt").read_text(encoding="utf-8").splitlines()
 
 
 @pytest.mark.parametrize("name", ["ray.token", "endpoint.key", "metrics.key", "site.pem", "keys.yaml", ".env"])
@@ -123,7 +128,11 @@ def test_build_arguments_choose_extras_and_a_wrong_torch_fails_the_build(tmp_pat
 @pytest.mark.parametrize(
     ("arguments", "installed", "kernels"),
     [
-        ({"DEVICE": "cuda"}, VLLM_REQUIREMENT, "download-kernels"),
+        (
+            {"DEVICE": "cuda"},
+            f"{VLLM_REQUIREMENT} --constraint /opt/lmray/cluster/vllm-constraints.txt",
+            "download-kernels",
+        ),
         ({"DEVICE": "cuda12", "VLLM": "own.whl"}, "own.whl", "install-cubin-wheel"),
         ({"DEVICE": "cpu", "VLLM": "own.whl"}, "own.whl", None),
         ({"DEVICE": "cuda", "VLLM": ""}, None, None),
@@ -135,7 +144,7 @@ def test_the_cuda_image_has_vllm_on_its_path_with_precompiled_kernels(tmp_path, 
     cuda = "12.6" if arguments["DEVICE"] == "cuda12" else "13.0"
     built = run_build_steps(tmp_path, arguments, cuda=cuda, vllm_cuda=cuda)
     assert built.returncode == 0, built.stderr
-    assert re.findall(r"^install --no-cache-dir (\S+)$", built.stdout, re.MULTILINE) == [installed] * bool(installed)
+    assert re.findall(r"^install --no-cache-dir (\w.*)$", built.stdout, re.MULTILINE) == [installed] * bool(installed)
     assert re.findall(r"^-m flashinfer (.*)", built.stdout, re.MULTILINE) == [kernels] * bool(kernels)
     assert (tmp_path / "bin" / "vllm").is_file() == bool(installed)
 
