@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import random
 import secrets
 import time
 from collections import defaultdict
@@ -25,6 +26,7 @@ from lmray.storage.store import KeyListing, Store
 KEY = "artifacts/.changes.json"
 MAX_CHANGES = 100
 """The changes that the log holds. A follower that has missed more lists the whole registry."""
+MAX_JITTER_S = 0.5
 PAGE_INTERVAL_S = 30.0
 """The time between two listings of the whole registry, for each page that one takes."""
 Change = tuple[str, str]
@@ -44,6 +46,7 @@ def announce_change(store: Store, *names: str) -> None:
             changes = [*_parse(document), *added][-MAX_CHANGES:]
             if store.compare_and_swap(KEY, document, json.dumps(changes).encode()):
                 return
+            time.sleep(random.uniform(0.0, MAX_JITTER_S))  # or concurrent writers would keep colliding
     except (OSError, LmrayError) as error:  # the change itself has succeeded
         logger.warning("endpoints will see the change of `%s` only at their next full listing: %s", names[0], error)
 
