@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lmray.components import ENGINES
 from lmray.config import Document, decode
-from lmray.engines._vllm.installation import find_installation
+from lmray.engines._vllm.installation import MIN_TESTED_VERSION, REQUIREMENT, Installation, find_installation
 from lmray.engines.base import EngineConfig, get_context_length
 from lmray.engines.best_available import BestAvailable
+from lmray.engines.vllm import Vllm
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job.serve import SingleModelJob
 from lmray.models.pooling.spec import get_pooling_task
@@ -29,6 +31,16 @@ class Availability:
 
     problem: str | None = None
     """Why the engine cannot be used there."""
+    installations: tuple[Installation, ...] = ()
+    """The different vLLMs of those nodes, as far as they are known."""
+
+    def check(self, engine: EngineConfig, model: PreTrainedModel, adapters: Mapping[str, Path]) -> None:
+        """`engine.check` for these nodes. What vLLM runs depends on its release."""
+        if not isinstance(engine, Vllm) or not self.installations:
+            engine.check(model, adapters)
+            return
+        for installation in self.installations:
+            engine.with_installation(installation).check(model, adapters)
 
 
 @dataclass(frozen=True)
@@ -49,17 +61,21 @@ def get_preferred_engine(job: SingleModelJob) -> str | None:
     return "llama_cpp" if job.engine.gguf_type else None
 
 
-def find_availability(engine: str, where: str = "this machine") -> Availability:
-    """Looks for a preferred `engine` on this machine, which messages call `where`."""
+def find_availability(engine: str, where: str = "this machine", python: str | None = None) -> Availability:
+    """Looks for a preferred `engine` on this machine, which messages call `where`. `python`: that of vLLM."""
     if engine == "llama_cpp":
         return Availability(None if shutil.which("llama-server") else f"llama.cpp is not installed on {where}")
     try:
-        find_installation(None)
+        installation = find_installation(python)
     except CapacityError:
         return Availability(f"vLLM is not installed on {where}; {INSTALL_HINT}")
     except ConfigError as error:
         return Availability(f"the vLLM on {where} is not supported: {error.found}; {error.hint}")
-    return Availability()
+
+    problem = None
+    if installation.release is not None and installation.release < MIN_TESTED_VERSION:
+        problem = f"vLLM {installation.version} on {where} takes no images and no decisions; install {REQUIREMENT}"
+    return Availability(problem, (installation,))
 
 
 def choose_engine(

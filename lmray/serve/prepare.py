@@ -62,8 +62,8 @@ def prepare_models(
     nor block the update of another. An embedder or a reranker whose source names no stage keeps its version until its
     `model.source` or `revision` changes. `is_resumed`: base and merged models get the versions that the endpoint last
     served, since those of their stages may have failed to start. `nodes`: those that the cluster has or may add, for
-    the engines' defaults; None if the endpoint runs on this machine. `installed`: what the nodes of each model with
-    `engine: best_available` have; by default, what this machine has.
+    the engines' defaults; None if the endpoint runs on this machine. `installed`: the engines on the nodes of each
+    model; by default, what this machine has.
     Raises ArtifactError, ConfigError, CapacityError.
     """
     settings = _prepare_gateway(job, *check_access(job, is_running=is_running))
@@ -320,7 +320,7 @@ def _prepare_model(
     adapters = StoredAdapters(store, plan.adapter_requirements)
     folders = {adapter: adapters.find(artifact.ref).folder for adapter, artifact in named.items()}
     with _explain_choice(choice):
-        max_length = _check_engine(job, model, base, draft, folders)
+        max_length = _check_engine(job, model, base, draft, folders, nodes)
         smaller_cache = fit_to_gpu(job, model, nodes.largest_gpu)
     plan = replace(plan, max_length=max_length, gpu_defaults=gpu_defaults or smaller_cache)
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
@@ -364,10 +364,10 @@ def _choose_engine(
     def check(candidate: SingleModelJob) -> None:
         defaults = _choose_gpu_defaults(candidate, model_name, model, store, nodes.gpus)
         engine = apply_defaults(candidate, defaults).engine.fit_to(model)
-        engine.check(model, {})
+        nodes.availability.check(engine, model, {})
         for name, folder in folders.items():
             try:
-                engine.check(model, {name: folder})
+                nodes.availability.check(engine, model, {name: folder})
             except ArtifactError as error:  # which names a folder in the cache
                 raise ArtifactError(f"adapter `{name}`", error.found) from None
 
@@ -397,7 +397,12 @@ def _choose_gpu_defaults(
 
 
 def _check_engine(
-    job: SingleModelJob, model: Any, base: ResolvedModel, draft: ResolvedModel | None, adapters: Mapping[str, Path]
+    job: SingleModelJob,
+    model: Any,
+    base: ResolvedModel,
+    draft: ResolvedModel | None,
+    adapters: Mapping[str, Path],
+    nodes: ReplicaNodes,
 ) -> int:
     """Returns the engine's `max_length` for this model."""
     from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
@@ -408,7 +413,7 @@ def _check_engine(
         check_quantizable(model, job.model.quantization)
     engine = job.engine if draft is None else job.engine.with_draft(draft.folder)
     engine = engine.fit_to(model)
-    engine.check(model, adapters)
+    nodes.availability.check(engine, model, adapters)
     return engine.max_length
 
 

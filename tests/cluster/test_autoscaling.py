@@ -18,6 +18,7 @@ from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE
 from lmray.job import ServeJob, SweepJob
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.storage.store import run_folder
+from lmray.testing import paced_vllm
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
@@ -68,6 +69,7 @@ class Cluster:
         self.gates.mkdir()
         path = os.pathsep.join(filter(None, [str(FAKE_GPUS), self.environment.get("PYTHONPATH")]))
         self.environment |= {"PYTHONPATH": path, "TEST_GATES": str(self.gates)}
+        self.environment["TEST_NODE_PROGRAMS"] = str(root / "vllm" / "bin")
         self._client = httpx.Client(headers={"Authorization": f"Bearer {TOKEN}"}, trust_env=False, timeout=60)
 
     def get_workers(self):
@@ -189,6 +191,41 @@ def test_trials_and_batch_inference_get_the_nodes_they_select(cluster, make_job,
         assert process.returncode == 0, log.read_text()
         assert {one.accelerator_type for one in seen} == {accelerator}
         cluster.await_zero()
+
+
+def test_an_endpoint_takes_the_vllm_of_a_node_that_has_yet_to_start(cluster, tiny_model, tmp_path):
+    paced_vllm.install(cluster.root / "vllm", paced_vllm.Pace(tokens=((5, "a"),)))
+    port = free_port()
+    fields = {"name": "portable", "model": {"source": str(tiny_model)}, "http": {"port": port}}
+    fields |= {"engine": "best_available", "resources": {"gpus_per_worker": "auto"}}
+    path = write_job(ServeJob.model_validate(fields | {"storage": str(cluster.root / "store")}), tmp_path)
+    request = {"model": tiny_model.name, "prompt": "a", "max_tokens": 2}
+
+    def run(*words, joins=False):
+        done = cluster.run(*words, joins=joins)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def read_engine():
+        assert httpx.post(f"http://127.0.0.1:{port}/v1/completions", json=request, timeout=60).status_code == 200
+        return json.loads(run("endpoints", "status", "portable", "--json"))["models"][tiny_model.name]["engine"]
+
+    def is_ready():
+        with suppress(httpx.HTTPError):
+            return httpx.get(f"http://127.0.0.1:{port}/ready").is_success
+
+    run("submit", path)
+    wait_until(is_ready, "the endpoint", timeout_s=240)
+    assert read_engine() == "vllm"
+    assert json.loads(run("check", path, "--json", joins=True))["engine"] == "vllm"
+
+    (cluster.root / "vllm" / "bin" / "vllm").unlink()
+    run("endpoints", "update", path, "autoscaling.max_replicas=2")
+    assert read_engine() == "native"
+    assert "vLLM is not installed on node" in run("endpoints", "logs", "portable")
+
+    run("endpoints", "stop", "portable")
+    cluster.await_zero()
 
 
 def test_an_endpoint_gets_its_node_and_a_surge_replica(cluster, tiny_model, tmp_path):

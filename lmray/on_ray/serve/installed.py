@@ -1,5 +1,5 @@
-"""Asks the nodes that may run an endpoint's replicas whether they have the engine that `best_available` prefers. The
-head cannot answer for them: it may have another image."""
+"""Asks the nodes that may run an endpoint's replicas which vLLM or llama.cpp they have. The head
+cannot answer for them: it may have another image."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from lmray.engines.vllm import Vllm
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
 from lmray.logs import get_logger
@@ -40,8 +41,8 @@ def survey_engines(
 ) -> Installed:
     """The `installed` of `prepare_models`; empty if the endpoint runs on this machine.
 
-    For a model without a running node, an update keeps what the `previous` plan knew. Otherwise the autoscaler is asked
-    for a node, but only after `check` has accepted the job on the assumption that the node has the engine.
+    For `best_available` without a running node, an update keeps what the `previous` plan knew. Otherwise the autoscaler
+    is asked for a node, but only after `check` has accepted the job on the assumption that the node has the engine.
     Raises as `check` and `reserve`, and RemoteError if no node answers.
     """
     if not ray.is_initialized() or is_local_ray():
@@ -51,10 +52,16 @@ def survey_engines(
     without_nodes = {}
     running_jobs, running_plans = (previous[0].split(), previous[1]) if previous else ({}, {})
     for key, one in job.split().items():
+        request = replace(one.request_resources(), workers=1, max_workers=1)
+        if isinstance(one.engine, Vllm) and _list_nodes(request):
+            try:
+                installed[key] = _ask_nodes("vllm", request, ended, one.engine.python)
+            except RemoteError as error:
+                logger.warning("%s %s, so only the replicas check its release", error.where, error.found)
+
         engine = get_preferred_engine(one)
         if engine is None:
             continue
-        request = replace(one.request_resources(), workers=1, max_workers=1)
         before = running_jobs.get(key)
         if _list_nodes(request):
             installed[key] = _ask_nodes(engine, request, ended)
@@ -77,13 +84,15 @@ def _list_nodes(request: ResourceRequest) -> dict[str, str]:
     return {node["NodeID"]: node["NodeManagerAddress"] for node in nodes}
 
 
-def _ask_nodes(engine: str, request: ResourceRequest, ended: Callable[[], bool]) -> Availability:
+def _ask_nodes(
+    engine: str, request: ResourceRequest, ended: Callable[[], bool], python: str | None = None
+) -> Availability:
     """A replica may start on any of the nodes, so one that lacks the engine decides."""
     nodes = _list_nodes(request)
     pending = []
     for node_id, address in nodes.items():
         pin = NodeAffinitySchedulingStrategy(node_id, soft=False)
-        pending.append(_probe.options(scheduling_strategy=pin).remote(engine, f"node {address}"))
+        pending.append(_probe.options(scheduling_strategy=pin).remote(engine, f"node {address}", python))
 
     answers: list[Availability] = []
     left_s = PROBE_TIMEOUT_S
@@ -99,9 +108,11 @@ def _ask_nodes(engine: str, request: ResourceRequest, ended: Callable[[], bool])
     if not answers:
         hint = "see `ray status`, or name the engine: `engine=vllm` or `engine=native`"
         raise RemoteError(f"node {', '.join(nodes.values())}", f"did not say whether it has `{engine}`", hint=hint)
-    return next((answer for answer in answers if answer.problem), answers[0])
+    problem = next((answer.problem for answer in answers if answer.problem), None)
+    installations = dict.fromkeys(one for answer in answers for one in answer.installations)
+    return Availability(problem, tuple(installations))
 
 
 @ray.remote(num_cpus=0, max_retries=1)  # it reserves nothing, since jobs and replicas may hold the whole node
-def _probe(engine: str, where: str) -> Availability:
-    return find_availability(engine, where)
+def _probe(engine: str, where: str, python: str | None) -> Availability:
+    return find_availability(engine, where, python)

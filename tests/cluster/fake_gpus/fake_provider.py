@@ -1,5 +1,6 @@
 """Ray's fake node provider, for node types that declare their memory as KubeRay's do."""
 
+import os
 import secrets
 from functools import partial
 from unittest.mock import patch
@@ -14,5 +15,6 @@ class Provider(FakeMultiNodeProvider):
         with self.lock:
             # As on another machine: in the head's folder it would replace a submitted driver's working directory.
             apart = partial(parameter.RayParams, runtime_env_dir_name=f"runtime_{secrets.token_hex(4)}")
-            with patch.object(parameter, "RayParams", apart):
+            path = os.pathsep.join([os.environ["PATH"], os.environ["TEST_NODE_PROGRAMS"]])  # which the head lacks
+            with patch.object(parameter, "RayParams", apart), patch.dict(os.environ, PATH=path):
                 super()._create_node_with_resources_and_labels(node_config, tags, count, others, labels)

@@ -399,7 +399,7 @@ def test_log_of_a_version_that_did_not_start_outlives_the_rollback(cluster, star
 def test_only_versions_that_started_are_recorded_and_only_a_resume_asks_for_them(cluster, start, job, monkeypatch):
     asked = []
 
-    def prepare(job: ServeJob, *, is_running: bool, is_resumed: bool, nodes: Any, installed) -> Any:
+    def prepare(job: ServeJob, *, is_running: bool, is_resumed: bool, nodes: Any, installed: Any) -> Any:
         asked.append(is_resumed)
         return serving_of(job).plans
 

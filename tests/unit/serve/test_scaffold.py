@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 import yaml
+from peft import LoraConfig, get_peft_model
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
-from lmray.errors import ConfigError
+from lmray.engines._vllm.installation import Installation
+from lmray.errors import ArtifactError, ConfigError
 from lmray.job import ServeJob
+from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.on_ray.serve import capacity
 from lmray.on_ray.serve_state import check_address, suggest_address
@@ -95,6 +98,27 @@ def test_plan_names_the_adapter_that_vllm_cannot_run(tiny_model, tmp_path, insta
     install("vllm")
     choice = prepare_models(generate(GPUS, {"engine.max_lora_rank": 8}), is_running=True, nodes=GPUS)[""].engine_choice
     assert choice.engine.name == "native" and "adapter `faq`: has rank 9" in choice.reason
+
+
+@pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings=True`")
+def test_checks_are_for_the_release_on_each_node(tiny_model, tmp_path, install):
+    adapter = tmp_path / "faq"
+    config = LoraConfig(target_modules=["q_proj", "lm_head"], task_type="CAUSAL_LM", init_lora_weights=False)
+    get_peft_model(load_model(tiny_model, "float32"), config).save_pretrained(adapter, save_embedding_layers=False)
+    (adapter / "README.md").unlink()
+    base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest}
+    Artifacts(open_store()).register("faq", adapter, base=base)
+
+    def plan(engine, *versions):
+        nodes = Availability(installations=tuple(Installation(("vllm",), tmp_path, one) for one in versions))
+        return prepare_models(generate(GPUS, {"engine": engine}), is_running=True, nodes=GPUS, installed={"": nodes})[
+            ""
+        ]
+
+    assert plan("best_available", "0.32.0").engine_choice.engine.name == "vllm"
+    assert "lm_head" in plan("best_available", "0.32.0", "0.36.0").engine_choice.reason
+    with pytest.raises(ArtifactError, match="lm_head"):
+        plan("vllm", "0.36.0")
 
 
 def test_sizes_are_the_chosen_engines_unless_the_job_sets_them(tmp_path, install):
