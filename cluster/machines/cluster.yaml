@@ -27,7 +27,8 @@ setup_commands:
     "$HOME/lmray[embeddings,guided,gpu,quant,deepspeed,samples,tracing]"
   # vLLM pins its own torch, so it gets its own environment. Remove this step if no machine has a GPU.
   - >-
-    python3.11 -m venv ~/vllm && ~/vllm/bin/pip install --quiet vllm==0.32.0
+    python3.11 -m venv ~/vllm
+    && ~/vllm/bin/pip install --quiet --constraint ~/lmray/cluster/vllm-constraints.txt vllm==0.36.0
     && ~/vllm/bin/python -m flashinfer download-kernels && ln -sf ~/vllm/bin/vllm ~/venv/bin/vllm
   - grep -qs venv/bin ~/.bashrc || echo 'export PATH=~/venv/bin:$PATH' >> ~/.bashrc
 
