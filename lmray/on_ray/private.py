@@ -29,7 +29,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
-from lmray.on_ray.compatibility import Feature, has_name, warn_of_missing
+from lmray.on_ray.compatibility import Feature, check_installed_ray, has_name, warn_of_missing
 from lmray.on_ray.environment import read_user_token
 
 # Environment variables that Ray does not document.
@@ -602,7 +602,11 @@ async def close_channel_when_dead(replica: Any, poll_s: float = 2.0) -> None:
 def make_router_base() -> Any:
     """Base of a request router that keeps the replica order chosen for a request however many requests wait, which
     Ray's consistent hash router does and its default router does not. The hash ring is not used."""
-    from ray.serve.experimental.consistent_hash_router import ConsistentHashRouter
+    try:
+        from ray.serve.experimental.consistent_hash_router import ConsistentHashRouter
+    except ImportError:
+        check_installed_ray("serve")  # a Serve config gets here on importing its builder, before that can check
+        raise
 
     class OrderedRouter(ConsistentHashRouter):
         def initialize_state(self, **options: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from types import SimpleNamespace
 from unittest import mock
 
@@ -12,7 +13,7 @@ from packaging.requirements import Requirement
 import lmray
 from lmray.cli.doctor import run_checks
 from lmray.errors import RemoteError
-from lmray.on_ray import application
+from lmray.on_ray import application, private
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.compatibility import NEWEST_RAY, OLDEST_RAY, check_installed_ray, warn_once
 from lmray.on_ray.jobs import client, command, queue
@@ -69,6 +70,13 @@ def test_an_endpoint_needs_a_later_ray_than_training(install, enter):
     check_installed_ray("train")
     with pytest.raises(RemoteError, match=r"(?s)Ray 2\.59\.0.*2\.60 or later.*serve"):
         enter(SimpleNamespace(kind="serve"))
+
+
+def test_a_ray_on_which_the_builder_cannot_be_imported_is_named(install, monkeypatch):
+    install("2.55.0")
+    monkeypatch.setitem(sys.modules, "ray.serve.experimental.consistent_hash_router", None)
+    with pytest.raises(RemoteError, match=r"2\.60 or later"):
+        private.make_router_base()
 
 
 def test_a_submission_is_checked_for_its_kind(monkeypatch):
