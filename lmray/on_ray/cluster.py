@@ -30,9 +30,9 @@ from ray.job_config import JobConfig
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Job, Resources
 from lmray.launcher.resources import check_workers_fit
+from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.logs import get_logger
 from lmray.on_ray import private
-from lmray.on_ray.auto_gpus import warn_of_unused_gpus
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.environment import read_user_token, restore_variables

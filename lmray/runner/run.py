@@ -15,8 +15,9 @@ from lmray.launcher.signals import treat_sigterm_as_interrupt
 from lmray.launcher.state import Archived, Returned
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import Reporter, report_job, track_unless_supervised
+from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.logs import get_logger
-from lmray.on_ray.auto_gpus import count_local_gpus, is_on_cluster, resolve_auto_gpus, warn_of_unused_gpus
+from lmray.on_ray.auto_gpus import count_local_gpus, is_on_cluster, resolve_auto_gpus
 from lmray.runner.kinds import JOB_KINDS, Launcher, open_data_pool
 from lmray.runner.select import load_launcher
 from lmray.runs.archive import archive_runs

@@ -31,7 +31,7 @@ from lmray.launcher.input_files import format_job
 from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
 from lmray.launcher.state import JobRecord
-from lmray.on_ray.auto_gpus import warn_of_unused_gpus
+from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, NODES_PATH, fetch_record, is_autoscaled, parse_nodes
 from lmray.on_ray.compatibility import MIN_VERSIONS as MIN_VERSIONS
 from lmray.on_ray.compatibility import NEWEST_RAY as NEWEST_RAY

@@ -12,6 +12,7 @@ from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.launcher.supervised import SupervisedProcess
+from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray import auto_gpus
 from lmray.on_ray.cluster_state import to_node_spec
 from lmray.resources.capacity import choose_cpus_per_worker
@@ -140,9 +141,9 @@ def test_a_job_whose_gpu_nodes_are_away_does_not_go_on_without_them(monkeypatch,
 @pytest.mark.parametrize("kind", ["train", "sweep", "pipeline", "serve", "evaluate", "generate"])
 def test_a_job_on_cpus_is_told_the_setting_that_takes_a_gpu(kind, caplog):
     path = ROOT / "configs" / kind / "demo.yaml"
-    auto_gpus.warn_of_unused_gpus(load(path), 0, place="the cluster")
-    auto_gpus.warn_of_unused_gpus(load(path), 8, place="the cluster")
+    warn_of_unused_gpus(load(path), 0, place="the cluster")
+    warn_of_unused_gpus(load(path), 8, place="the cluster")
     (warning,) = caplog.messages
 
-    auto_gpus.warn_of_unused_gpus(load(path, *warning.split("`")[-2].split()), 8, place="the cluster")
+    warn_of_unused_gpus(load(path, *warning.split("`")[-2].split()), 8, place="the cluster")
     assert caplog.messages == [warning] and "8 GPU" in warning

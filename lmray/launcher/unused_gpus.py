@@ -1,0 +1,35 @@
+"""The warning for a job that computes on CPUs beside GPUs."""
+
+from __future__ import annotations
+
+from lmray.job import FederateJob, Job, PipelineJob, ServeJob, SweepJob
+from lmray.logs import get_logger
+
+logger = get_logger(__name__)
+
+
+def warn_of_unused_gpus(job: Job, num_gpus: float, *, place: str) -> None:
+    """Logs a warning if `job` computes on CPUs, although `place` has `num_gpus` that it could use."""
+    request = job.request_resources()
+    engine = getattr(job, "engine", None)
+    is_remote = engine is not None and not engine.loads_job_model
+    # A label selector has chosen the job's nodes, and the sites of a federation have hardware of their own.
+    has_chosen_nodes = bool(request.label_selector) or isinstance(job, FederateJob)
+    if num_gpus < 1 or request.gpus or not request.workers or is_remote or has_chosen_nodes:
+        return
+
+    settings = " ".join(f"{key}=auto" for key in _list_gpu_keys(job))
+    logger.warning(f"`{job.name}` runs on CPUs, although {place} has {int(num_gpus)} GPU(s): set `{settings}`")
+
+
+def _list_gpu_keys(job: Job) -> list[str]:
+    """The dotted keys that give the workers of `job` their GPUs."""
+    key = "resources.gpus_per_worker"
+    if isinstance(job, SweepJob | FederateJob):
+        return [f"job.{key}"]
+    if isinstance(job, ServeJob):
+        return [key, *(f"models.{index}.{key}" for index, model in enumerate(job.models) if model.resources)]
+    if isinstance(job, PipelineJob):
+        jobs = {name: step.job for name, step in job.steps.items() if step.job is not None}
+        return [f"steps.{name}.job.{inner}" for name, step_job in jobs.items() for inner in _list_gpu_keys(step_job)]
+    return [key]
