@@ -74,7 +74,7 @@ def test_each_way_to_a_cluster_brings_the_packages_and_lmray(file, monkeypatch, 
 
     with pytest.raises(SystemExit):
         main([*arguments, "--address", URL, *option])
-    sent = RuntimeEnv(**start_job.call_args.kwargs["runtime_env"])
+    sent = start_job.call_args.kwargs["runtime_env"]
     assert sent["pip"]["packages"] == ["peft==0.22"] and Path(sent["py_modules"][0]).name == "lmray"
     assert sent["env_vars"]["TEAM"] == "search" and "LMRAY_ACTOR" in sent["env_vars"]
 
