@@ -34,7 +34,7 @@ TOKEN_SPANS_S = {"tokens_per_minute": MINUTE_S, "tokens_per_day": DAY_S}
 LEASE_WAIT_S = 2.0
 """Time that a request waits for another gateway to return concurrency; a holder syncs every second."""
 HANDOVER_WRITES = 4
-"""One gateway asks, another returns, and the first takes; a renewal may come between. In a bucket, each takes a turn."""
+"""One gateway asks, another returns, and the first takes; a renewal may come between. Each write takes a turn."""
 LEASE_POLL_S = 0.1
 LEASE_IDLE_S = 10.0
 """Time for which a gateway keeps a lease that it does not need."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -105,3 +107,11 @@ def test_wrong_addresses_and_incomplete_uploads_are_refused(url, bucket, tiny_mo
     open_store(url).put(SINGLE, (tiny_model / SINGLE).read_bytes()[:-4])
     with pytest.raises(ArtifactError, match="not a complete"):
         read_headers(find_model(url, weights=False).folder, [SINGLE])
+
+
+def test_a_gguf_file_is_converted_like_a_local_one(bucket, tiny_model, tmp_path, monkeypatch):
+    monkeypatch.setattr("lmray.models.loading.gguf.convert_gguf", lambda _, folder: shutil.copytree(tiny_model, folder))
+    file = tmp_path / "tiny.gguf"
+    file.write_bytes(b"GGUF in a bucket")
+    open_store(bucket).put("models/tiny.gguf", file)
+    assert find_model(f"{bucket}/models/tiny.gguf").folder == find_model(str(file)).folder
