@@ -14,7 +14,7 @@ from lmray.launcher.failures import unwrap_errors
 from lmray.on_ray.evaluate import evaluate
 from lmray.on_ray.federate import federate
 from lmray.on_ray.generate import generate
-from lmray.on_ray.train.driver import train
+from lmray.on_ray.train import driver
 from lmray.on_ray.tune.driver import sweep
 from lmray.sweep.record import read_trials
 from lmray.testing.jobs import tiny_generate_job, tiny_job
@@ -35,10 +35,18 @@ def job(tiny_model, tiny_data, store):
     return tiny_job(tiny_model, tiny_data, store, resources__cpus_per_worker=1)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_training_is_refused(job, workers):
+def test_workers_that_share_a_store_only_with_each_other_take_no_step(job, tmp_path, monkeypatch):
+    """Ray Train's controller runs beside the driver and needs its folder, so only the workers get another."""
+    worker = driver._worker
+
+    def work_elsewhere(job, *arguments):
+        return worker(job.model_copy(update={"storage": str(tmp_path / "node")}), *arguments)
+
+    monkeypatch.setattr(driver, "_worker", work_elsewhere)
+    job = job.changed({"storage": str(tmp_path / "head"), "resources.workers": 2, "sharding": "ddp"})
     with pytest.raises(UnsharedStoreError):
-        train(job.changed({"resources.workers": workers, "sharding": "auto"}), progress=False)
+        driver.train(job, progress=False)
+    assert not list(tmp_path.rglob("events.jsonl"))
 
 
 def test_an_evaluation_is_refused(job):

@@ -124,7 +124,7 @@ def test_a_gateway_gives_its_packages_to_the_jobs_of_teams(monkeypatch):
         ("image_uri: [a]", "not text"),
         ("{pip: [a], image_uri: b}", "pip and image_uri"),
         ("pip: ['-r ${RAY_RUNTIME_ENV_CREATE_WORKING_DIR}/a.txt']", "working directory"),
-        ("pip: ['--index-url https://me:hunter2hunter2@index.example/simple']", "credential"),
+        ("pip: ['a @ https://me:hunter2hunter2@index.example/a.whl']", "credential"),
         ("env_vars: {HF_TOKEN: hunter2hunter2}", "HF_TOKEN(.|\n)*Secret"),
         ("env_vars: {DEBUG: 1}", "str"),
     ],
