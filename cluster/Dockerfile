@@ -27,7 +27,7 @@ ARG PIP_EXTRA_INDEX_URL
 COPY cluster/vllm-constraints.txt /opt/lmray/cluster/
 ARG VLLM=auto
 RUN case "$VLLM:$DEVICE" in \
-      auto:cuda) VLLM="vllm==0.36.0 --constraint /opt/lmray/cluster/vllm-constraints.txt" ;; \
+      auto:cuda) VLLM="vllm==0.32.0 --constraint /opt/lmray/cluster/vllm-constraints.txt" ;; \
       auto:* | :*) exit 0 ;; \
     esac; \
     case "$DEVICE" in cuda) kernels=download-kernels ;; cuda12) kernels=install-cubin-wheel ;; *) kernels= ;; esac; \

@@ -16,7 +16,7 @@ from lmray.models.architectures import Release, format_release
 MIN_VERSION = (0, 12)
 """Earlier versions lack options that the server is started with."""
 MIN_TESTED_VERSION = (0, 32)
-PINNED_VERSION = (0, 36)
+PINNED_VERSION = (0, 32)
 REQUIREMENT = f"vllm=={format_release(PINNED_VERSION)}.0"
 """What the hints tell pip to install, and what `cluster/Dockerfile` installs."""
 BNB_PLUGIN = "vllm-bnb-plugin"
