@@ -187,7 +187,7 @@ def run_to_completion(job: Any, *, reload_job: Callable[[], Any] | None = None, 
 
     options: dict[str, Any] = {"restart": True} if restart else {}
     try:
-        return launch(job, reload_job=reload_job, **options)
+        return launch(job, reload_job=reload_job, download=False, **options)
     except KeyboardInterrupt:
         return make_stopped_result(job)
     except RuntimeError as error:

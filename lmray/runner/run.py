@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 from lmray.context import Result
 from lmray.data.parallel import use_pool
@@ -21,6 +22,7 @@ from lmray.on_ray.auto_gpus import count_local_gpus, is_on_cluster, resolve_auto
 from lmray.runner.kinds import JOB_KINDS, Launcher, open_data_pool
 from lmray.runner.select import load_launcher
 from lmray.runs.archive import archive_runs
+from lmray.runs.storage import open_run_storage
 
 logger = get_logger(__name__)
 
@@ -31,6 +33,7 @@ def run(
     progress: bool = True,
     reload_job: Callable[[], Job] | None = None,
     restart: bool = False,
+    download: bool = True,
     again: Callable[[], Job] | None = None,
     anew: bool = False,
 ) -> Result:
@@ -40,7 +43,8 @@ def run(
 
     `progress`: display it on stderr; messages go to the `lmray` logger. `reload_job` (formerly `again`): reloads an
     endpoint's job on SIGUSR1. `restart` (formerly `anew`): archive an earlier run of this name and start from
-    scratch."""
+    scratch. `download`: with a bucket as the store, fetch the weights of a training, so that the folder that its
+    result's `details` name is whole on this machine."""
     _warn_of_idle_gpus(job)
 
     # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
@@ -57,7 +61,16 @@ def run(
                 result = launch(job, progress=progress)
 
         report(Returned(result.to_json()))
+
+    if download and job.kind == "train":
+        _download_weights(job, result)
     return result
+
+
+def _download_weights(job: Job, result: Result) -> None:
+    for kind in ("adapter", "model"):
+        if kind in result.details:
+            open_run_storage(job).localize(Path(result.details[kind]))
 
 
 def _resolve_hardware(job: Job) -> Job:
@@ -104,7 +117,7 @@ def _prepare_launch(job: Job, report: Reporter, *, restart: bool) -> Iterator[La
             process.finish_imports()
         if kind.runs_jobs:
             # A pipeline runs its steps through `run`, which it cannot import: this package is a layer above it.
-            launch = partial(launch, run=run)
+            launch = partial(launch, run=partial(run, download=False))
 
         with use_pool(partial(open_data_pool, job)):  # the pool starts only if there is large data to prepare
             yield launch

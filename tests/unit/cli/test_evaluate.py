@@ -23,7 +23,7 @@ def local_jobs(monkeypatch, tmp_path):
     """Runs jobs in this process, and returns the list of them."""
     jobs = []
 
-    def run(job, reload_job=None):
+    def run(job, **options):
         jobs.append(job)
         return evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
 
@@ -133,7 +133,7 @@ def test_unknown_run_is_rejected(compared, cli, tmp_path):
 
 
 def test_interrupted_evaluation_exits_130(cli, monkeypatch, tiny_data):
-    def interrupted(job, reload_job=None):
+    def interrupted(job, **options):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(lmray.runner.run, "run", interrupted)

@@ -86,7 +86,7 @@ def runner(monkeypatch):
     def put(outcome):
         calls = []
 
-        def run(job, reload_job=None):
+        def run(job, **options):
             calls.append(job)
             print("a library talks")
             if isinstance(outcome, BaseException):

@@ -91,7 +91,7 @@ def test_command_survives_a_kill_saves_on_stop_and_resumes(job, tmp_path, capfd)
 def test_command_accepts_restart_and_its_old_name(job, tmp_path, monkeypatch, flags, expected):
     restarts = []
 
-    def launch(job, *, reload_job, restart=False):
+    def launch(job, *, restart=False, **options):
         restarts.append(restart)
         return Result("succeeded", run="")
 

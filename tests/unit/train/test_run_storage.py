@@ -10,6 +10,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.job import EvaluateJob, Target, TrainJob
 from lmray.metrics.events import read_events
 from lmray.programs import open_local_context, run_program
+from lmray.runner.run import run
 from lmray.runs import bucket_storage
 from lmray.runs.storage import open_run_storage
 from lmray.storage.bucket_store import BucketStore
@@ -117,6 +118,17 @@ def test_a_kill_at_any_request_loses_nothing_and_leaves_nothing(
         assert curve(one) == expected, what
         assert left(one) == left(whole), what
         assert len(Artifacts(open_store(one.storage)).versions("kept")) == 1, what
+
+
+def test_a_program_finds_the_weights_where_its_result_says(tiny_model, tiny_data, bucket, machine):
+    one = tiny_job(tiny_model, tiny_data, bucket, train__max_steps=1)
+    machine("worker")
+    with open_local_context(one) as context:
+        weights = Path(run_program(one, context).details["adapter"], "adapter_model.safetensors").read_bytes()
+
+    machine("head")
+    assert not Path(run(one, download=False).details["adapter"], "adapter_model.safetensors").exists()
+    assert Path(run(one).details["adapter"], "adapter_model.safetensors").read_bytes() == weights
 
 
 def test_the_head_registers_a_trial_without_its_weights(tiny_model, tiny_data, bucket, bucket_server, machine):
