@@ -136,7 +136,8 @@ def _find_machines() -> tuple[Machine, ...]:
     from lmray.resources.spec import Resources
 
     on_gpu = any(node.gpus for node in find_cluster_nodes())
-    return find_cluster_machines(on_gpu=on_gpu, speed_in="auto", resources=Resources(gpus_per_worker=int(on_gpu)))
+    resources = Resources.model_validate({"gpus_per_worker": int(on_gpu)})
+    return find_cluster_machines(on_gpu=on_gpu, speed_in="auto", resources=resources)
 
 
 @app.command()

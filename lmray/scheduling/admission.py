@@ -285,5 +285,6 @@ def _find_head_waits(state: QueueState, fitting: Sequence[QueuedJob]) -> dict[st
             num_jobs += 1
         else:
             lacking = f"memory on the head, which holds the drivers of {max_jobs:g} job(s)"
-            waits[job.id] = WaitReason(f"{lacking} at {DRIVER_BYTES / 2**30:g} GiB each", len(waits))
+            remedy = f"give it {DRIVER_BYTES / 2**30:g} GiB more for each further job"
+            waits[job.id] = WaitReason(f"{lacking}: {remedy}", len(waits))
     return waits

@@ -17,7 +17,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -164,7 +164,7 @@ def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], re
                 report(entry.description)  # the other jobs may have only the record to learn its request
                 check_installed_ray(entry.description.kind, warn=False)
             if not entry.holds_resources:  # an endpoint that runs already has its resources
-                await_turn(_take_position(current, entry, mark_started), report=report)
+                await_turn(_take_position(current, entry, mark_started, report), report=report)
     mark_started(True)
 
     if SHARED_VARIABLE in os.environ:  # the job shares its machine with an endpoint, and reserves nothing on Ray
@@ -172,12 +172,20 @@ def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], re
     signal.signal(signal.SIGUSR1, _forward_signal)
 
 
-def _take_position(current: Submission, entry: QueueEntry, mark_started: Callable[[bool], None]) -> QueuePosition:
+def _take_position(
+    current: Submission, entry: QueueEntry, mark_started: Callable[[bool], None], report: Reporter
+) -> QueuePosition:
+    def record_request(request: ResourceRequest) -> None:
+        if entry.description is not None:
+            report(replace(entry.description, resources=request.to_metadata()))
+
     name = entry.description.name if entry.description else ""
     is_shared = SHARED_VARIABLE in os.environ
     job = QueuedJob(current.id, entry.request, name, is_shared=is_shared, had_turn=HAD_TURN_KEY in current.metadata)
     reader = QueueReader(make_fetch(entry.url, entry.headers), entry.autoscaler)
-    return QueuePosition(job, reader.read, mark_started, has_fitted=RESUMES_KEY in current.metadata)
+    return QueuePosition(
+        job, reader.read, mark_started, has_fitted=RESUMES_KEY in current.metadata, on_resolved=record_request
+    )
 
 
 def _leave_cluster(request: ResourceRequest) -> None:
@@ -198,11 +206,14 @@ class QueuePosition:
         mark_started: Callable[[bool], None],
         *,
         has_fitted: bool = False,
+        on_resolved: Callable[[ResourceRequest], None] = lambda request: None,
     ):
         self._job = job
         self._request = job.request or ResourceRequest()
         self._poll = poll
         self._mark_started = mark_started
+        self._on_resolved = on_resolved
+        """Gets the request once its optional GPU has become a required one."""
         self._has_fitted = has_fitted
         """True from the start for a resumed job: after a head's restart, its nodes may be yet to join."""
         self._missing_nodes_s = 0.0
@@ -239,6 +250,7 @@ class QueuePosition:
 
         # A cluster that is too small fails the job at once only at the first poll. Later, a node may come back.
         cluster = state.get_cluster(self._job)
+        self._require_seen_gpus(cluster)
         if not self._has_fitted:
             check_fits(self._request, cluster)
         self._has_fitted = True
@@ -255,6 +267,13 @@ class QueuePosition:
         if isinstance(reason, WaitReason):
             pause_s = min(FIRST_PAUSE_S * (1 + reason.num_ahead), MAX_PAUSE_S)
         return str(reason), max(pause_s, min_pause_s)
+
+    def _require_seen_gpus(self, cluster: Cluster) -> None:
+        """A job that has waited for a GPU must not start on CPUs when the GPU's node fails or the head restarts."""
+        if self._request.is_gpu_optional and any(map(self._request.count_workers, cluster.list_possible_nodes())):
+            self._request = self._request.resolve_gpus(cluster)
+            self._job = replace(self._job, request=self._request)
+            self._on_resolved(self._request)
 
 
 class WaitLog:

@@ -15,6 +15,7 @@ from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray import auto_gpus
 from lmray.on_ray.cluster_state import to_node_spec
+from lmray.on_ray.jobs.queue import QueuePosition
 from lmray.resources.capacity import choose_cpus_per_worker
 from lmray.scheduling.admission import QueuedJob, QueueState, find_wait
 from lmray.scheduling.endpoints import Endpoint, Replica
@@ -129,6 +130,17 @@ def test_a_wrong_number_of_gpus_is_one_problem_that_names_auto(value):
     assert len(error.value.problems) == 1
 
 
+def test_a_job_that_waits_for_a_gpu_keeps_waiting_when_its_node_fails():
+    busy = QueuedJob("busy", ResourceRequest(8, 8, None, 1), has_started=True)
+    states = [QueueState((busy,), Cluster((*CPUS.nodes, NODE)))]
+    recorded = []
+    position = QueuePosition(QueuedJob("new", AUTO), lambda: states[-1], lambda _: None, on_resolved=recorded.append)
+    assert "1 GPU" in position.check()[0]
+
+    states.append(QueueState((), CPUS))
+    assert "nodes" in position.check()[0] and recorded == [ONE_GPU]
+
+
 @pytest.mark.parametrize("had_gpus", [False, True])
 def test_a_job_whose_gpu_nodes_are_away_does_not_go_on_without_them(monkeypatch, had_gpus):
     monkeypatch.setattr("lmray.on_ray.cluster.connect_ray", lambda **_: nullcontext())
@@ -138,7 +150,7 @@ def test_a_job_whose_gpu_nodes_are_away_does_not_go_on_without_them(monkeypatch,
     assert job.resources.gpus_per_worker == int(had_gpus)
 
 
-@pytest.mark.parametrize("kind", ["train", "sweep", "pipeline", "serve", "evaluate", "generate"])
+@pytest.mark.parametrize("kind", ["train", "sweep", "pipeline", "serve", "evaluate", "generate", "federate"])
 def test_a_job_on_cpus_is_told_the_setting_that_takes_a_gpu(kind, caplog):
     path = ROOT / "configs" / kind / "demo.yaml"
     warn_of_unused_gpus(load(path), 0, place="the cluster")
