@@ -276,6 +276,8 @@ class TrainJob(Job):
         tree = self._omit_default_priority(handler)
         if self.train.global_batch_size is None:  # as for `priority`
             tree.get("train", {}).pop("global_batch_size", None)
+        if self.method.prunes and not getattr(self.method, "keep_heads", False):
+            tree.get("method", {}).pop("keep_heads", None)
         if info.context == WITH_ALL_DEFAULTS:
             return tree
 

@@ -38,6 +38,7 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     if sweep.job.data.eval is None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
     check_space(sweep.job, sweep.space)
+    _check_batch_size(sweep)
     stored = read_sweep(folder)
     ignore = [*PLACEMENT_FIELDS, *MUTABLE_FIELDS]
     if stored is not None and stored.job.quantization_settings != sweep.job.quantization_settings:
@@ -71,6 +72,16 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     guard = InputGuard(sweep, folder)
     for trial in trials:
         guard.check(trial)
+
+
+def _check_batch_size(sweep: SweepJob) -> None:
+    """Raises ConfigError if trials would differ only in how they split one global batch, and be ranked by a score."""
+    key = "train.per_device_train_batch_size"
+    ranks_by_score = all(name.startswith(("eval.", "model.")) for name in (*sweep.objectives, *sweep.constraints))
+    if key in sweep.space and sweep.job.train.global_batch_size and ranks_by_score:
+        found = "changes no result, since the job has a `train.global_batch_size`"
+        hint = "vary `train.global_batch_size` instead, or set `job.train.global_batch_size=null`"
+        raise ConfigError(f"space.{key}", found, hint=hint)
 
 
 def _asks_the_same(stored: SweepJob, sweep: SweepJob) -> bool:

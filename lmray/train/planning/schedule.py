@@ -52,7 +52,7 @@ def compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] |
 
 
 def find_schedule_warnings(job: TrainJob, schedule: Schedule) -> Iterator[str]:
-    """Warns of a run that is too short to learn, unless the job names its steps, and of workers without rows."""
+    """Warns of a run that is too short to learn, unless the job names its steps, and of a batch that is too small."""
     rows_per_step, samples, steps = schedule
     if job.train.max_steps is None and steps < FEW_STEPS:
         epochs = math.ceil(job.train.num_train_epochs * ADVISED_STEPS * rows_per_step / samples)
@@ -64,6 +64,12 @@ def find_schedule_warnings(job: TrainJob, schedule: Schedule) -> Iterator[str]:
             reset = " train.gradient_accumulation_steps=1" if job.train.gradient_accumulation_steps > 1 else ""
             advice = f"`train.global_batch_size={smaller}{reset}`, or {advice}"
         yield f"{steps} optimizer step(s) of {rows_per_step} rows are too few to learn much: set {advice}"
+
+    # A stored job does not say whether its micro-batch size was written, so the default is never warned of.
+    size = job.train.per_device_train_batch_size
+    if job.train.global_batch_size and size > max(BATCH_SIZE, job.train.global_batch_size):
+        found = f"`train.per_device_train_batch_size` is {size}, but a whole step has only {rows_per_step} row(s)"
+        yield f"{found}: `train.global_batch_size={size}` makes the batch larger"
 
     if rows_per_step < job.data_parallel_size:
         group_size = job.sharding.context_parallel_size

@@ -295,7 +295,7 @@ def check_resumable(job: TrainJob, sharding: Sharding) -> None:
         raise ConfigError("resources.workers", found, hint=hint)
     if job.resources.on_oom == "halve":
         found = "`halve` resumes from a checkpoint, which NVMe offload does not support"
-        raise ConfigError("resources.on_oom", found, hint=hint)
+        raise ConfigError("resources.on_oom", found, hint=f"set `resources.on_oom=fail`, or {hint}")
 
 
 def check_loftq(job: TrainJob, shape: ModelShape) -> None:

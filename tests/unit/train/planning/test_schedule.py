@@ -10,7 +10,8 @@ import pytest
 from lmray.config import dump
 from lmray.config.decode import dump_for_hash
 from lmray.errors import ConfigError
-from lmray.job import TrainJob, load
+from lmray.job import SweepJob, TrainJob, load
+from lmray.sweep.jobs import check_sweep
 from lmray.testing.jobs import tiny_job
 from lmray.train.planning.schedule import compute_schedule, find_schedule_warnings
 from tests.architecture.source import ROOT
@@ -36,6 +37,7 @@ def test_a_job_without_it_keeps_its_steps_and_its_dump():
     job = make_job(8)
     assert compute_schedule(job, 180, None) == (64, 180, 3)
     assert "global_batch_size" not in dump(job)["train"] | dump_for_hash(job)["train"]
+    assert "keep_heads" not in dump_for_hash(load(ROOT / "configs/train/prune.yaml"))["method"]
 
 
 def test_it_replaces_the_accumulation_that_grpo_would_choose():
@@ -67,6 +69,7 @@ def test_a_smaller_micro_batch_keeps_the_global_batch(train):
         (1, {"gradient_accumulation_steps": 8}, 180, "3 optimizer step"),
         (1, {}, 5, "1 optimizer step"),
         (12, {"global_batch_size": 8}, 180, "4 of 12 workers"),
+        (1, {"global_batch_size": 8, "per_device_train_batch_size": 16}, 180, "only 8 row"),
     ],
 )
 def test_each_advice_of_a_warning_ends_it(workers, train, num_rows, fact):
@@ -77,6 +80,12 @@ def test_each_advice_of_a_warning_ends_it(workers, train, num_rows, fact):
     for advice in advices:
         changes = {key: int(value) for key, value in (setting.split("=") for setting in advice.split())}
         assert not list_warnings(job.changed(changes), num_rows), advice
+
+
+def test_a_sweep_over_the_micro_batch_of_one_global_batch_is_refused(tmp_path):
+    space = {"train.per_device_train_batch_size": {"choice": [4, 8]}}
+    with pytest.raises(ConfigError, match="global_batch_size"):
+        check_sweep(SweepJob(name="sizes", job=make_job(1, global_batch_size=8), space=space), tmp_path)
 
 
 def test_a_job_that_names_its_few_steps_is_not_warned():
