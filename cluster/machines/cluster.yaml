@@ -28,7 +28,7 @@ setup_commands:
   # vLLM pins its own torch, so it gets its own environment. Remove this step if no machine has a GPU.
   - >-
     python3.11 -m venv ~/vllm
-    && ~/vllm/bin/pip install --quiet --constraint ~/lmray/cluster/vllm-constraints.txt vllm==0.36.0
+    && ~/vllm/bin/pip install --quiet --constraint ~/lmray/cluster/vllm-constraints.txt vllm==0.32.0
     && ~/vllm/bin/python -m flashinfer download-kernels && ln -sf ~/vllm/bin/vllm ~/venv/bin/vllm
   - grep -qs venv/bin ~/.bashrc || echo 'export PATH=~/venv/bin:$PATH' >> ~/.bashrc
 
