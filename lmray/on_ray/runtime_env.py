@@ -46,6 +46,8 @@ MAX_INLINE_BYTES = 64 * 2**10
 """Of compressed files in an entrypoint. Linux allows 128 KiB for an argument, and base64 adds a third."""
 _NODE_VARIABLE = re.compile(r"\$\{\w+\}")
 """A reference that is expanded on the node."""
+_RELATIVE_INCLUDE = re.compile(r'"((?:-[rce]|--requirement|--constraint|--editable)[ =]+[\w.][^":]*)"')
+"""A line of a requirements file, as a JSON string, that names a relative path."""
 _SELECTED = ContextVar[RuntimeEnv | None]("lmray_runtime_env", default=None)
 
 
@@ -96,6 +98,11 @@ def needs_working_dir(key: str, field: object) -> bool:
     if key == "py_executable":
         return not str(field).startswith("/") or " " in str(field)
     return "RAY_RUNTIME_ENV_CREATE_WORKING_DIR" in json.dumps(field)
+
+
+def strip_node_variables(text: str) -> str:
+    """`text` without its references to the nodes' variables, such as `${INDEX_LOGIN}`, which reveal no secret."""
+    return _NODE_VARIABLE.sub("", text).replace("://:@", "://")
 
 
 def has_packages(runtime_env: Mapping[str, Any]) -> bool:
@@ -172,7 +179,10 @@ def _check_packages(runtime_env: RuntimeEnv, where: str) -> None:
             allowed = "a list of packages, or the path of a requirements file on this machine"
             raise ConfigError(where, f"its `{key}` depends on a working directory", allowed=allowed)
 
-        text = _NODE_VARIABLE.sub("", json.dumps(runtime_env[key])).replace("://:@", "://")
+        text = strip_node_variables(json.dumps(runtime_env[key]))
+        if included := _RELATIVE_INCLUDE.search(json.dumps(runtime_env[key])):
+            found = f"its `{key}` has the line `{redact(included[1])}`, whose files do not reach the nodes"
+            raise ConfigError(where, found, hint="list all packages in one file, as `uv pip compile` does")
         if redact(text, {}) != text:
             hint = "set it on the nodes, and refer to it as in https://${INDEX_LOGIN}@HOST/simple"
             raise ConfigError(where, f"its `{key}` holds a credential, which Ray shows to all its users", hint=hint)
@@ -180,8 +190,9 @@ def _check_packages(runtime_env: RuntimeEnv, where: str) -> None:
 
 def _check_variables(variables: Mapping[str, str], where: str) -> None:
     for name, value in variables.items():
-        literal = _NODE_VARIABLE.sub("", value)
-        if redact(literal, {name: literal}) != literal:
+        literal = strip_node_variables(value)
+        names_key_file = name == "GOOGLE_APPLICATION_CREDENTIALS" and value.startswith("/")
+        if not names_key_file and redact(literal, {name: literal}) != literal:
             hint = "set it on the nodes, by a Kubernetes Secret or an environment file (docs/clusters.md)"
             raise ConfigError(where, f"`env_vars.{name}` is a secret, which Ray shows to all its users", hint=hint)
 

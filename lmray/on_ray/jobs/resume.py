@@ -312,7 +312,7 @@ def _make_entrypoint(record: JobRecord, job_files: JobFiles) -> str:
 
 def _make_submission(record: JobRecord, job_files: JobFiles, folder: Path, store: Store) -> tuple[str, RuntimeEnv]:
     """The entrypoint and the runtime environment of a job whose files have been restored into `folder`."""
-    given = _select_missing(resolve_runtime_env(), job_files.runtime_env)
+    given = _select_missing(record, resolve_runtime_env(), job_files.runtime_env)
     _warn_of_withheld(record, job_files.runtime_env, given)
     if "image_uri" in given and job_files.files:
         raise make_image_error("the job's data and plug-ins")
@@ -334,13 +334,21 @@ def _make_submission(record: JobRecord, job_files: JobFiles, folder: Path, store
     return apply_runtime_env(given, _make_entrypoint(record, job_files), environment)
 
 
-def _select_missing(given: RuntimeEnv, stored: Mapping[str, Any]) -> RuntimeEnv:
-    """What a job takes of the runtime environment that the command was `given`. A job with packages of its own may be a
-    colleague's, so it takes only variables that it had before."""
-    if not has_packages(stored):
-        return given
+def _select_missing(record: JobRecord, given: RuntimeEnv, stored: Mapping[str, Any]) -> RuntimeEnv:
+    """What a job takes of the runtime environment that the command was `given`. The job may be a colleague's, so it
+    takes only variables that it had before, and packages only if it has none."""
     own_names = stored.get("env_vars", {})
-    return {"env_vars": {name: value for name, value in given.get("env_vars", {}).items() if name in own_names}}
+    missing = {} if has_packages(stored) else dict(given)
+    missing["env_vars"] = {name: value for name, value in given.get("env_vars", {}).items() if name in own_names}
+
+    fields = missing | _drop_withheld(stored)
+    variables = missing["env_vars"] | _drop_withheld(own_names)
+    unused = [key for key in PACKAGE_KEYS if key in given and given[key] != fields.get(key)]
+    unused += [name for name, value in given.get("env_vars", {}).items() if value != variables.get(name)]
+    if unused:
+        found = f"{record.id} keeps its own runtime environment, without the given {', '.join(unused)}"
+        logger.info(f"note: {found}; to change that, submit the job again")
+    return missing
 
 
 def _drop_withheld(stored: Mapping[str, Any]) -> dict[str, Any]:

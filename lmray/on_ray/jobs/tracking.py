@@ -22,7 +22,7 @@ from lmray.launcher.state import Event, Interrupted, Resolved, StopRequested
 from lmray.launcher.tracker import JobTracker, report_job
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import Submission
-from lmray.on_ray.runtime_env import read_own_runtime_env, select_inherited
+from lmray.on_ray.runtime_env import read_own_runtime_env, select_inherited, strip_node_variables
 from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.storage.files import is_process_running
 
@@ -127,12 +127,13 @@ def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
 
     variables = selected["env_vars"] = {}
     for name, value in (runtime_env.get("env_vars") or {}).items():
-        variables[name] = value if is_harmless_variable(name, value) else None
+        is_reference = bool(value) and not strip_node_variables(value)
+        variables[name] = value if is_reference or is_harmless_variable(name, value) else None
     return selected
 
 
 def _may_hold_secret(field: Any) -> bool:
-    text = json.dumps(field)
+    text = strip_node_variables(json.dumps(field))
     if redact(text) != text:
         return True
     if not isinstance(field, Mapping):

@@ -11,6 +11,7 @@ from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.on_ray.cluster import is_local_ray, read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import count_workers
+from lmray.on_ray.private import FREE_RESOURCES
 from lmray.on_ray.reservation import reserve
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, find_wait_reason
 from lmray.serve.prepare import locate_model_errors
@@ -89,7 +90,8 @@ def has_spare_capacity(request: ResourceRequest) -> bool:
     """Whether `request` fits into what is free now, and the nodes that an autoscaler may add."""
     cluster = read_cluster()
     added = sum(map(request.count_workers, cluster.list_possible_nodes()[len(cluster.nodes) :]))
-    return cluster.has_unknown_node_types or count_workers(request) + added >= request.workers
+    num_free = count_workers(request) if FREE_RESOURCES.is_available() else 0
+    return cluster.has_unknown_node_types or num_free + added >= request.workers
 
 
 def _place_gateways(job: ServeJob, cluster: Cluster) -> list[ResourceRequest]:

@@ -29,6 +29,7 @@ from lmray.metrics.events import extract_metrics, read_events
 from lmray.metrics.polling import polling
 from lmray.on_ray.auto_gpus import is_on_cluster, resolve_auto_gpus
 from lmray.on_ray.cluster import connect_ray, make_join_variables
+from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.placement import to_bundle
 from lmray.on_ray.workdir import call_in_workdir
@@ -195,6 +196,7 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
         raise ConfigError("lmray.trainable", problem, allowed="a job of kind `train`", hint=hint)
     if report_steps is not None and report_steps < 1:
         raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
+    check_installed_ray(job.kind)
     job = resolve_auto_gpus(job, on_cluster=is_on_cluster())
     resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
     fields = {"job": resolved, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}

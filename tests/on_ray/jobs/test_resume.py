@@ -253,10 +253,11 @@ def test_a_given_runtime_env_fills_in_only_what_a_job_lacks(world, capsys):
         world.resume_lost()
 
     bare, own = (job.env for job in world.submitted)
-    assert bare["uv"]["packages"] == ["given"] and "pip" not in bare and bare["env_vars"]["OTHER"] == "1"
+    assert bare["uv"]["packages"] == ["given"] and "pip" not in bare and "OTHER" not in bare["env_vars"]
     assert own["pip"] == ["own"] and "uv" not in own
     assert [own["env_vars"].get(name) for name in ("TEAM", "TZ", "OTHER")] == ["search", "UTC", None]
-    assert "resumes without" not in capsys.readouterr().err
+    messages = capsys.readouterr().err
+    assert "resumes without" not in messages and "uv, TZ, OTHER" in messages
 
 
 def test_remote_modules_come_back_and_a_lost_image_is_named(world, capsys):

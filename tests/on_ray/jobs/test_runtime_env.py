@@ -121,6 +121,7 @@ def test_a_gateway_gives_its_packages_to_the_jobs_of_teams(monkeypatch):
         ("working_dir: .", "working_dir"),
         ("pip: missing.txt", "missing.txt"),
         ("pip: 3", "pip"),
+        ("pip: ['-r base.txt']", "base.txt"),
         ("image_uri: [a]", "not text"),
         ("{pip: [a], image_uri: b}", "pip and image_uri"),
         ("pip: ['-r ${RAY_RUNTIME_ENV_CREATE_WORKING_DIR}/a.txt']", "working directory"),
@@ -193,3 +194,10 @@ def test_a_job_is_resumed_in_its_image_and_a_command_finds_its_run(
     assert (second.info().runtime_env or {})["image_uri"] == "own-image"
     with use_runtime_env(given):
         assert job.name in command.execute_command(["runs", "list"], head.url, show=print)["stdout"]
+
+
+def test_references_to_the_nodes_secrets_are_accepted_and_kept_for_a_resume():
+    variables = {"HF_TOKEN": "${TEAM_TOKEN}", "GOOGLE_APPLICATION_CREDENTIALS": "/etc/gcp/account.json"}
+    loaded = load_runtime_env({"pip": ["a @ https://${NAME}:${WORD}@wheels.example/a.whl"], "env_vars": variables})
+    stored = select_runtime_env(loaded)
+    assert stored["pip"] == loaded["pip"] and stored["env_vars"]["HF_TOKEN"] == "${TEAM_TOKEN}"
