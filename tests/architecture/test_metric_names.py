@@ -17,6 +17,7 @@ import pytest
 import lmray
 from lmray.components import TASKS
 from lmray.config import dump, read_document
+from lmray.job import TrainArgs
 from lmray.metrics.names import METRICS
 from tests.architecture.source import ROOT, assert_none, docstrings, files, name_of, nodes_of, python_files, tree_of
 
@@ -32,7 +33,7 @@ def is_known(name: str) -> bool:
 @cache
 def job_keys() -> set[str]:
     """Dotted keys of all jobs in configs/, defaults included."""
-    keys: set[str] = set()
+    keys = {f"train.{name}" for name in TrainArgs.model_fields}  # a dump leaves some out
     for path in files():
         if ROOT / "configs" in path.parents and path.suffix == ".yaml":
             keys |= set(dotted(dump(lmray.load(path))))
