@@ -432,6 +432,9 @@ class EngineConfig(ComponentConfig):
         """`start` within `placement`, which matters only to an engine that does not run on the model's device."""
         return self.start(model, stop_token_ids=stop_token_ids, threads=threads, tokenizer=tokenizer)
 
+    def check_outside_endpoint(self) -> None:
+        """Raise ValueError if only an endpoint can use this engine."""
+
     def check_resources(self, gpus_per_worker: float, *, is_endpoint: bool = False) -> None:
         """Raise ValueError for a fraction of a GPU that the engine would exceed, or nodes that it would not get."""
         if self.num_nodes > 1 and not is_endpoint:

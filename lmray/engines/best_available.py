@@ -43,7 +43,10 @@ class BestAvailable(EngineConfig):
 
     def check_resources(self, gpus_per_worker: float, *, is_endpoint: bool = False) -> None:
         if not is_endpoint:
-            raise ValueError(f"{_ONLY_ENDPOINTS}; hint: {_HINT}")
+            self.check_outside_endpoint()
+
+    def check_outside_endpoint(self) -> None:
+        raise ValueError(f"{_ONLY_ENDPOINTS}; hint: {_HINT}")
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
         raise ConfigError("engine.name", _ONLY_ENDPOINTS, hint=_HINT)

@@ -84,6 +84,12 @@ class LlamaCpp(EngineConfig):
 
         launch.check(self, model, adapters)
 
+    def check_model(self, model: Any, adapters: Mapping[str, Path]) -> None:
+        """`check` for another node, which is known to have llama.cpp."""
+        from lmray.engines._llama_cpp import launch  # noqa: PLC0415
+
+        launch.check_model(self, model, adapters)
+
     def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
         """Blocks until the model is converted and the server is ready. Raises as `check`, and RemoteError with the tail
         of the server's log if it does not start."""

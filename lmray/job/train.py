@@ -330,6 +330,8 @@ class TrainJob(Job):
             raise ValueError(f"{found}; hint: remove it")
         if num_workers and self.adapter.artifact_kind == "model":
             raise ValueError("`resources.rollout_workers` are sent adapters, not full models; hint: remove it")
+        if rollout is not None:
+            rollout.engine.check_outside_endpoint()
         if rollout is not None and rollout.engine.name not in ("auto", "native") and not num_workers:
             raise ValueError(f"`{rollout.engine.name}` needs its own workers; hint: `resources.rollout_workers: 1`")
         if rollout is not None and (self.resources.gpus_per_rollout_worker or 1) > 1 and rollout.engine.name != "vllm":
@@ -438,6 +440,8 @@ class TrainJob(Job):
         if self.data.eval is None and (self.evaluate.needs_data or self.train.eval_steps):
             raise ValueError("evaluates but has no validation set; hint: add `eval: {split: 0.1}` under `data`")
         engine = self.evaluate.engine
+        if engine is not None:
+            engine.check_outside_endpoint()
         if engine is not None and not any(task.generates for task in self.evaluate.tasks):
             raise ValueError("has an `evaluate.engine`, but no task that generates completions; hint: remove it")
         if engine is not None and not engine.loads_job_model:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,9 +13,11 @@ from lmray.config import Document, decode
 from lmray.engines._vllm.installation import MIN_TESTED_VERSION, REQUIREMENT, Installation, find_installation
 from lmray.engines.base import EngineConfig, get_context_length
 from lmray.engines.best_available import BestAvailable
+from lmray.engines.llama_cpp import LlamaCpp
 from lmray.engines.vllm import Vllm
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job.serve import SingleModelJob
+from lmray.models.architectures import ARCHITECTURES, FUTURE_VLLM, format_release
 from lmray.models.pooling.spec import get_pooling_task
 from lmray.serve.default_engine import INSTALL_HINT
 
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 _LABELS = {"vllm": "vLLM", "llama_cpp": "llama.cpp"}
+_LAST_KNOWN_VLLM = (FUTURE_VLLM[0], FUTURE_VLLM[1] - 1)
 
 
 @dataclass(frozen=True)
@@ -33,20 +36,60 @@ class Availability:
     """Why the engine cannot be used there."""
     installations: tuple[Installation, ...] = ()
     """The different vLLMs of those nodes, as far as they are known."""
+    can_quantize: bool = True
+    """False if they have llama.cpp without `llama-quantize`."""
 
-    def check(self, engine: EngineConfig, model: PreTrainedModel, adapters: Mapping[str, Path]) -> None:
-        """`engine.check` for these nodes. What vLLM runs depends on its release."""
-        if not isinstance(engine, Vllm) or not self.installations:
+    @property
+    def has_unknown_release(self) -> bool:
+        return any(installation.release is None for installation in self.installations)
+
+    def assume_known_releases(self) -> Availability:
+        """A copy in which a vLLM of unknown release has the limits of both the first and the last known one."""
+        installations = []
+        for one in self.installations:
+            releases = [one.release] if one.release else [MIN_TESTED_VERSION, _LAST_KNOWN_VLLM]
+            installations += [replace(one, version=format_release(release)) for release in releases]
+        return replace(self, installations=tuple(installations))
+
+    def check(
+        self, engine: EngineConfig, model: PreTrainedModel, adapters: Mapping[str, Path], *, is_chosen: bool = False
+    ) -> None:
+        """`engine.check` for these nodes. What vLLM runs depends on its release. `is_chosen`: the nodes were asked for
+        the engine, so this machine need not have it."""
+        if isinstance(engine, Vllm):
+            for installation in self.installations or (None,):
+                engine.with_installation(installation).check(model, adapters)
+        elif isinstance(engine, LlamaCpp) and is_chosen:
+            engine.check_model(model, adapters)
+        else:
             engine.check(model, adapters)
+
+    def check_templates(
+        self, engine: EngineConfig, model: PreTrainedModel, targets: Mapping[str, Collection[str]]
+    ) -> None:
+        """Raises ConfigError if vLLM would not apply the results of fine-tuning jobs. `targets`: by method."""
+        if not isinstance(engine, Vllm):
             return
-        for installation in self.installations:
-            engine.with_installation(installation).check(model, adapters)
+        for method, modules in targets.items():
+            try:
+                for installation in self.installations or (None,):
+                    engine.with_installation(installation).check_targets(model, modules)
+            except ConfigError as error:
+                where = f"fine_tuning.job, for `{method}`: {error.where}"
+                hint = "list the other layers in the template's `adapter.target_modules`, or set `engine=native`"
+                raise ConfigError(where, error.found, hint=hint) from None
 
 
 @dataclass(frozen=True)
 class EngineChoice:
     engine: EngineConfig
     reason: str
+    refused_by: str | None = None
+    """The preferred engine, if the nodes have it and it cannot run the job."""
+
+    @property
+    def is_fallback(self) -> bool:
+        return self.engine.name not in _LABELS
 
     def __str__(self) -> str:
         return f"{self.engine.name}, since {self.reason}"
@@ -64,7 +107,8 @@ def get_preferred_engine(job: SingleModelJob) -> str | None:
 def find_availability(engine: str, where: str = "this machine", python: str | None = None) -> Availability:
     """Looks for a preferred `engine` on this machine, which messages call `where`. `python`: that of vLLM."""
     if engine == "llama_cpp":
-        return Availability(None if shutil.which("llama-server") else f"llama.cpp is not installed on {where}")
+        problem = None if shutil.which("llama-server") else f"llama.cpp is not installed on {where}"
+        return Availability(problem, can_quantize=shutil.which("llama-quantize") is not None)
     try:
         installation = find_installation(python)
     except CapacityError:
@@ -85,23 +129,40 @@ def choose_engine(
     no weights. Raises ConfigError."""
     name = get_preferred_engine(job)
     is_pooling = get_pooling_task(model.config) is not None
+    refused_by = None
     if name is None or (name == "llama_cpp" and is_pooling):
         reason = "the replicas have no GPU for vLLM"
     elif availability.problem is not None:
         reason = availability.problem
+    elif name == "llama_cpp" and getattr(job.engine, "gguf_type", None) == "q4_k_m" and not availability.can_quantize:
+        reason = "`q4_k_m` needs `llama-quantize`, which is not on all of the replicas' nodes"
     else:
         try:
             engine = _make_engine(name, job, model)
             check(job.model_copy(update={"engine": engine}))
         except (ArtifactError, CapacityError, ConfigError) as error:
             reason = f"{_LABELS[name]} cannot run this job: {error.where}: {error.found}"
+            if availability.has_unknown_release:
+                reason += " (the nodes' release is not known, so the limits of the known ones apply)"
+            refused_by = name
         else:
-            return EngineChoice(engine, f"the replicas' nodes have {_LABELS[name]}, and it runs this job")
+            return EngineChoice(engine, _describe_preferred(name, model, availability))
 
     if 0 < job.resources.num_gpus < 1:
         found = f"only vLLM stays within {job.resources.num_gpus} of a GPU, and {reason}"
         raise ConfigError("resources.gpus_per_worker", found, hint="set `resources.gpus_per_worker=1`")
-    return EngineChoice(_make_engine("pooling" if is_pooling else "native", job, model), reason)
+    return EngineChoice(_make_engine("pooling" if is_pooling else "native", job, model), reason, refused_by)
+
+
+def _describe_preferred(name: str, model: PreTrainedModel, availability: Availability) -> str:
+    """vLLM runs many more architectures than lmray lists, so it gets the others too, but without a promise."""
+    found = f"the replicas' nodes have {_LABELS[name]}"
+    advice = "set `engine=auto` if it does not start"
+    if model.config.model_type not in ARCHITECTURES:
+        return f"{found}; whether it runs a `{model.config.model_type}` is not checked, so {advice}"
+    if availability.has_unknown_release:
+        return f"{found}; its release is not known, so {advice}"
+    return f"{found}, and it runs this job"
 
 
 def _make_engine(name: str, job: SingleModelJob, model: PreTrainedModel) -> EngineConfig:

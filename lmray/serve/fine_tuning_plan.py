@@ -129,16 +129,26 @@ def _get_method_name(tree: Mapping[str, Any]) -> Any:
     return tree["method"] if isinstance(tree.get("method"), str) else get_value(tree, ("method", "name"))
 
 
-def _check_template(template: dict[str, Any], method: MethodType, base: ServedBase) -> None:
+def decode_templates(section: FineTuning, base: ServedBase) -> dict[MethodType, TrainJob]:
+    """The job of each method, with placeholders for its data. Raises ConfigError."""
+    return {method: _decode_template(_make_template(section, method, base), method) for method in METHODS}
+
+
+def _decode_template(template: dict[str, Any], method: MethodType) -> TrainJob:
     rewards = {"method": {"rewards": ["exact_match"]}} if method == "reinforcement" else {}
     where = f"fine_tuning.job, for `{method}`"
     try:
         with allow_plugins():  # the template is the operator's own text
-            job: TrainJob = decode_job(Document(where, merge(merge(template, _PLACEHOLDERS), rewards)))
+            return decode_job(Document(where, merge(merge(template, _PLACEHOLDERS), rewards)))
     except ConfigError as error:
         hint = f"`fine_tuning.by_method.{method}` changes the template for this method only"
         problems = [Problem(one.where, one.found, one.allowed, one.hint or hint) for one in error.problems]
         raise ConfigError.of(problems) from None
+
+
+def _check_template(template: dict[str, Any], method: MethodType, base: ServedBase) -> None:
+    job = _decode_template(template, method)
+    where = f"fine_tuning.job, for `{method}`"
     max_rank = getattr(base.job.engine, "max_lora_rank", None)
     if job.adapter.name != "lora" or job.result_folder != "adapter":
         found = f"is `{job.adapter.name}`, which the replicas cannot load beside other teams' models"

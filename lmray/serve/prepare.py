@@ -5,9 +5,10 @@ Imports of model code are local: the driver imports this module, and runs withou
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.artifacts.stages import STAGES
 from lmray.engines._vllm.defaults import Gpu, GpuDefaults, choose_defaults, list_open_fields
+from lmray.engines.base import EngineConfig
 from lmray.engines.best_available import BestAvailable
 from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
@@ -39,6 +41,7 @@ from lmray.serve.gpu_defaults import (
 from lmray.serve.gpu_memory import fit_to_gpu
 from lmray.serve.keys import ApiKey
 from lmray.serve.last_served import LastServed, read_last_served
+from lmray.serve.later_adapters import list_template_targets, sample_later_adapters
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan
 from lmray.storage.store import Store, open_store
@@ -111,13 +114,42 @@ def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, s
             nodes = plan.nodes
             if plan.gpu_defaults and apply_choice(one, plan.engine_choice).engine.name == "vllm":
                 nodes = replace(nodes, gpus=(plan.gpu_defaults.gpu,))  # it has started with the sizes for this one
-            plan = _prepare_model(one, key, settings, {"source": source}, nodes)
+            prepare = partial(_prepare_model, name=key, settings=settings, pinned={"source": source}, nodes=nodes)
+            plan = prepare(one)
             _check_same_task(plan, running[key])
+            plan = _keep_length(one, plan, running[key], prepare)
+            _warn_of_fallback(plan, running[key])
         elif name in plan.merged:
             merged = _plan_merged_source(source, plan.merged[name].stage, plan)
             plan = replace(plan, merged=plan.merged | {name: merged})
         plans[key] = plan
     return _add_fine_tuning(job, plans)
+
+
+def _keep_length(
+    job: SingleModelJob, new: ServePlan, old: ServePlan, prepare: Callable[[SingleModelJob], ServePlan]
+) -> ServePlan:
+    """`new` with the context length that clients have had, halved until it fits. The built-in engine's default is far
+    below vLLM's."""
+    if new.engine_choice is None or not new.engine_choice.is_fallback or new.pooling:
+        return new
+    length = old.max_length or 0
+    while length > (new.max_length or length):
+        engine = job.engine.model_copy(update={"max_length": length})
+        with suppress(CapacityError, ConfigError):  # it exceeds the GPU, or the new version's context
+            return prepare(job.model_copy(update={"engine": engine}))
+        length //= 2
+    return new
+
+
+def _warn_of_fallback(new: ServePlan, old: ServePlan) -> None:
+    before = old.engine_choice
+    after = new.engine_choice
+    if before is not None and after is not None and after.is_fallback and not before.is_fallback:
+        change = f"`{new.source}` moves from {before.engine.name} to {after}"
+        length = f"it takes {new.max_length} tokens (before: {old.max_length})"
+        hint = f"`engine.max_length={new.max_length}` keeps that after a restart"
+        logger.warning("%s: %s; %s, and %s", new.endpoint, change, length, hint)
 
 
 def parse_stage(job: SingleModelJob) -> ArtifactRef | None:
@@ -210,11 +242,21 @@ def _is_same_model(job: SingleModelJob, other: SingleModelJob) -> bool:
             return False
         if _list_fine_tuning_bases(job) != _list_fine_tuning_bases(other):  # it decides whether the engine has LoRA
             return False
+    may_use_vllm = "vllm" in (job.engine.name, get_preferred_engine(job))
+    if may_use_vllm and _list_template_adapters(job) != _list_template_adapters(other):
+        return False
     return all(getattr(job, section) == getattr(other, section) for section in sections)
 
 
 def _list_fine_tuning_bases(job: SingleModelJob) -> Sequence[str] | None:
     return None if job.fine_tuning is None else job.fine_tuning.base_models
+
+
+def _list_template_adapters(job: SingleModelJob) -> dict[str, object]:
+    if job.fine_tuning is None:
+        return {}
+    templates = [("job", job.fine_tuning.job), *job.fine_tuning.by_method.items()]
+    return {name: template.get("adapter") for name, template in templates}
 
 
 def _has_same_source(job: SingleModelJob, other: SingleModelJob) -> bool:
@@ -285,10 +327,6 @@ def _prepare_model(
     model_name = name or _get_model_name(job, base)
     model = _load_empty_model(job, base)
 
-    choice = _choose_engine(job, model_name, model, store, nodes)
-    job = apply_choice(job, choice)
-    gpu_defaults = _choose_gpu_defaults(job, model_name, model, store, nodes.gpus)
-    job = apply_defaults(job, gpu_defaults)
     plan = ServePlan(
         model_name=model_name,
         source=_pin_source(base),
@@ -304,24 +342,51 @@ def _prepare_model(
         model_sampling=None if pooling else read_sampling_defaults(base.folder),
         quantization=job.model.quantization,
         draft=None if draft is None else PlannedDraft(_pin_source(draft), draft.digest),
-        supports_images=job.engine.supports_images,
-        max_lora_rank=job.engine.lora_rank_limit,
         tokenizer_class=get_tokenizer_class_name(tokenizer),
         pooling=pooling,
         stage="" if followed is None else str(followed.at),
-        engine_choice=choice,
         nodes=nodes,
         **settings,
     )
     plan.resolve_sampling_defaults()  # refuses here what the gateway would refuse
+    return _plan_engine(job, plan, model, base, draft)
+
+
+def _plan_engine(
+    job: SingleModelJob, plan: ServePlan, model: Any, base: ResolvedModel, draft: ResolvedModel | None
+) -> ServePlan:
+    """`plan` with its engine and that one's sizes, and with the adapters, which are checked against it."""
+    store = open_store(job.storage)
+    nodes = plan.nodes
+    candidate = job.engine.name
+    if nodes.availability.problem is None:
+        candidate = get_preferred_engine(job) or candidate
+    is_checked = candidate == "vllm" or candidate != job.engine.name
+    later = sample_later_adapters(plan, model, store) if is_checked else {}
+    targets = list_template_targets(job, plan, base.folder) if candidate == "vllm" else {}
+
+    choice = _choose_engine(job, plan, model, later, targets)
+    job = apply_choice(job, choice)
+    gpu_defaults = _choose_gpu_defaults(job, plan.model_name, model, store, nodes.gpus)
+    job = apply_defaults(job, gpu_defaults)
+    engine = job.engine
+    plan = replace(
+        plan, engine_choice=choice, supports_images=engine.supports_images, max_lora_rank=engine.lora_rank_limit
+    )
+
     artifacts = _find_named_adapters(job, store, plan)
     unmerged = [adapter.artifact for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]
     named = {adapter: artifacts[adapter] for adapter in unmerged}
     adapters = StoredAdapters(store, plan.adapter_requirements)
     folders = {adapter: adapters.find(artifact.ref).folder for adapter, artifact in named.items()}
     with _explain_choice(choice):
-        max_length = _check_engine(job, model, base, draft, folders, nodes)
+        max_length = _check_engine(job, model, base, draft, folders, plan)
         smaller_cache = fit_to_gpu(job, model, nodes.largest_gpu)
+    if choice is None:
+        nodes.availability.check_templates(engine, model, targets)
+        for error in _find_refused_adapters(engine.fit_to(model), model, later, nodes.availability):
+            logger.warning("%s %s, so it and others like it will not be served", error.where, error.found)
+
     plan = replace(plan, max_length=max_length, gpu_defaults=gpu_defaults or smaller_cache)
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
     return replace(plan, adapters={adapter: artifact.id for adapter, artifact in named.items()}, merged=merged)
@@ -349,29 +414,40 @@ def _load_empty_model(job: SingleModelJob, base: ResolvedModel) -> Any:
 
 
 def _choose_engine(
-    job: SingleModelJob, model_name: str, model: Any, store: Store, nodes: ReplicaNodes
+    job: SingleModelJob, plan: ServePlan, model: Any, later: Mapping[str, Path], targets: Mapping[str, Sequence[str]]
 ) -> EngineChoice | None:
-    """None if the job names its engine."""
+    """None if the job names its engine. `later` and `targets` are from `lmray.serve.later_adapters`."""
     if not isinstance(job.engine, BestAvailable):
         return None
 
     # The store is read outside of the check, so that its failure is not taken for the engine's refusal.
+    store = open_store(job.storage)
     registry = Artifacts(store)
     unmerged = [adapter for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]
     artifacts = [registry.find(ArtifactRef(adapter.artifact, adapter.stage)) for adapter in unmerged]
     folders = {artifact.name: registry.checkout(artifact) for artifact in artifacts if artifact.kind == "adapter"}
+    folders.update(later)
+    strict = plan.nodes.availability.assume_known_releases()
 
     def check(candidate: SingleModelJob) -> None:
-        defaults = _choose_gpu_defaults(candidate, model_name, model, store, nodes.gpus)
+        defaults = _choose_gpu_defaults(candidate, plan.model_name, model, store, plan.nodes.gpus)
         engine = apply_defaults(candidate, defaults).engine.fit_to(model)
-        nodes.availability.check(engine, model, {})
-        for name, folder in folders.items():
-            try:
-                nodes.availability.check(engine, model, {name: folder})
-            except ArtifactError as error:  # which names a folder in the cache
-                raise ArtifactError(f"adapter `{name}`", error.found) from None
+        strict.check(engine, model, {}, is_chosen=True)
+        strict.check_templates(engine, model, targets)
+        for error in _find_refused_adapters(engine, model, folders, strict):
+            raise error
 
-    return choose_engine(job, model, nodes.availability, check)
+    return choose_engine(job, model, plan.nodes.availability, check)
+
+
+def _find_refused_adapters(
+    engine: EngineConfig, model: Any, folders: Mapping[str, Path], availability: Availability
+) -> Iterator[ArtifactError]:
+    for name, folder in folders.items():
+        try:
+            availability.check(engine, model, {name: folder}, is_chosen=True)
+        except ArtifactError as error:  # which names a folder in the cache
+            yield ArtifactError(f"adapter `{name}`", error.found)
 
 
 @contextmanager
@@ -382,8 +458,12 @@ def _explain_choice(choice: EngineChoice | None) -> Iterator[None]:
     except (ArtifactError, CapacityError, ConfigError) as error:
         if choice is None:
             raise
-        found = f"{error.found}; the engine is {choice}"
-        raise type(error)(error.where, found, allowed=error.allowed, hint=error.hint) from None
+        found = f"{error.found}; the engine is {choice if choice.is_fallback else choice.engine.name}"
+        hint = error.hint
+        if choice.refused_by is not None and choice.refused_by in (hint or "").lower():
+            remedy = "larger GPUs or a smaller model" if isinstance(error, CapacityError) else "another model"
+            hint = f"neither engine runs this job: remove one of the two causes, or use {remedy}"
+        raise type(error)(error.where, found, allowed=error.allowed, hint=hint) from None
 
 
 def _choose_gpu_defaults(
@@ -402,7 +482,7 @@ def _check_engine(
     base: ResolvedModel,
     draft: ResolvedModel | None,
     adapters: Mapping[str, Path],
-    nodes: ReplicaNodes,
+    plan: ServePlan,
 ) -> int:
     """Returns the engine's `max_length` for this model."""
     from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
@@ -413,7 +493,7 @@ def _check_engine(
         check_quantizable(model, job.model.quantization)
     engine = job.engine if draft is None else job.engine.with_draft(draft.folder)
     engine = engine.fit_to(model)
-    nodes.availability.check(engine, model, adapters)
+    plan.nodes.availability.check(engine, model, adapters, is_chosen=plan.engine_choice is not None)
     return engine.max_length
 
 

@@ -28,14 +28,19 @@ _NATIVE_HINT = "use `engine: {name: native}`"
 
 def check(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
     """`EngineConfig.check` for the `LlamaCpp` config `engine`."""
+    check_model(engine, model, adapters)
+    _find_program(engine, SERVER)
+    if engine.gguf_type in K_QUANT_TYPES:
+        _find_program(engine, QUANTIZE)
+
+
+def check_model(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
+    """The part of `check` that does not depend on this node."""
     _check_convertible(model)
     check_length(model, engine.max_length)
     if (window := get_context_length(model.config)) < engine.max_length:
         problem = f"{engine.max_length} tokens exceed the model's sliding window, which its GGUF file does not apply"
         raise ConfigError("engine.max_length", problem, allowed=f"up to {window}", hint=f"lower it, or {_NATIVE_HINT}")
-    _find_program(engine, SERVER)
-    if engine.gguf_type in K_QUANT_TYPES:
-        _find_program(engine, QUANTIZE)
     for folder in adapters.values():
         convert_adapter(folder, model)
 

@@ -110,7 +110,7 @@ def _ask_nodes(
         raise RemoteError(f"node {', '.join(nodes.values())}", f"did not say whether it has `{engine}`", hint=hint)
     problem = next((answer.problem for answer in answers if answer.problem), None)
     installations = dict.fromkeys(one for answer in answers for one in answer.installations)
-    return Availability(problem, tuple(installations))
+    return Availability(problem, tuple(installations), all(answer.can_quantize for answer in answers))
 
 
 @ray.remote(num_cpus=0, max_retries=1)  # it reserves nothing, since jobs and replicas may hold the whole node

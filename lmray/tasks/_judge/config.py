@@ -76,6 +76,7 @@ class JudgeConfig(Config):
         if self.server is not None and (self.engine is not None or self.quantization):
             raise ValueError("`server` runs the judge itself; hint: remove `engine` and `quantization`")
         if self.engine is not None:
+            self.engine.check_outside_endpoint()
             self.engine.check_spec(ModelSpec(source=self.model, quantization=self.quantization))
         return self
 

@@ -6,11 +6,13 @@ from collections.abc import Sequence
 
 from lmray.data.tokenization.decisions import get_input
 from lmray.engines._native.slot_core import check_layer_types
+from lmray.engines.vllm import Vllm
 from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.decisions import DecisionTarget, check_decisions_fit
 from lmray.evaluate.engine import check_engine_length
 from lmray.job import TrainJob
+from lmray.models.loading.load import load_empty_model
 from lmray.models.rope import get_max_positions
 from lmray.models.shape import ModelShape
 from lmray.resources.hardware import Machine, get_worker_memory
@@ -50,7 +52,7 @@ def list_unsharded_tasks(job: TrainJob, loading: str) -> list[Task]:
     return [task for task in job.evaluate.tasks if not runs_elsewhere(task)]
 
 
-def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining) -> None:
+def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> None:
     """Raises ConfigError if `evaluate.engine` cannot run the result."""
     engine = job.evaluate.engine
     generates = any(task.generates for task in job.evaluate.tasks)
@@ -65,6 +67,26 @@ def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining) -> None:
     if any(task.needs == "answers" for task in job.evaluate.tasks):
         table = prepared.eval_sequences.table
         check_engine_length(engine, int((table.lengths - table.supervised).max()), job.evaluate.max_new_tokens)
+    if isinstance(engine, Vllm):
+        _check_vllm(job, engine, prepared, shape)
+
+
+def _check_vllm(job: TrainJob, engine: Vllm, prepared: PreparedTraining, shape: ModelShape) -> None:
+    has_adapter = job.result_folder == "adapter"
+    model = load_empty_model(prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
+    try:
+        if has_adapter or job.evaluate.base:  # otherwise it loads only the result, whose format may differ
+            engine.model_copy(update={"max_adapters": int(has_adapter)}).fit_to(model).check(model, {})
+        if has_adapter:
+            engine.check_targets(model, [*(linear.name for linear in shape.adapted), *shape.adapted_parameters])
+    except ConfigError as error:
+        hint = "change that, or set `evaluate.engine=null`"
+        raise ConfigError(f"evaluate.engine: {error.where}", error.found, allowed=error.allowed, hint=hint) from None
+
+    rank = max((linear.r for linear in shape.adapted), default=0)
+    if has_adapter and job.adapter.name == "lora" and rank > engine.max_lora_rank:
+        found = f"is {engine.max_lora_rank}, and the adapter has rank {rank}"
+        raise ConfigError("evaluate.engine.max_lora_rank", found, hint="raise it, or lower `adapter.r`")
 
 
 def check_decisions(job: TrainJob, prepared: PreparedTraining) -> None:

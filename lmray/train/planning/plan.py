@@ -381,7 +381,7 @@ def _build_plan(
     job = choose_calibration_rows(job, prepared, shape)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)
-    check_evaluation_engine(job, prepared)
+    check_evaluation_engine(job, prepared, shape)
     check_decisions(job, prepared)
     check_rollouts(
         job, prepared.model.folder, shape, machines, rows_per_step=schedule.rows_per_step, steps=schedule.steps

@@ -8,13 +8,15 @@ import pytest
 from transformers import Qwen3Config
 
 from lmray.engines._native import memory
+from lmray.engines._vllm.defaults import Gpu
 from lmray.engines.native import Native
 from lmray.errors import CapacityError
 from lmray.job import ServeJob
-from lmray.models.loading.load import load_model
+from lmray.models.loading.load import load_empty_model, load_model
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.engine_choice import Availability
 from lmray.serve.gpu_defaults import resolve_job
+from lmray.serve.gpu_memory import fit_to_gpu
 from lmray.serve.prepare import prepare_models
 from lmray.testing.tiny import tiny_model_folder
 
@@ -56,6 +58,10 @@ def test_cache_is_cut_only_where_it_cannot_fit(plan_8b):
         ("T4", {}, r"30\.5 GiB.*T4.*engine=vllm resources.gpus_per_worker=4"),
         ("T4", {"engine": "best_available"}, "native, since vLLM is not installed"),
         ("T4", {"engine": "vllm"}, r"15\.3 GiB.*`resources.gpus_per_worker=2`"),
+        ("V100", {"engine": {"name": "vllm", "max_adapters": 0}}, r"30\.5 GiB.*0\.92"),
+        ("T4", {"engine": {"name": "vllm", "arguments": ["--enforce-eager"]}}, r"15\.3 GiB"),
+        ("L4", {"engine": {"name": "vllm", "arguments": ["--gpu-memory-utilization=0.5"]}}, "raise `--gpu-memory"),
+        ("L4", {"engine": {"name": "vllm", "max_length": 40960}}, "one sequence of 40960"),
         ("L4", {"engine.max_length": 65536}, r"engine.max_length.*9(\.0)? GiB"),
     ],
 )
@@ -67,6 +73,26 @@ def test_model_that_cannot_fit_is_refused(plan_8b, gpu, changes, facts):
 def test_model_that_is_split_or_offloaded_is_accepted(plan_8b):
     assert plan_8b(["T4"], {"engine": "vllm", "resources.gpus_per_worker": 2}).name == "vllm"
     assert plan_8b(["T4"], {"engine": {"name": "vllm", "arguments": ["--cpu-offload-gb=8"]}}).name == "vllm"
+
+
+@pytest.mark.parametrize("argument", ["--kv-cache-dtype=fp8", "--gpu-memory-utilization=0.99", "-q=fp8"])
+def test_arguments_that_make_room_are_accepted(plan_8b, argument):
+    engine = {"name": "vllm", "max_length": 40960, "arguments": [argument]}
+    assert plan_8b(["L4"], {"engine": engine}).max_length == 40960
+
+
+@pytest.mark.parametrize("method", ["fp8", "mxfp4"])
+def test_only_vllm_keeps_weights_at_their_stored_size(tmp_path, method):
+    folder = tiny_model_folder(tmp_path / "model")
+    Qwen3Config().save_pretrained(folder)
+    model = load_empty_model(folder)
+    model.config.quantization_config = {"quant_method": method}
+    job = ServeJob.model_validate({"name": "e", "model": {"source": str(folder)}, "resources": {"gpus_per_worker": 1}})
+    gpu = Gpu("small", 8 * GIB)
+
+    assert fit_to_gpu(job.changed({"engine": "vllm"}), model, gpu) is None
+    with pytest.raises(CapacityError, match="its weights take"):
+        fit_to_gpu(job.changed({"engine": "native"}), model, gpu)
 
 
 @pytest.mark.parametrize("is_paged", [True, False])
