@@ -19,6 +19,8 @@ CREDENTIALS = {
 _TRANSIENT_STATUSES = {408, 425, 429, *range(500, 600)} - {501, 505}
 _TRANSIENT_CODES = re.compile(r"RequestTimeout|InternalError|SlowDown|Throttl|IDPCommunicationError|OperationAborted")
 """Error codes that AWS's SDKs retry, though S3 and STS send them with status 400, 409 or even 200."""
+_THROTTLING_CODES = ("SlowDown", "ServerBusy")
+"""S3 and Azure send these with status 503, where other servers send 429."""
 _NO_BUCKET = re.compile(r"<Code>(NoSuchBucket|ContainerNotFound)</Code>|ContainerNotFound|bucket does not exist")
 _CREDENTIAL_SERVICE = re.compile(
     r"/latest/(api/token|meta-data)|computeMetadata|metadata/identity|security-credentials"
@@ -32,6 +34,11 @@ def translate_error(
     """Translates an obstore error of the bucket at `location`. `had_credentials`: an earlier request succeeded, so an
     unreachable credential service is down, rather than absent as on a machine outside a cloud."""
     text, _, debug_info = str(error).partition("Debug source")
+    if invalid := re.match(r'Encountered object with invalid path: Path "(.*)" contained', text):
+        problem = f"cannot be listed because of a key at `{invalid.group(1)}`"
+        hint = "rename or remove that object; a key must not contain `//`, `/./`, `/../` or control characters"
+        return RemoteError(location, problem, hint=hint)
+
     status = re.search(r"status code: (\d+)([\w ]*)", text)
     code = re.search(r"<Code>(\w+)</Code>", text)
     status_code = int(status.group(1)) if status else None
@@ -45,7 +52,7 @@ def translate_error(
             reason = _os_reason(debug_info)
             return StoreUnavailableError(f"the credential service for {location} is not responding{reason}")
         return CapacityError(location, "no credentials were found", hint=set_credentials)
-    if status_code == 429:
+    if status_code == 429 or (status and code and code.group(1) in _THROTTLING_CODES):
         return StoreThrottledError(f"{location} returned {response}")
     if is_transient:
         return StoreUnavailableError(f"{location} returned {response or (code and code.group(1))}")

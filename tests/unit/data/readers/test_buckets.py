@@ -95,3 +95,10 @@ def test_an_installed_driver_comes_first(bucket, bucket_server, tmp_path, monkey
     monkeypatch.setattr(fsspec, "url_to_fs", lambda url: (fsspec.filesystem("file"), str(file)))
     bucket_server.requests.clear()
     assert read(f"{bucket}/rows.jsonl") == ["by the driver"] and not bucket_server.requests
+
+
+def test_a_key_that_cannot_be_listed_is_named(bucket, upload):
+    upload("rows//a.jsonl", "a")
+    with pytest.raises(DataError, match="a key at `rows//`") as caught:
+        read(f"{bucket}/rows")
+    assert "rename or remove" in str(caught.value.hint)
