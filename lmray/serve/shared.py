@@ -1,8 +1,9 @@
 """State that the gateways of an endpoint share: JSON documents in the store, changed by compare-and-swap.
 
 A gateway works on its copy of a document, and a background task merges its changes into the stored one. An idle
-document costs nothing. While the store is unavailable, the gateway uses its copy and merges later. In a bucket, the
-gateways take turns, so that together they write a document at most once a second.
+document costs nothing. While the store is unavailable, the gateway uses its copy and merges later. On Google Cloud
+Storage, and in another bucket that has throttled one of them, the gateways take turns, so that together they write a
+document at most once a second.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from typing import Generic, TypeVar
 from pydantic import TypeAdapter
 
 from lmray.logs import get_logger
-from lmray.storage.bucket_store import is_bucket_url
 from lmray.storage.retry import StoreThrottledError, StoreUnavailableError
 from lmray.storage.store import Store
 
@@ -35,11 +35,15 @@ SYNC_TIMEOUT_S = 2.0
 """Duration of a sync after which the store counts as unavailable, until a sync succeeds."""
 RETRY_INTERVAL_S = 5.0
 BUCKET_WRITE_INTERVAL_S = 1.0
-"""The least time between two writes of a document in a bucket. Google Cloud Storage rejects more frequent ones."""
+"""The least time between two writes of a document, while the gateways take turns."""
+PACED_SCHEME = "gs://"
+"""Google Cloud Storage always rejects more frequent writes."""
+PACED_AFTER_THROTTLE_S = 600.0
+"""How long the gateways take turns in any other bucket after it has throttled one. Turns make requests wait."""
 TURN_DELAY = 0.3
 """The part of that interval that a gateway waits on top. It shrinks with each turn that goes to another gateway."""
 MAX_THROTTLED = 3
-"""The 429 responses in one sync after which the store counts as unavailable."""
+"""The throttled requests in one sync after which the store counts as unavailable."""
 MAX_CONFLICTS = 20
 MAX_JITTER_S = 0.02
 _EXECUTOR = ThreadPoolExecutor(16, thread_name_prefix="lmray-shared")
@@ -52,8 +56,10 @@ logger = get_logger(__name__)
 class _TooSoonError(Exception):
     """The document may be written again only in `wait_s`."""
 
-    def __init__(self, wait_s: float):
+    def __init__(self, wait_s: float, *, is_urgent: bool):
         self.wait_s = wait_s
+        self.is_urgent = is_urgent
+        """Whether the last writer takes no turns yet. It learns to only from a write that comes before its next."""
 
 
 class SharedDocument(ABC, Generic[State]):
@@ -68,7 +74,8 @@ class SharedDocument(ABC, Generic[State]):
         """The stored document as of the last sync."""
         self.is_offline = False
         """Whether the last sync failed or is overdue."""
-        self._write_interval_s = BUCKET_WRITE_INTERVAL_S if is_bucket_url(store.location) else 0.0
+        self._throttled_s = 0.0
+        """When the store last throttled a gateway, in seconds since the epoch. The document tells the others."""
         self._seen: bytes | None = None
         """The stored document as it was last read or written."""
         self._written_s = -math.inf
@@ -80,6 +87,12 @@ class SharedDocument(ABC, Generic[State]):
         self._task: asyncio.Task[None] | None = None
         self._hurry = asyncio.Event()
         self._progress = asyncio.Event()
+
+    @property
+    def _write_interval_s(self) -> float:
+        """Zero unless the gateways take turns."""
+        was_throttled = time.time() - self._throttled_s < PACED_AFTER_THROTTLE_S
+        return BUCKET_WRITE_INTERVAL_S if was_throttled or self._store.location.startswith(PACED_SCHEME) else 0.0
 
     @abstractmethod
     async def _exchange(self) -> None:
@@ -156,18 +169,21 @@ class SharedDocument(ABC, Generic[State]):
                 return
             except _TooSoonError as error:
                 wait_s = error.wait_s
+                is_urgent = error.is_urgent
             except StoreThrottledError:
+                self._throttled_s = time.time()
                 num_throttled += 1
                 if num_throttled == MAX_THROTTLED:
                     raise
                 wait_s = self._write_interval_s
+                is_urgent = False
             finally:
                 overdue.cancel()
 
             # Who has waited longest wakes first, so that no gateway starves.
             self._num_waits += 1
             delay_s = self._write_interval_s * TURN_DELAY / (self._num_waits + random.random())
-            await asyncio.sleep(wait_s + delay_s)
+            await asyncio.sleep(wait_s if is_urgent else wait_s + delay_s)
         raise StoreUnavailableError(f"{MAX_CONFLICTS} turns in a row went to other gateways")
 
     def _go_offline(self, reason: str) -> None:
@@ -197,9 +213,11 @@ class SharedDocument(ABC, Generic[State]):
             if (after := adapter.dump_python(state)) == before:
                 return state, result
             fields = {**after, "writer": self._writer}
+            self._throttled_s = max(self._throttled_s, _read_time_s(document, "throttled_s"))
             if self._write_interval_s:
                 self._check_turn(document)
-                fields["written_s"] = time.time()
+                fields["throttled_s"] = self._throttled_s
+            fields["written_s"] = time.time()
             content = (json.dumps(fields, separators=(",", ":")) + "\n").encode()
             if self._store.compare_and_swap(self._key, document, content):
                 self._seen = content
@@ -212,13 +230,14 @@ class SharedDocument(ABC, Generic[State]):
         """Raises _TooSoonError if the stored `document` must not be replaced yet."""
         if document != self._seen:  # the age is taken once, so a writer whose clock is ahead delays one turn at most
             self._seen = document
-            self._written_s = time.monotonic() - _read_age_s(document)
+            age_s = max(0.0, time.time() - _read_time_s(document, "written_s"))
+            self._written_s = time.monotonic() - age_s
 
         wait_s = self._written_s + self._write_interval_s - time.monotonic()
         # A sync that has only just begun lets those go first that are waiting already.
         margin_s = 0.0 if self._num_waits else self._write_interval_s * TURN_DELAY
         if wait_s + margin_s > 0:
-            raise _TooSoonError(wait_s)
+            raise _TooSoonError(wait_s, is_urgent=_read_time_s(document, "throttled_s") == -math.inf)
 
     def _decode(self, document: bytes | None) -> State:
         try:
@@ -228,11 +247,11 @@ class SharedDocument(ABC, Generic[State]):
             return self._state_type()
 
 
-def _read_age_s(document: bytes | None) -> float:
+def _read_time_s(document: bytes | None, name: str) -> float:
     try:
-        return max(0.0, time.time() - json.loads(document or b"{}")["written_s"])
-    except (ValueError, LookupError, TypeError):  # it is missing, corrupt, or of an earlier release
-        return math.inf
+        return float(json.loads(document or b"{}")[name])
+    except (ValueError, LookupError, TypeError):  # it is missing or corrupt, or lacks the field
+        return -math.inf
 
 
 async def run_in_store_thread(operation: Callable[[], T]) -> T:

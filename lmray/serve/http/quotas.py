@@ -146,7 +146,7 @@ class SharedRateLimiter(RateLimiter, SharedDocument[KeyUsage]):
 
     async def prepare_admit(self) -> None:
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + LEASE_WAIT_S + HANDOVER_WRITES * self._write_interval_s
+        started_s = loop.time()
         is_late = False
         while await self._catch_up(REQUEST_SPANS_S | TOKEN_SPANS_S) and not self.has_capacity():
             if is_late or self.num_running + self._num_waiting >= (self.max_concurrent or 0):
@@ -154,12 +154,25 @@ class SharedRateLimiter(RateLimiter, SharedDocument[KeyUsage]):
             self._num_waiting += 1
             self._needed_s = self._clock()
             try:
-                await self.sync()
+                await self._ask_for_lease()
                 if not self.has_capacity():
                     await asyncio.sleep(LEASE_POLL_S)
             finally:
                 self._num_waiting -= 1
-            is_late = loop.time() >= deadline_s
+            is_late = loop.time() - started_s >= LEASE_WAIT_S + HANDOVER_WRITES * self._write_interval_s
+
+    async def _ask_for_lease(self) -> None:
+        """Syncs. A turn to write may be seconds away, so that wait also ends when a request here makes room."""
+        if not self._write_interval_s:
+            await self.sync()
+            return
+
+        syncing = asyncio.create_task(self.sync())
+        try:
+            while not syncing.done() and not self.has_capacity():
+                await asyncio.wait({syncing}, timeout=LEASE_POLL_S)
+        finally:
+            syncing.cancel()  # only the wait ends; the write goes on
 
     async def prepare_charge(self) -> None:
         await self._catch_up(TOKEN_SPANS_S)

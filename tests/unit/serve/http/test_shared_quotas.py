@@ -246,7 +246,7 @@ def test_corrupt_or_removed_usage_starts_at_zero(make, caplog):
 @pytest.fixture
 def writes(monkeypatch) -> list[dict]:
     """Makes every store a bucket with short turns, which answers the second write with 429. Collects what it stores."""
-    monkeypatch.setattr(shared, "is_bucket_url", lambda location: True)
+    monkeypatch.setattr(shared, "PACED_SCHEME", "")
     monkeypatch.setattr(shared, "BUCKET_WRITE_INTERVAL_S", 0.02)
     swap = FlakyStore.compare_and_swap
     documents = []
@@ -277,3 +277,39 @@ def test_gateways_take_turns_in_a_bucket_and_a_429_keeps_the_bound(make, writes)
     assert sum(writes[-1]["windows"]["requests_per_minute"].values()) == num_admitted
     gaps = [later["written_s"] - earlier["written_s"] for earlier, later in pairwise(writes)]
     assert min(gaps) >= shared.BUCKET_WRITE_INTERVAL_S, "a busy machine only widens them"
+
+
+def test_other_stores_are_paced_only_for_a_while_after_a_throttled_write(make, writes, monkeypatch):
+    monkeypatch.setattr(shared, "PACED_SCHEME", "gs://")
+    first, second = (make(requests_per_minute=600) for _ in range(2))
+
+    async def is_paced(gateway: Gateway) -> bool:
+        assert await gateway.ask()
+        await flush_documents()
+        return "throttled_s" in writes[-1]
+
+    async def main():
+        assert not await is_paced(first)
+        assert await is_paced(first), "this write was throttled"
+        assert await is_paced(second), "the document tells it"
+        monkeypatch.setattr(shared, "PACED_AFTER_THROTTLE_S", 0.0)
+        assert not await is_paced(second)
+
+    asyncio.run(main())
+
+
+def test_a_request_that_waits_for_a_turn_takes_the_place_of_one_that_ends(make, monkeypatch):
+    monkeypatch.setattr(shared, "PACED_SCHEME", "")
+    monkeypatch.setattr(shared, "BUCKET_WRITE_INTERVAL_S", 600.0)
+    gateway = make(max_concurrent_requests=2)
+    gateway.store.put(DOCUMENT, json.dumps({"written_s": 1e12}).encode())
+
+    async def main():
+        running = await gateway.start()
+        waiting = asyncio.create_task(gateway.ask())
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        running.close()
+        assert await asyncio.wait_for(waiting, 60)
+
+    asyncio.run(main())
