@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
+from functools import partial
 from html import escape
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,7 @@ from lmray.metrics.page import (
 from lmray.pipeline.gates import check_gates
 from lmray.pipeline.graph import format_graph, render_graph
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord, read_steps, write_step
-from lmray.pipeline.resolve import compute_step_key, resolve_references, step_job
+from lmray.pipeline.resolve import compute_step_key, download_named_folders, resolve_references, step_job
 from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
 from lmray.programs import JobRunner
 from lmray.storage.files import write_atomic, write_json
@@ -149,6 +150,13 @@ class _Pipeline:
         step = self._job.steps[name]
         config: Config | None = step_job(self._job, name) if step.job else step.promote or step.export
         assert config is not None
+
+        # This comes first, because the key holds the stamps of those files.
+        download = partial(download_named_folders, self._job, config)
+        self._ctx.retry(
+            f"reading the inputs of `{name}`", download, hint="rerun the command once the store is reachable"
+        )
+
         config = resolve_references(config, {other: record.gives for other, record in self._records.items()})
         key = compute_step_key(config, {parent: self._records[parent].key for parent in self._needs[name]})
         return ReadyStep(name, self._job, self._tree, config, key, self._earlier.get(name))

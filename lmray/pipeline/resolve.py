@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
@@ -12,12 +13,16 @@ from lmray.config.uploaded import find_uploaded_root
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import REFERENCE, find_references
+from lmray.runs.mirror import is_synced
+from lmray.runs.storage import open_run_storage
 from lmray.storage.files import sha256_file, sha256_json
 from lmray.storage.store import run_folder
 
 C = TypeVar("C", bound=Config)
 PLACEMENT = ("name", "storage", "resources", "sharding", "report_to", "max_concurrent_trials")
 """Fields of a job, or of a sweep's inner job, that do not affect its result."""
+_RUN_PATH = re.compile(r"\$\{\s*steps\.(?P<step>[^.]+)\.run\s*\}(?P<trial>/trials/[^/]+)?/+(?P<folder>[^/]+)")
+"""A path into the run of a step, or of one of its trials."""
 
 
 def step_job(job: PipelineJob, name: str) -> Job:
@@ -25,6 +30,17 @@ def step_job(job: PipelineJob, name: str) -> Job:
     inner = job.steps[name].job
     assert inner is not None
     return inner.model_copy(update={"storage": job.storage})
+
+
+def download_named_folders(job: PipelineJob, config: Config) -> None:
+    """Downloads the folders that the unresolved `config` names in other steps' runs, like `${steps.train.run}/adapter`.
+    This machine's mirror of a run in a bucket otherwise lacks the weights."""
+    for _, text, annotation in list_paths(config):
+        path = None if annotation.is_output else _RUN_PATH.match(text)
+        if path is not None and is_synced([path["folder"]]):
+            source = step_job(job, path["step"])
+            storage = open_run_storage(source, f"runs/{source.name}{path['trial'] or ''}")
+            storage.localize(storage.folder / path["folder"])
 
 
 def resolve_references(config: C, outputs: Mapping[str, Mapping[str, str]]) -> C:

@@ -211,3 +211,18 @@ def test_gates_and_promotions_are_in_the_audit_log_once(fake, make):
     actions = ["artifact.register", "gate.pass", "artifact.promote", "artifact.register", "gate.fail"]
     assert [entry.action for entry in entries] == actions
     assert entries[-1].target == entries[-2].target and "0.1 against" in entries[-1].details["gates"][0]
+
+
+@pytest.mark.parametrize("folder", ["adapter", "trials/one/adapter"])
+def test_weights_that_a_step_names_in_a_run_are_downloaded(fake, make, bucket, folder):
+    for name in (folder, "other"):  # as by a worker on another machine
+        open_store(bucket).put(f"runs/release.train/{name}/weights.safetensors", b"weights")
+    targets = [{"label": "tuned", "adapter": "${steps.train.run}/" + folder}]
+    job = make({"train": {"job": TRAIN}, "evaluate": {"job": {**EVALUATE, "targets": targets}}}, storage=bucket)
+    run = run_folder(job).with_name("release.train")
+    found = []
+    fake.before["evaluate"] = lambda: found.extend(run.rglob("*.safetensors"))
+
+    assert fake(job).status == "succeeded"
+    assert found == [run / folder / "weights.safetensors"]
+    assert fake(job).status == "already-done"
