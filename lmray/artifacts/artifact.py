@@ -26,6 +26,7 @@ from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.storage.bucket_store import BucketStore
+from lmray.storage.cache_links import link_cached_file
 from lmray.storage.file_store import FileStore
 from lmray.storage.files import build_once, folder_digests, sha256_file, sha256_json
 from lmray.storage.store import Store
@@ -228,14 +229,17 @@ class Artifacts:
 
     def checkout(self, artifact: Artifact) -> Path:
         """A cached local folder with the version's files, verified once. Raises ArtifactError if one is corrupt."""
+        checkout = get_checkout_folder(artifact)
 
         def build(folder: Path) -> None:
             for path, entry in artifact.files.items():
+                if artifact.kind == "model" and link_cached_file(checkout, path, folder / path, entry["sha256"]):
+                    continue
                 key = _object_key(entry["sha256"])
                 if not self.store.fetch(key, folder / path) or sha256_file(folder / path) != entry["sha256"]:
                     raise self._corrupt_error(artifact, path)
 
-        return build_once(get_checkout_folder(artifact), build)
+        return build_once(checkout, build)
 
     def read_file(self, artifact: Artifact, path: str) -> bytes | None:
         """A small file of the version, without a checkout; None if it has none. Raises ArtifactError if corrupt."""
@@ -293,9 +297,13 @@ class Artifacts:
             problem = "is missing, or has changed since its run ended"
             raise ArtifactError(f"{self.store.location}/{key}", problem, hint="train it again")
 
-        # Other versions may share the object, so bytes that nobody has verified do not replace it.
         stored = self.store.stamp(_object_key(entry["sha256"]))
-        if stored is None or stored[-1] != entry["bytes"]:
+        _, etag, _ = stamp
+        if etag and stored is not None and stored[1] == etag:  # a copy would change nothing
+            return
+
+        # Other versions may share the object, so bytes that nobody has verified replace only a corrupt one.
+        if stored is None or stored[-1] != entry["bytes"] or not self._is_intact(entry["sha256"]):
             self.store.copy(key, _object_key(entry["sha256"]))
 
     def _is_intact(self, digest: str) -> bool:

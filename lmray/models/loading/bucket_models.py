@@ -24,12 +24,12 @@ from lmray.logs import get_logger
 from lmray.models.chat import DECISION_FILE
 from lmray.resources.disk import DiskNeed, check_disk
 from lmray.storage.bucket_store import BucketStore, split_bucket_url
+from lmray.storage.cache_links import FILES, link_cached_file
 from lmray.storage.files import build_once, fsync, read_json, sha256_file, sha256_json, write_json
 from lmray.storage.retry import StoreUnavailableError
 
 VERSION = "bucket-1"
 """Cache subfolder; bump the number when the content of its entries changes."""
-FILES = "files"
 RECORD = "bucket-weights.json"
 CHECKSUMS = "SHA256SUMS"
 """The output of `sha256sum`, beside the weights. A bucket itself knows only ETags."""
@@ -75,7 +75,10 @@ def open_bucket_model(url: str, *, code: bool) -> tuple[Path, dict[str, str]]:
         raise RemoteError(f"model `{url}`", str(error), hint="check the address and the network") from None
 
     weights = {name: file for name, file in files.items() if name.endswith(".safetensors") and "/" not in name}
-    entry = cache_root() / "models" / VERSION / sha256_json({name: asdict(file) for name, file in files.items()})
+    large = [files[Path(key).name]] if is_gguf else weights.values()
+    weights_key = sha256_json({file.url: [file.etag, file.num_bytes] for file in large})
+    variant = sha256_json({name: asdict(file) for name, file in files.items()})
+    entry = cache_root() / "models" / VERSION / f"{weights_key[:32]}-{variant[:32]}"
     folder = _build_entry(entry, files, weights)
     if is_gguf:
         return folder / Path(key).name, {}
@@ -120,6 +123,11 @@ def download_weights(paths: Iterable[Path]) -> None:
     partial = entry / "download.tmp"
     try:
         partial.unlink(missing_ok=True)  # a killed process may have left it
+        for path, file in files.items():
+            if not path.is_file() and link_cached_file(entry, path.name, partial, file.sha256):
+                fsync(partial)
+                os.replace(partial, path)
+
         check_disk(list_needs)
         for path, file in files.items():
             if not path.is_file():
@@ -212,7 +220,9 @@ def _build_entry(entry: Path, files: Mapping[str, RemoteFile], weights: Mapping[
 
     def build(scratch: Path) -> None:
         for name in files.keys() - weights.keys():
-            _download(files[name], scratch / FILES / name)
+            path = scratch / FILES / name
+            if not name.endswith(".gguf") or not link_cached_file(entry, name, path, files[name].sha256):
+                _download(files[name], path)
         write_json(scratch / RECORD, {name: asdict(file) for name, file in weights.items()})
 
     return build_once(entry, build) / FILES

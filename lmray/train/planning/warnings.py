@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from lmray.job import TrainJob
+from lmray.models.loading.bucket_models import CHECKSUMS, find_remote_file
+from lmray.models.loading.hub_models import list_shards
+from lmray.models.loading.source import ResolvedModel
 from lmray.sharding.base import Sharding
 from lmray.train.planning.calibration import find_calibration_warnings
 from lmray.train.planning.data_facts import DataFacts, find_data_warnings
@@ -27,6 +30,7 @@ def find_warnings(
     return (
         *find_precision_warnings(job, planner.machines, dtype=planner.dtype, reason=dtype_reason),
         *_find_job_warnings(job, sharding),
+        *_find_checksum_warnings(planner.prepared.model),
         *find_part_warnings(job, planner.prepared, planner.shape),
         *find_recurrent_warnings(job, planner.shape.model_type, planner.machines, teacher_type=teacher_type),
         *find_calibration_warnings(job, planner.prepared, planner.shape),
@@ -34,6 +38,14 @@ def find_warnings(
         *find_rollout_warnings(job, planner.shape, rows_per_step),
         *find_data_warnings(data),
     )
+
+
+def _find_checksum_warnings(model: ResolvedModel) -> Iterator[str]:
+    folder = model.origin or model.folder
+    files = (find_remote_file(folder / name) for name in list_shards(folder))
+    if any(file is not None and file.sha256 is None for file in files):
+        found = f"`{model.source}` has no {CHECKSUMS}, so this run and its adapter fit only this upload of the weights"
+        yield f"{found}: before the first training on it, run `sha256sum *.safetensors > {CHECKSUMS}` and upload that"
 
 
 def _find_job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:

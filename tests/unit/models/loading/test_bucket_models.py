@@ -8,12 +8,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.artifacts.artifact import Artifacts, BucketFolder
 from lmray.errors import ArtifactError
 from lmray.launcher.preamble import TrainPreamble
 from lmray.models.loading.hub_models import SINGLE, fetch_weights, read_headers
 from lmray.models.loading.source import find_model
-from lmray.storage.files import sha256_file
+from lmray.storage.files import folder_digests, sha256_file
 from lmray.storage.store import open_store
 from lmray.testing.jobs import curve, run_here, tiny_job
 
@@ -52,6 +52,8 @@ def test_plan_train_and_load_on_three_nodes(url, bucket, tiny_model, tiny_data, 
     head = node("head")
     plan = TrainPreamble(job).make_plan(job)
     assert plan.data["digest"] == local_plan.data["digest"]
+    assert ("has no SHA256SUMS" in str(plan.warnings)) != is_registered
+    assert "SHA256SUMS" not in str(local_plan.warnings)
 
     run_here(job, node("worker") / "scratch")
     node("head")
@@ -115,3 +117,39 @@ def test_a_gguf_file_is_converted_like_a_local_one(bucket, tiny_model, tmp_path,
     file.write_bytes(b"GGUF in a bucket")
     open_store(bucket).put("models/tiny.gguf", file)
     assert find_model(f"{bucket}/models/tiny.gguf").folder == find_model(str(file)).folder
+
+
+def test_a_changed_small_file_keeps_the_downloaded_weights(url, tiny_model, node, monkeypatch):
+    monkeypatch.setattr("lmray.storage.files.LARGE_BYTES", 0)
+    node("worker")
+    before = find_model(url).folder
+    open_store(url).put("generation_config.json", b"{}")
+    open_store(url).put("SHA256SUMS", f"{sha256_file(tiny_model / SINGLE)}  {SINGLE}\n".encode())
+    after = find_model(url).folder
+    assert (after / "generation_config.json").read_bytes() == b"{}"
+    assert (after / SINGLE).samefile(before / SINGLE)
+
+    open_store(url).remove("SHA256SUMS")
+    open_store(url).put(SINGLE, (tiny_model / SINGLE).read_bytes()[:-4] + b"else")
+    assert (find_model(url).folder / SINGLE).read_bytes().endswith(b"else")
+
+
+@pytest.mark.parametrize("is_loaded_first", [False, True])
+def test_loading_and_a_checkout_share_the_weights(bucket, tiny_model, node, monkeypatch, is_loaded_first):
+    monkeypatch.setattr("lmray.storage.files.LARGE_BYTES", 0)
+    artifacts = Artifacts(open_store(bucket))
+    artifact = artifacts.register("base", tiny_model, kind="model", base={})
+    node("worker")
+    model = find_model("artifact:base", storage=bucket, weights=is_loaded_first)
+    checkout = artifacts.checkout(artifact)
+    assert (fetch_weights(model.folder) / SINGLE).samefile(checkout / SINGLE)
+
+
+@pytest.mark.parametrize("corrupt", ["objects/{sha256}", f"models/tiny/{SINGLE}"])
+def test_registering_again_repairs_an_object_and_never_spoils_one(url, bucket, tiny_model, corrupt):
+    artifacts = Artifacts(open_store(bucket))
+    folder = BucketFolder("models/tiny", folder_digests(tiny_model))
+    artifacts.register("base", folder, kind="model", base={})
+    weights = folder.files[SINGLE]
+    artifacts.store.put(corrupt.format(**weights), bytes(weights["bytes"]))
+    artifacts.verify(artifacts.register("base", folder, kind="model", base={}))
