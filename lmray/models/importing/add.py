@@ -33,6 +33,7 @@ from lmray.models.pooling.layout import MODULES, list_module_files
 from lmray.models.pooling.spec import PoolingTask, check_merged, find_pooling_task, read_pooling_spec
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
+from lmray.storage.bucket_store import is_bucket_url
 
 CheckServed = Callable[[Path, nn.Module], object]
 _TEMPLATE_FILE = "chat_template.jinja"
@@ -107,6 +108,9 @@ def _fetch(request: ImportRequest) -> tuple[Path, str, FolderContent]:
         if module_files := list_module_files(folder):
             location.download(module_files)
         return folder, str(location), _add_module_files(content, folder)
+    if is_bucket_url(request.source):
+        hint = "download the folder and add that; a job's `model.source` may name a full model's URL as it is"
+        raise ArtifactError(request.source, "is in a bucket", allowed="a local folder, hf:OWNER/NAME", hint=hint)
     root = Path(request.source).expanduser().absolute()
     if not root.is_dir():
         is_id = re.fullmatch(r"[\w.\-]+/[\w.\-]+", request.source) and not root.parent.exists()

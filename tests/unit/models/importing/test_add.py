@@ -209,6 +209,8 @@ def test_source_without_adapter_or_model_is_rejected(adding, tmp_path):
     with pytest.raises(ArtifactError, match="no such folder") as caught:
         adding("someone/adapter")
     assert "lmray artifacts add hf:someone/adapter --name outside" in caught.value.hint
+    with pytest.raises(ArtifactError, match="s3://bucket/adapter: is in a bucket"):
+        adding("s3://bucket/adapter")
     with pytest.raises(ArtifactError, match="names a version"):
         adding(tmp_path, "name@production")
 
