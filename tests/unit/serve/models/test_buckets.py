@@ -12,6 +12,8 @@ from lmray.artifacts.served import ServedAdapter
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.storage.store import open_store
+from lmray.teams.fine_tuned import FineTunedModel
+from lmray.teams.fine_tuned_catalog import FineTunedCatalog
 from tests.unit.serve.stores import FIT, SmallStore
 
 
@@ -79,3 +81,19 @@ def test_changes_that_the_log_lacks_are_found_by_a_full_listing(small, monkeypat
     now_s += changes.PAGE_INTERVAL_S
     catalog.refresh()
     assert catalog.names == ("two",)
+
+
+def test_a_poll_of_a_fine_tuned_model_asks_only_for_its_own_keys(small, bucket_server):
+    own = FineTunedModel("base", "team", endpoint="endpoint")
+    own.save(small.store)
+    version = small.keep(own.artifact, stage="production")
+    small.keep("other", stage="production")
+    now_s = 0.0
+    catalog = FineTunedCatalog(small.store, {"base": FIT}, "endpoint", clock=lambda: now_s)
+    model = FineTunedModel("base", "team")
+    asyncio.run(catalog.find(model, "production"))
+
+    bucket_server.requests.clear()
+    now_s += 1.0
+    assert asyncio.run(catalog.find(model, "production")) == version
+    assert [own.artifact in request for request in bucket_server.requests] == [True] * 3
