@@ -52,7 +52,8 @@ class Day:
         shared = hub | {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # Ray on loopback
         self.laptop = make_environment(root / "laptop") | shared | {"RAY_API_SERVER_ADDRESS": self.url}
         self.nodes = make_environment(root / "cluster") | shared
-        self.nodes |= {"PYTHONPATH": str(DECLARED_GPUS), "TEST_WORKERS": str(self.workers), "GLOO_SOCKET_IFNAME": "lo"}
+        self.nodes["PYTHONPATH"] = os.pathsep.join(filter(None, [str(DECLARED_GPUS), os.environ.get("PYTHONPATH")]))
+        self.nodes |= {"TEST_WORKERS": str(self.workers), "GLOO_SOCKET_IFNAME": "lo"}
         self.nodes |= {"RAY_enable_worker_prestart": "0", "RAY_prestart_worker_first_driver": "0"}
 
     def run(self, command):

@@ -13,13 +13,13 @@ import pytest
 
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
+from lmray.job import Job, ServeJob
 from lmray.launcher.signals import treat_sigterm_as_interrupt
 from lmray.launcher.state import JobFiles
 from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.mailbox import DriverCommand
 from lmray.runner.kinds import JOB_KINDS
 from lmray.runner.run import run
-from lmray.scheduling.queue import ResourceRequest
 
 
 @pytest.fixture
@@ -39,7 +39,9 @@ def _jobs_have_no_files(monkeypatch):
 
 
 def make_job(kind, name):
-    return SimpleNamespace(kind=kind, name=name, storage=None, request_resources=ResourceRequest)
+    if kind == "serve":
+        return ServeJob.model_validate({"name": name, "model": {"source": "owner/model"}})
+    return Job(kind=kind, name=name)
 
 
 JOB = make_job(kind="train", name="x")

@@ -49,7 +49,7 @@ def test_list_and_status_are_tables(dashboard, capsys):
         "kube running http://127.0.0.1:8000 - -",
         "old running http://127.0.0.1:8000/old old-1 a",
     ]
-    assert run(capsys, "status", "old")[-2:] == ["(gateways) - healthy 1 2 2 -", "a - healthy 1 0 4 -"]
+    assert run(capsys, "status", "old")[-2:] == ["(gateways) - healthy 1 2 2 - -", "a - healthy 1 0 4 - -"]
 
 
 def add_file(dashboard: dict[str, Any], content: Any, *, lines: int = -1, **query: str) -> None:
@@ -81,7 +81,7 @@ def test_status_has_versions_the_phase_and_whole_errors(dashboard, capsys):
     get_deployment(dashboard, "old:a")["message"] = "\x1b[36mError:\x1b[39m\nno version `x`\n  allowed: production"
     report(dashboard, phase="downloading", model="a", errors={"a": "keeps a@01"})
     lines = run(capsys, "status", "old")
-    assert {"status deploying", "phase a: downloading", "a 0123456789ab healthy 1 0 4 downloading", "faq ba98"} < {
+    assert {"status deploying", "phase a: downloading", "a 0123456789ab healthy 1 0 4 downloading -", "faq ba98"} < {
         *lines
     }
     assert lines[-8:] == [

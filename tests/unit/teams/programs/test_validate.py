@@ -47,7 +47,13 @@ def test_auto_is_what_lmray_new_chooses(endpoint, tiny_model, tmp_path, count):
     (data := tmp_path / "train.jsonl").write_bytes(to_jsonl(chat_rows(count)))
     (path := tmp_path / "job.yaml").write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="n").text)
     validation = check(endpoint, data.read_bytes())
-    ours, theirs = dump(get_job(validation)), dump(load(path))
+    job, generated = get_job(validation), load(path)
+    assert job.global_batch_size == generated.global_batch_size
+
+    # The generated file leaves its hardware open, which the endpoint knows.
+    placed = job.resize_micro_batch(job.micro_batch_size) | {"train.global_batch_size": None}
+    placed["resources"] = {"gpus_per_worker": 0, "on_oom": "fail"}
+    ours, theirs = dump(job), dump(generated.changed(placed))
     del ours["data"]["train"], theirs["data"]["train"]
     for section in ("data", "method", "adapter", "sharding", "train", "evaluate", "resources"):
         assert ours[section] == theirs[section], section
