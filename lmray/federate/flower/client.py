@@ -87,7 +87,7 @@ def _make_handler(head: Mapping[str, Any]) -> Any:
     try:
         job = policy.decode_job(head["job"])
         policy.check(job, head.get("asked"))
-        from lmray.federate.flower.site import SiteHandler  # noqa: PLC0415
+        from lmray.federate.flower.site import SiteHandler
 
         return SiteHandler(policy, job)
     finally:

@@ -56,7 +56,7 @@ def run_client_app() -> None:
     def load_app(*_: object) -> object:
         # Imported only when Flower loads the app, because Flower times out on a process that starts slowly.
         try:
-            from lmray.federate.flower.client import app  # noqa: PLC0415
+            from lmray.federate.flower.client import app
         except Exception as error:
             # Flower logs this error with its cause, and sends a fixed text in its place.
             raise import_flower("clientapp.client_app").LoadClientAppError("lmray's app cannot be imported") from error
