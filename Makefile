@@ -14,11 +14,13 @@ LEAN := .venv/.lean
 ifneq ($(shell command -v uv || true),)
 INSTALLER := .ci/uv.py install --quiet
 COMPILE := --compile-bytecode
+NO_COMPILE := --no-compile-bytecode
 else
 INSTALLER := -m pip --disable-pip-version-check install --quiet --progress-bar off
 COMPILE := --compile
+NO_COMPILE := --no-compile
 endif
-INSTALL := $(BIN)/python $(INSTALLER) $(COMPILE) --constraint constraints.txt
+INSTALL = $(BIN)/python $(INSTALLER) $(COMPILE) --constraint constraints.txt
 
 # Installs PyTorch's CPU build for the Python $(1). uv finds it with UV_TORCH_BACKEND=cpu, pip with PIP_EXTRA_INDEX_URL.
 define INSTALL_CPU_TORCH
@@ -84,8 +86,8 @@ TEST_GROUPS := test-unit test-distributed test-train test-jobs test-tune test-se
 TEST_ALIASES := test-resume test-chaos test-nodes test-pipelines test-endpoints test-updates test-load test-federated \
   test-newest-ray
 
-.PHONY: help venv demo test test-integration test-shard $(TEST_GROUPS) $(TEST_ALIASES) test-full test-gpu llama-cpp \
-  dashboards docs lint
+.PHONY: help venv demo test test-changed test-integration test-shard $(TEST_GROUPS) $(TEST_ALIASES) test-full test-gpu \
+  llama-cpp dashboards docs lint
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' Makefile
@@ -100,12 +102,17 @@ test: $(READY)  ## lint, types and the quick tests: five minutes on two cores
 	@$(BIN)/python $(QUICK)
 	@echo "make test: CI also runs make test-integration and make test-shard; make help lists the groups of slow tests"
 
+test-changed: $(READY)  ## lint, types and the tests of what differs from origin/main, or from BASE=COMMIT
+	$(STYLE)
+	@$(BIN)/python -m tests.run_changed $(if $(BASE),--base='$(BASE)') $(IN_TWO) $(ARGS)
+
 # Three test processes, because those with Ray mostly wait: one begins with `on_ray`, another with `e2e`
 # (tests/conftest.py).
 test-integration: $(READY)  ## the other tests that guard a commit: models on disk, Ray, ranks, buckets, a browser
-	@$(BIN)/python -m pytest $(IN_TWO) --numprocesses 3 -m "integration and not slow and not gpu"
+	@$(BIN)/python -m pytest $(IN_TWO) --numprocesses 3 -m "integration and not slow and not gpu" \
+	  --durations-path=tests/durations.json $(ARGS)
 
-test-shard: $(READY)  ## half an hour of the slow tests, as in CI; SHARD=0 chooses which
+test-shard: $(READY)  ## CI's slow tests: 15 minutes for the last day's commits, 10 in rotation; SHARD=0 runs one shard
 	@$(BIN)/python -m tests.shards $(if $(SHARD),--shard=$(SHARD)) $(if $(DEADLINE),--deadline=$(DEADLINE))
 
 test-unit: $(READY) $(DOCS)/.ready .venv/.optimizers  ## slow tests without Ray or ranks, the manual's site, and the optimizers of the extra `optimizers`
@@ -262,6 +269,8 @@ lint: $(READY)  ## style, import layers and types, without running anything
 
 $(READY): PACKAGES := .[dev]
 $(LEAN): PACKAGES := .
+# The demo imports a fraction of the installed modules, and Python compiles those as it imports them.
+$(LEAN): COMPILE := $(NO_COMPILE)
 $(READY) $(LEAN): pyproject.toml constraints.txt
 	@$(FIND_PYTHON); \
 	echo "venv: $$($$python --version) in .venv"; \

@@ -1,28 +1,30 @@
-"""Runs one shard of the slow tests, about half an hour of them: `make test-shard [SHARD=N]`.
+"""Runs CI's share of the slow tests: `make test-shard [SHARD=N]`.
 
-A test that fails is run once more, alone. If it passes then, it is reported as flaky and does not fail the shard.
+About 15 minutes of them belong to the last day's commits, and a shard of about 10 minutes is taken in rotation.
+A test that fails is run once more, alone. If it passes then, it is reported as flaky and does not fail the run.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import math
 import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
-from statistics import fmean
 
+import pytest
+
+from tests.changes import ROOT, find_test_files, list_last_days_paths, run_git
 from tests.deadline import WorkOrder, allow_seconds
+from tests.durations import DEFAULT_SLOW_S, estimate_durations, group_by_file
 from tests.groups import GROUPS, NIGHTLY_ONLY, find_group
 
-ROOT = Path(__file__).resolve().parents[1]
-DURATIONS = ROOT / "tests" / "durations.json"
-SHARD_S = 30 * 60
+CHANGED_S = 15 * 60
+SHARD_S = 10 * 60
 COMMITS_PER_SHARD = 20
 """Enough that the fix for a failed shard usually meets that shard again."""
 
@@ -30,15 +32,26 @@ Launch = Callable[[str, list[str]], None]
 """Runs pytest on a group, with more arguments."""
 
 
-def list_sharded_groups(durations: dict[str, float]) -> list[str]:
-    """A group that was never measured can neither be split evenly nor be held to a deadline."""
-    measured = {find_group(node_id) for node_id in durations}
-    return [group for group in GROUPS if group in measured and group not in NIGHTLY_ONLY]
+def collect_slow_tests(arguments: list[str]) -> list[str]:
+    """The ids of the slow tests among those that pytest's `arguments` select."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-m", "slow and not gpu", *arguments]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        sys.exit(f"{done.stdout[-4000:]}{done.stderr[-4000:]}The slow tests cannot be collected.")
+
+    listing = done.stdout.partition("= warnings summary =")[0]  # which names tests too
+    return [line for line in listing.splitlines() if line.startswith("tests/")]
 
 
-def count_shards(durations: dict[str, float]) -> int:
-    sharded_s = sum(seconds for node_id, seconds in durations.items() if find_group(node_id) not in NIGHTLY_ONLY)
-    return max(1, round(sharded_s / SHARD_S))
+def split_into_shards(durations: dict[str, float]) -> list[dict[str, float]]:
+    """A shard's tests are neighbors, so that they share their fixtures."""
+    shards: list[dict[str, float]] = []
+    for node_id, seconds in durations.items():
+        # A test joins the last shard if that brings the shard closer to its length.
+        if not shards or sum(shards[-1].values()) + seconds / 2 > SHARD_S:
+            shards.append({})
+        shards[-1][node_id] = seconds
+    return shards
 
 
 def choose_shard(num_commits: int, num_shards: int) -> int:
@@ -46,25 +59,32 @@ def choose_shard(num_commits: int, num_shards: int) -> int:
 
 
 def count_commits() -> int:
-    def ask_git(*words: str) -> str:
-        return subprocess.run(["git", *words], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
-
-    if ask_git("rev-parse", "--is-shallow-repository") == "true":
+    if run_git("rev-parse", "--is-shallow-repository") == "true":
         sys.exit("shard: a shallow clone would always get the same shard; hint: git fetch --unshallow")
-    return int(ask_git("rev-list", "--count", "HEAD"))
+    return int(run_git("rev-list", "--count", "HEAD"))
 
 
-def collect_shard(shard: int, num_shards: int, groups: list[str]) -> list[str]:
-    """The ids of a shard's tests. They are neighbors, so that they share their fixtures."""
-    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-m", "not gpu"]
-    command += [f"--splits={num_shards}", f"--group={shard + 1}", f"--durations-path={DURATIONS}"]
-    command += [f"--slow-group={group}" for group in groups]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        sys.exit(f"{done.stdout[-4000:]}{done.stderr[-4000:]}shard: the tests cannot be collected")
+def choose_cheapest(durations: dict[str, float], files: Collection[str]) -> dict[str, float]:
+    """The tests of `files` that fit into `CHANGED_S`.
 
-    listing = done.stdout.partition("= warnings summary =")[0]  # which names tests too
-    return [line for line in listing.splitlines() if line.startswith("tests/")]
+    Whole files are ranked, because a file's first test pays for the shared fixtures, and the others only look cheap.
+    """
+    candidates = [tests for path, tests in group_by_file(durations).items() if path in files]
+    candidates.sort(key=lambda tests: sum(tests.values()))
+
+    chosen: dict[str, float] = {}
+    remaining_s: float = CHANGED_S
+    for tests in candidates:
+        for node_id, seconds in tests.items():
+            if seconds > remaining_s:
+                break
+            chosen[node_id] = seconds
+            remaining_s -= seconds
+    return chosen
+
+
+def describe(durations: dict[str, float]) -> str:
+    return f"{len(durations)} tests, {sum(durations.values()) / 60:.0f} min"
 
 
 def launch_make(group: str, arguments: list[str]) -> None:
@@ -125,30 +145,31 @@ def report(outcomes: dict[str, str]) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--shard", type=int, help="from 0; by default, the number of commits chooses it")
+    parser.add_argument("--shard", type=int, help="run only this shard of the rotation, counted from 0")
     parser.add_argument("--deadline", type=float, default=math.inf, help="the Unix time by which all tests have ended")
     args = parser.parse_args()
 
-    known = json.loads(DURATIONS.read_text(encoding="utf-8"))
-    num_shards = count_shards(known)
-    shard = args.shard
-    if shard is None:
-        shard = choose_shard(count_commits(), num_shards)
-    elif shard not in range(num_shards):
-        parser.error(f"there is no shard {shard}, only 0 to {num_shards - 1}")
+    print(f"shard: in no shard, and run only at night: {', '.join(NIGHTLY_ONLY)}", flush=True)
+    node_ids = collect_slow_tests([f"--slow-group={group}" for group in GROUPS if group not in NIGHTLY_ONLY])
+    durations = estimate_durations(node_ids, DEFAULT_SLOW_S)
+    shards = split_into_shards(durations)
 
-    groups = list_sharded_groups(known)
-    print(f"shard: in no shard, and run only at night: {', '.join(group for group in GROUPS if group not in groups)}")
+    index = args.shard
+    if index is None:
+        index = choose_shard(count_commits(), len(shards))
+    elif index not in range(len(shards)):
+        parser.error(f"there is no shard {index}, only 0 to {len(shards) - 1}")
+    chosen = shards[index]
+    print(f"shard: {index} of 0 to {len(shards) - 1}: {describe(chosen)}", flush=True)
 
-    # A new test counts as an average one, as it does for pytest-split.
-    average_s = fmean(known.values())
-    durations = {node_id: known.get(node_id, average_s) for node_id in collect_shard(shard, num_shards, groups)}
-    repeat = f"shard: to repeat it: make test-shard SHARD={shard}"
-    print(f"shard: {shard} of 0 to {num_shards - 1}: {len(durations)} tests, {sum(durations.values()) / 60:.0f} min")
-    print(repeat, flush=True)
+    if args.shard is None:
+        others = {node_id: seconds for node_id, seconds in durations.items() if node_id not in chosen}
+        changed = choose_cheapest(others, find_test_files(list_last_days_paths()))
+        print(f"shard: for the last day's commits: {describe(changed)}", flush=True)
+        chosen = chosen | changed
 
-    outcomes = run_shard(durations, args.deadline)
-    print(repeat)
+    outcomes = run_shard(chosen, args.deadline)
+    print(f"shard: `make test-shard` repeats this commit's tests, and `make test-shard SHARD={index}` only its shard")
     sys.exit(0 if report(outcomes) else 1)
 
 

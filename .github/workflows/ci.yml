@@ -23,7 +23,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0  # the number of commits chooses the shard of slow tests
+          fetch-depth: 0  # the history chooses the slow tests
       - uses: ./.github/actions/set-up
       - run: .ci/run
 

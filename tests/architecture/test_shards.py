@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import re
@@ -16,6 +15,7 @@ import yaml
 from tests import shards
 from tests.architecture.source import ROOT, assert_none
 from tests.deadline import allow_seconds
+from tests.durations import estimate_durations, read_durations
 from tests.groups import GROUPS
 
 TESTS = """
@@ -80,7 +80,7 @@ def test_the_workflow_runs_on_pull_requests_and_every_group_at_night():
 
 
 def test_durations_are_of_files_that_exist():
-    paths = {node_id.partition("::")[0] for node_id in json.loads(shards.DURATIONS.read_text(encoding="utf-8"))}
+    paths = {node_id.partition("::")[0] for node_id in read_durations()}
     assert_none((path for path in paths if not (ROOT / path).is_file()), "hint: rename them in tests/durations.json")
 
 
@@ -88,10 +88,29 @@ def test_shards_take_turns_every_twenty_commits():
     assert [shards.choose_shard(commits, 3) for commits in (0, 19, 20, 40, 59, 60)] == [0, 0, 1, 2, 2, 0]
 
 
-def test_shards_hold_the_measured_groups_that_need_no_other_environment():
-    durations = {"tests/unit/test_a.py::test": 5400, "tests/vllm/test_a.py::test": 9000}
-    assert shards.list_sharded_groups(durations) == ["unit"]
-    assert shards.count_shards(durations) == 3
+def test_every_test_is_in_one_shard_of_about_ten_minutes():
+    durations = {f"a.py::{at}": seconds for at, seconds in enumerate([2000, 300, 350, 200, 200, 190, 100])}
+    split = shards.split_into_shards(durations)
+    assert [node_id for shard in split for node_id in shard] == list(durations)
+    assert [sum(shard.values()) for shard in split] == [2000, 650, 590, 100]
+
+
+def test_a_test_that_was_never_measured_gets_the_default():
+    measured, seconds = next(iter(read_durations().items()))
+    assert estimate_durations([measured, "new.py::test"], 7) == {measured: seconds, "new.py::test": 7}
+
+
+def test_the_cheapest_files_of_a_change_fill_fifteen_minutes():
+    durations = {
+        "endpoint.py::starts_it": 2000,
+        "endpoint.py::looks_cheap": 1,
+        "long.py::first": 500,
+        "long.py::second": 350,
+        "unrelated.py::test": 1,
+        "short.py::test": 100,
+    }
+    chosen = shards.choose_cheapest(durations, ["endpoint.py", "long.py", "short.py"])
+    assert list(chosen) == ["short.py::test", "long.py::first"]
 
 
 def make_launch(folder, *options, source=TESTS):
