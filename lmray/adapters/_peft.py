@@ -8,20 +8,17 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
-from peft import PeftConfig, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict
-from safetensors.torch import load_file
-
-from lmray.adapters._targets import ALL_LINEAR, TargetResolver
-from lmray.adapters._unmatched import describe_unmatched
-from lmray.adapters.base import Adapter
+from lmray.adapters.base import ALL_LINEAR, Adapter
 from lmray.errors import ConfigError
-from lmray.models.kinds import get_model_kind
-from lmray.models.precision import upcast_to_float32
-from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.storage.files import write_json
+
+if TYPE_CHECKING:
+    import torch
+    from peft import PeftConfig
+
+    from lmray.adapters._targets import TargetResolver
 
 CONFIG = "adapter_config.json"
 WEIGHTS = "adapter_model.safetensors"
@@ -38,6 +35,9 @@ class PeftAdapter(Adapter):
 
     def config_for(self, model: Any) -> PeftConfig:
         """The PEFT config for `model`, with targets in its language model and its trained parts only."""
+        from lmray.adapters._targets import TargetResolver
+        from lmray.models.kinds import get_model_kind
+
         config = self.config()
         if not get_model_kind(model.config).generates:
             config.task_type = None
@@ -52,6 +52,11 @@ class PeftAdapter(Adapter):
         resolver.resolve_modules(config)
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
+        import torch
+        from peft import get_peft_model
+
+        from lmray.models.precision import upcast_to_float32
+
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             try:
@@ -69,14 +74,22 @@ class PeftAdapter(Adapter):
         return adapted
 
     def find_warnings(self, adapted: torch.nn.Module) -> list[str]:
+        from lmray.adapters._unmatched import describe_unmatched
+
         return list(describe_unmatched(self, adapted))
 
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
+        from lmray.models.tensors import save_tensors
+
         folder.mkdir(parents=True, exist_ok=True)
         write_json(folder / CONFIG, _to_json(self.saved_config(model)))
         save_tensors(_unshare(self.to_saved_state(model, self._state(model, state))), folder / WEIGHTS)
 
     def load(self, model: torch.nn.Module, folder: Path) -> None:
+        from safetensors.torch import load_file
+
+        from lmray.models.tensors import check_same_shapes
+
         path = folder / WEIGHTS
         saved = load_file(path)
         check_same_shapes(path, saved, self.to_saved_state(model, self._state(model)))
@@ -101,9 +114,13 @@ class PeftAdapter(Adapter):
         return state
 
     def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
+        from peft import get_peft_model_state_dict
+
         return get_peft_model_state_dict(model, None if state is None else dict(state), save_embedding_layers=False)
 
     def _set_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> None:
+        from peft import set_peft_model_state_dict
+
         set_peft_model_state_dict(model, dict(state))
 
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-import torch
-from peft import PeftConfig, PeftType
 from pydantic import Field
 
 from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
 from lmray.errors import ConfigError
+
+if TYPE_CHECKING:
+    import torch
+    from peft import PeftConfig
 
 SAVED_TENSOR_NAME = "prompt_embeddings"
 """PEFT's tensor name on disk."""
@@ -37,6 +39,8 @@ class PromptAdapter(PeftAdapter):
 
     def config_for(self, model: Any) -> PeftConfig:
         """Raises ConfigError if `model` cannot take the virtual tokens."""
+        from peft import PeftType
+
         config = self.config()
         text_config = model.config.get_text_config()
         is_prefix = config.peft_type == PeftType.PREFIX_TUNING

@@ -15,13 +15,11 @@ from typing import Any
 import torch
 from transformers import Conv1D
 
-from lmray.adapters.base import TargetRule
+from lmray.adapters.base import ALL_LINEAR, TargetRule
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.experts import ExpertLayer, find_expert_layers
 from lmray.models.kinds import ModelParts, find_parts
 from lmray.models.peft_internals import check_mamba_target, check_target_module_exists
-
-ALL_LINEAR = "all-linear"
 
 
 @dataclass(frozen=True)

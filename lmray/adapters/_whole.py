@@ -8,19 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-import torch
-
-from lmray.adapters._targets import TargetResolver
 from lmray.adapters.base import Adapter
 from lmray.errors import ArtifactError, CheckpointError, ConfigError
-from lmray.models.layers import get_language_model
-from lmray.models.loading.load import load_model
-from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.pooling.spec import get_pooling_task
-from lmray.models.precision import get_compute_dtype, upcast_to_float32
-from lmray.models.tensors import check_same_shapes
+
+if TYPE_CHECKING:
+    import torch
 
 
 class FullModelAdapter(Adapter):
@@ -35,10 +30,14 @@ class FullModelAdapter(Adapter):
 
     def _list_allowed(self, model: torch.nn.Module) -> list[torch.nn.Parameter]:
         """The weights of the language model and of the other trained parts."""
+        from lmray.adapters._targets import TargetResolver
+
         resolver = TargetResolver(model, self._trained_parts, self._target_rule)
         return [parameter for name, parameter in model.named_parameters() if resolver.is_allowed(name)]
 
     def _unfreeze(self, model: torch.nn.Module, parameters: list[torch.nn.Parameter]) -> torch.nn.Module:
+        from lmray.models.precision import upcast_to_float32
+
         if self.master_weights == "auto":
             upcast_to_float32(parameters)
         for parameter in parameters:
@@ -46,11 +45,17 @@ class FullModelAdapter(Adapter):
         return model
 
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
+        from lmray.models.loading.weight_files import ModelWriter
+        from lmray.models.precision import get_compute_dtype
+
         tensors = {**model.state_dict(), **(state or {})}
         folder.mkdir(parents=True, exist_ok=True)
         ModelWriter(model, get_compute_dtype(model)).write(folder, lambda name, _: tensors[name])
 
     def load(self, model: torch.nn.Module, folder: Path) -> None:
+        from lmray.models.loading.load import load_model
+        from lmray.models.tensors import check_same_shapes
+
         try:
             saved = load_model(folder, "float32", pooling=get_pooling_task(model.config)).state_dict()
         except ArtifactError as error:
@@ -63,6 +68,10 @@ class FullModelAdapter(Adapter):
 
 def find_decoder_layer_list(model: Any) -> torch.nn.ModuleList:
     """The decoder layers, from input to output. Raises ConfigError if they are not in one `ModuleList`."""
+    import torch
+
+    from lmray.models.layers import get_language_model
+
     count = model.config.get_text_config(decoder=True).num_hidden_layers
     modules = get_language_model(model).modules()
     lists = [module for module in modules if isinstance(module, torch.nn.ModuleList) and len(module) == count]

@@ -12,17 +12,17 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-import torch
-from peft import AdaLoraConfig
 from pydantic import Field, PrivateAttr, model_validator
-from safetensors.torch import load_file
 
 from lmray.adapters._peft import ADAPTER_NAME, CONFIG, WEIGHTS, PeftAdapter, get_attached_config
-from lmray.adapters._targets import ALL_LINEAR
+from lmray.adapters.base import ALL_LINEAR
 from lmray.errors import ConfigError
-from lmray.models.tensors import check_same_shapes
+
+if TYPE_CHECKING:
+    import torch
+    from peft import AdaLoraConfig
 
 EmaCoefficient = Annotated[float, Field(gt=0.0, lt=1.0)]
 ALLOCATOR_STATE = ("ipt", "exp_avg_ipt", "exp_avg_unc")
@@ -71,6 +71,8 @@ class Adalora(PeftAdapter):
         return adapter
 
     def config(self) -> AdaLoraConfig:
+        from peft import AdaLoraConfig
+
         targets = self.target_modules if isinstance(self.target_modules, str) else list(self.target_modules)
         return AdaLoraConfig(
             init_r=self.init_r,
@@ -96,6 +98,8 @@ class Adalora(PeftAdapter):
         return True
 
     def regularization_loss(self, model: torch.nn.Module) -> torch.Tensor | None:
+        import torch
+
         if not self.orth_reg_weight:
             return None
         norms = []
@@ -109,6 +113,8 @@ class Adalora(PeftAdapter):
         model.base_model.update_and_allocate(step)
 
     def resume_state(self, model: Any) -> dict[str, torch.Tensor]:
+        import torch
+
         allocator = model.base_model.rankallocator
         history = {
             f"{part}/{name}": tensor for part in ALLOCATOR_STATE for name, tensor in getattr(allocator, part).items()
@@ -135,6 +141,11 @@ class Adalora(PeftAdapter):
 
     def load(self, model: Any, folder: Path) -> None:
         """Pruned ranks are restored as zeros."""
+        import torch
+        from safetensors.torch import load_file
+
+        from lmray.models.tensors import check_same_shapes
+
         pattern = json.loads((folder / CONFIG).read_text(encoding="utf-8"))["rank_pattern"] or {}
         full = self._state(model)
         saved = load_file(folder / WEIGHTS)
@@ -185,6 +196,8 @@ def _index_ranks(name: str, mask: torch.Tensor) -> Any:
 
 
 def _drop_pruned_ranks(state: Mapping[str, torch.Tensor], pattern: Mapping[str, list[bool]]) -> dict[str, torch.Tensor]:
+    import torch
+
     masks = {name: _get_mask(name, pattern) for name in state}
     return {
         name: tensor if (mask := masks[name]) is None else tensor[_index_ranks(name, torch.tensor(mask))]

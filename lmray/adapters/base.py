@@ -15,6 +15,7 @@ from lmray.errors import ConfigError
 if TYPE_CHECKING:
     import torch
 
+ALL_LINEAR = "all-linear"
 TargetRule = Literal["default", "linear", "peft"]
 """How targets are resolved. `linear`: `all-linear` leaves routed experts out. `peft`: as PEFT matches names, in a
 vision tower too; earlier versions of lmray did so, and their runs resume that way."""

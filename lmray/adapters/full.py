@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-
-import torch
+from typing import TYPE_CHECKING
 
 from lmray.adapters._whole import FullModelAdapter
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Full(FullModelAdapter):

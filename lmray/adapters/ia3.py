@@ -7,18 +7,17 @@ Differs from the paper in: nothing; its auxiliary losses are not part of the ada
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from peft import IA3Config
 from pydantic import model_validator
 
 from lmray.adapters._peft import PeftAdapter
-from lmray.adapters._targets import TargetResolver
 from lmray.errors import ConfigError
-from lmray.models.peft_internals import (
-    TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING,
-    TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING,
-)
+
+if TYPE_CHECKING:
+    from peft import IA3Config
+
+    from lmray.adapters._targets import TargetResolver
 
 
 class Ia3(PeftAdapter):
@@ -36,6 +35,8 @@ class Ia3(PeftAdapter):
         return self
 
     def config(self) -> IA3Config:
+        from peft import IA3Config
+
         if not self.target_modules:
             return IA3Config(task_type="CAUSAL_LM")
         targets = list(self.target_modules)
@@ -43,6 +44,11 @@ class Ia3(PeftAdapter):
         return IA3Config(target_modules=targets, feedforward_modules=feedforward, task_type="CAUSAL_LM")
 
     def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:
+        from lmray.models.peft_internals import (
+            TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING,
+            TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING,
+        )
+
         if resolver.parts.non_language and not self.target_modules:  # `peft` looks up the outer `model_type`
             model_type = resolver.model.config.get_text_config().model_type
             if model_type not in TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING:

@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-import torch
 from pydantic import Field
 
 from lmray.adapters._whole import FullModelAdapter, find_decoder_layer_list
 from lmray.errors import ConfigError
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Lisa(FullModelAdapter):

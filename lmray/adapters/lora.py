@@ -14,18 +14,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-import torch
-from peft import LoraConfig
 from pydantic import Field, PrivateAttr, model_validator
 
-from lmray.adapters._loftq import init_loftq
 from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
-from lmray.adapters._targets import ALL_LINEAR, TargetResolver
+from lmray.adapters.base import ALL_LINEAR
 from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
-from lmray.models.peft_internals import LoraLayer, check_target_module_exists
+
+if TYPE_CHECKING:
+    import torch
+    from peft import LoraConfig
+
+    from lmray.adapters._targets import TargetResolver
 
 Positive = Annotated[float, Field(gt=0.0)]
 Rank = Annotated[int, Field(ge=1)]
@@ -165,6 +167,8 @@ class Lora(PeftAdapter):
         return self.init_modifies_base or self.bias != "none"
 
     def config(self) -> LoraConfig:
+        from peft import LoraConfig
+
         targets = self.target_modules if isinstance(self.target_modules, str) else list(self.target_modules)
         return LoraConfig(
             r=self.r,
@@ -211,6 +215,8 @@ class Lora(PeftAdapter):
         resolver.resolve_modules(config, has_parameters=self.target_parameters is not None)
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
+        from lmray.adapters._loftq import init_loftq
+
         if not self._has_nonzero_init:
             return self._apply_freeze_a(super().attach(model, seed=seed))
         if next(model.parameters()).device.type == "meta":  # nothing to decompose; the shapes are the same
@@ -264,6 +270,8 @@ class Lora(PeftAdapter):
         return config
 
     def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        import torch
+
         if not self._has_nonzero_init:
             return state
         initial = model.initial_factors
@@ -275,6 +283,8 @@ class Lora(PeftAdapter):
     def from_saved_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
         """The trained factors. If the saved initial factors differ from the model's, they replace them; for PiSSA and
         OLoRA the base weights are adjusted to match."""
+        import torch
+
         if not self._has_nonzero_init:
             return state
         halves = {name: tensor.chunk(2, dim=_get_rank_dim(name)) for name, tensor in state.items()}
@@ -297,14 +307,16 @@ def _pair_with_initial(name: str, trained: torch.Tensor, initial: torch.Tensor) 
     return trained, initial if "lora_A" in name else -initial
 
 
-@torch.no_grad()
 def _add_updates(model: torch.nn.Module, sign: int) -> None:
     """Adds `sign` times each layer's LoRA update to its base weight."""
+    import torch
+
     for layer in model.modules():
         if hasattr(layer, "lora_A") and ADAPTER_NAME in layer.lora_A:  # type: ignore[operator]
             lora_layer: Any = layer
             weight = lora_layer.get_base_layer().weight
-            weight.add_(sign * lora_layer.get_delta_weight(ADAPTER_NAME).to(weight.dtype))
+            with torch.no_grad():
+                weight.add_(sign * lora_layer.get_delta_weight(ADAPTER_NAME).to(weight.dtype))
 
 
 def _int_if_integral(alpha: float) -> int | float:
@@ -314,6 +326,8 @@ def _int_if_integral(alpha: float) -> int | float:
 def _find_trainable_token_indices(model: Any, config: LoraConfig, ids: Sequence[int]) -> dict[str, list[int]] | None:
     """PEFT's `trainable_token_indices` for `ids` in the input and output embeddings, except those in `modules_to_save`.
     A tied head shares the input embedding's rows. Raises ConfigError if `peft` cannot train single rows."""
+    from lmray.models.peft_internals import check_target_module_exists
+
     embedding = model.get_input_embeddings()
     head = model.get_output_embeddings()
     if getattr(head, "bias", None) is not None:
@@ -334,6 +348,8 @@ def _find_trainable_token_indices(model: Any, config: LoraConfig, ids: Sequence[
 def _check_tied_embeddings(adapted: Any, init: object) -> None:
     """Raises ConfigError if an initialization that modifies base weights targets tied embeddings: the part subtracted
     from one would also be missing from the other."""
+    from lmray.models.peft_internals import LoraLayer
+
     base = adapted.get_base_model()
     embeddings = (base.get_input_embeddings(), base.get_output_embeddings())
     if getattr(base, "all_tied_weights_keys", None) and any(isinstance(layer, LoraLayer) for layer in embeddings):

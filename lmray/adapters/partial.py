@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-import torch
 from pydantic import Field, PrivateAttr, model_validator
 
-from lmray.adapters._targets import TargetResolver
 from lmray.adapters._whole import FullModelAdapter, find_decoder_layer_list
 from lmray.errors import ConfigError, did_you_mean
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.adapters._targets import TargetResolver
 
 
 class Partial(FullModelAdapter):
@@ -36,6 +39,8 @@ class Partial(FullModelAdapter):
         return changed
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
+        from lmray.adapters._targets import TargetResolver
+
         resolver = TargetResolver(model, self._trained_parts, self._target_rule)
         selected = self._select_by_name(resolver) if self.train_layers else self._select_last_layers(model)
         for part in self._trained_parts:  # in full, unless `train_layers` selects within it

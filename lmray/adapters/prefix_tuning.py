@@ -6,13 +6,18 @@ Differs from the paper in: keys and values are trained directly, without the rep
 
 from __future__ import annotations
 
-from peft import PrefixTuningConfig
+from typing import TYPE_CHECKING
 
 from lmray.adapters._prompt import PromptAdapter
+
+if TYPE_CHECKING:
+    from peft import PrefixTuningConfig
 
 
 class PrefixTuning(PromptAdapter):
     """Learned keys and values before the prompt."""
 
     def config(self) -> PrefixTuningConfig:
+        from peft import PrefixTuningConfig
+
         return PrefixTuningConfig(num_virtual_tokens=self.num_virtual_tokens, task_type="CAUSAL_LM")

@@ -6,13 +6,18 @@ Differs from the paper in: the embeddings are initialized randomly, not from wor
 
 from __future__ import annotations
 
-from peft import PromptTuningConfig
+from typing import TYPE_CHECKING
 
 from lmray.adapters._prompt import PromptAdapter
+
+if TYPE_CHECKING:
+    from peft import PromptTuningConfig
 
 
 class PromptTuning(PromptAdapter):
     """Learned embeddings before the prompt."""
 
     def config(self) -> PromptTuningConfig:
+        from peft import PromptTuningConfig
+
         return PromptTuningConfig(num_virtual_tokens=self.num_virtual_tokens, task_type="CAUSAL_LM")

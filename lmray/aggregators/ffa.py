@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
-import torch
-
 from lmray.aggregators.base import Aggregator, SiteUpdate, check_same_a
 from lmray.ops.low_rank_mean import LowRank
 
@@ -25,5 +23,7 @@ class Ffa(Aggregator):
         check_same_a(self.name, name, updates)
 
     def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+        import torch
+
         b_KOr = torch.stack([weight * part.b_Or for part, weight in zip(parts, weights, strict=True)])
         return LowRank(b_KOr.sum(0), parts[0].a_rI)

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
-import torch
-
 from lmray.aggregators.base import Aggregator, SiteUpdate, check_same_a
 from lmray.ops.low_rank_mean import LowRank
 
@@ -25,5 +23,7 @@ class Median(Aggregator):
         check_same_a(self.name, name, updates)
 
     def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+        import torch
+
         b_KOr = torch.stack([part.b_Or for part in parts])
         return LowRank(torch.quantile(b_KOr.float(), 0.5, dim=0).to(b_KOr.dtype), parts[0].a_rI)

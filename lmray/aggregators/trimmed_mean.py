@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, ClassVar
 
-import torch
 from pydantic import Field
 
 from lmray.aggregators.base import Aggregator, SiteUpdate, check_same_a
@@ -32,6 +31,8 @@ class TrimmedMean(Aggregator):
             raise ConfigError("aggregator.share", problem, hint="add sites, or use `median`")
 
     def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+        import torch
+
         b_KOr = torch.stack([part.b_Or for part in parts]).sort(dim=0).values
         trimmed = self._count_trimmed(len(parts))
         return LowRank(b_KOr[trimmed : len(parts) - trimmed].mean(0), parts[0].a_rI)

@@ -9,18 +9,19 @@ masked model is the student, and the same weights without masks are a teacher th
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
-import torch
 from pydantic import Field, model_validator
 
 from lmray.config import Config
-from lmray.data.batching.batch import Batch
 from lmray.methods._teacher import TeacherSpec
 from lmray.methods.base import Policy
-from lmray.models.kernels.lm_loss import supervised_distillation_loss, supervised_lazy_logits
-from lmray.ops.distillation import DistillationLoss, Divergence
-from lmray.pruning.gates import MaskGates
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.batching.batch import Batch
+    from lmray.pruning.gates import MaskGates
 
 DEFAULT_ALPHA = DEFAULT_BETA = 0.5
 
@@ -28,7 +29,7 @@ DEFAULT_ALPHA = DEFAULT_BETA = 0.5
 class DistillationArgs(Config):
     """Settings of the loss against a teacher model."""
 
-    divergence: Divergence = "forward_kl"
+    divergence: Literal["forward_kl", "reverse_kl", "jsd"] = "forward_kl"
     """`forward_kl`: KL(teacher || student), which covers all that the teacher may say. `reverse_kl`: KL(student ||
     teacher), which seeks the teacher's modes. `jsd`: the generalized Jensen-Shannon divergence."""
     temperature: Annotated[float, Field(gt=0.0)] = 1.0
@@ -50,6 +51,9 @@ class DistillationArgs(Config):
 
     def make_loss(self, default_alpha: float = DEFAULT_ALPHA) -> Callable[[Policy, Batch], torch.Tensor]:
         """The loss against the policy's teacher, in nats, summed over the supervised tokens."""
+        from lmray.models.kernels.lm_loss import supervised_distillation_loss
+        from lmray.ops.distillation import DistillationLoss
+
         alpha = self.alpha or default_alpha
         mixed = DistillationLoss(1 - alpha, alpha, self.divergence, self.temperature, self.beta)
 
@@ -66,6 +70,8 @@ class PruningTeacher(DistillationArgs, TeacherSpec):
 
 def make_distillation_loss(gates: MaskGates, weight: float) -> Callable[[Policy, Batch], torch.Tensor]:
     """Self-distillation: cross-entropy plus `weight` times KL(teacher || student), summed over supervised tokens."""
+    from lmray.models.kernels.lm_loss import supervised_distillation_loss, supervised_lazy_logits
+    from lmray.ops.distillation import DistillationLoss
 
     def loss(policy: Policy, batch: Batch) -> torch.Tensor:
         model = policy.model

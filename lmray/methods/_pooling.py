@@ -5,18 +5,21 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
-import torch
-
-from lmray.data.batching.batch import Batch
 from lmray.methods.base import Method, ModelFinalizer, Objective, Policy
-from lmray.models.merge_in_memory import merge_and_round
-from lmray.models.precision import cast_weights
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.batching.batch import Batch
 
 
 class _MergingFinalizer:
     def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
+        from lmray.models.merge_in_memory import merge_and_round
+        from lmray.models.precision import cast_weights
+
         compute_dtype = adapted.config.dtype
         merged = merge_and_round(adapted, dtype) if hasattr(adapted, "get_base_model") else cast_weights(adapted, dtype)
         return cast_weights(merged, compute_dtype)

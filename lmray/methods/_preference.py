@@ -8,12 +8,14 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
-import torch
-
-from lmray.data.batching.batch import Batch
 from lmray.methods.base import DataKind, Method, Objective, Policy
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.batching.batch import Batch
 
 
 def count_pairs(batch: Batch) -> int:
@@ -74,6 +76,8 @@ class PreferenceMethod(Method):
     def _identify_implicit_reward(self) -> list[float]:
         """The implicit rewards of a made-up pair. They tell the kinds apart, also those of plug-ins: with a reference
         model or without, summed or averaged over tokens."""
+        import torch
+
         reference_P2 = torch.tensor([[-5.0, -17.0]]) if self.needs_reference else None
         pair = PairLogprobs(torch.tensor([[-3.0, -11.0]]), reference_P2, torch.tensor([[2, 4]]))
         return self.implicit_rewards(pair)[0].tolist()

@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from typing import Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
-import torch
 from pydantic import Field, model_validator
 
 from lmray.config import OmitDefaultFromRunKey
-from lmray.data.batching.batch import Batch
 from lmray.errors import ConfigError
 from lmray.methods._distill import PruningTeacher
-from lmray.methods._masking import Masking
 from lmray.methods.base import Collectives, Method, MethodCallback, Objective, Policy, TeacherConfig
 from lmray.methods.sft import sft_loss
-from lmray.models.peft_internals import LoraLayer
-from lmray.pruning.gates import check_adapted
-from lmray.pruning.masks import PruningBudget, Shape
-from lmray.pruning.search import MaskScheduler
-from lmray.pruning.shrink import check_exportable, group_counts
-from lmray.pruning.structure import LAYOUTS, PrunableStructure, find_output_bias, find_structure
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.batching.batch import Batch
+    from lmray.pruning.masks import PruningBudget
+    from lmray.pruning.search import MaskScheduler
+    from lmray.pruning.structure import PrunableStructure
 
 MAX_REMOVED_AT_ONCE = 1 / 3
 """Fraction of the prunable weights above which pruning at once loses more quality than pruning progressively."""
@@ -44,7 +43,7 @@ class PruningMethod(Method):
     """Fraction of the prunable weights (attention and MLP of the decoder layers) that remains: 1 - sparsity."""
     multiple_of: Annotated[int, Field(ge=1)] = 64
     """The pruned MLP width is a multiple of this, for efficient kernels. Channels are still chosen individually."""
-    shape: Shape = "uniform"
+    shape: Literal["uniform", "padded", "hetero"] = "uniform"
     """Architecture of the pruned model. `uniform`: all layers have the same size, as in the original. `padded`:
     each layer gets its own size and is zero-padded to the widest; better quality, but only as fast as the widest.
     `hetero` (experimental): MLPs of different widths in the format of DeciLM (Nemotron-NAS), which lmray loads and
@@ -157,6 +156,9 @@ class PruningMethod(Method):
 
     def make_budget(self, model: Any, structure: PrunableStructure) -> PruningBudget:
         """The pruning budget for `model`, which `structure` describes."""
+        from lmray.pruning.masks import PruningBudget
+        from lmray.pruning.shrink import group_counts
+
         counts = group_counts(model, structure, self.shape)
         counts = tuple(count for count in counts if count % self.tensor_parallel == 0)
         if self.keep_heads:
@@ -165,6 +167,11 @@ class PruningMethod(Method):
         return PruningBudget(structure.sizes, self.remaining, self.shape, counts, self.multiple_of, layers)
 
     def check(self, model: Any, *, steps: int) -> None:
+        from lmray.models.peft_internals import LoraLayer
+        from lmray.pruning.gates import check_adapted
+        from lmray.pruning.shrink import check_exportable
+        from lmray.pruning.structure import find_structure
+
         structure = find_structure(model, block=1)
         if self.trains_under_masks:
             if not any(isinstance(module, LoraLayer) for module in model.modules()):
@@ -204,6 +211,8 @@ class PruningMethod(Method):
             raise ConfigError("method.remaining", problem, allowed=allowed, hint=hint)
 
     def _check_layers(self, model: Any, structure: PrunableStructure, layers: int) -> None:
+        from lmray.pruning.structure import LAYOUTS, find_output_bias
+
         total = structure.sizes.layers
         if layers > total:
             raise ConfigError("method.layers", f"the model has {total} layers, not {layers}", allowed=f"1 to {total}")
@@ -262,6 +271,9 @@ class PruningMethod(Method):
         return 0
 
     def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback | None:
+        from lmray.methods._masking import Masking
+        from lmray.pruning.structure import find_structure
+
         if self.slices:
             return None
         structure = find_structure(ranks.model, block=1)

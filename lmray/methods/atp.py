@@ -13,7 +13,7 @@ training set, never from evaluation data.
 from __future__ import annotations
 
 import math
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
@@ -21,15 +21,10 @@ from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
 from lmray.methods._pruning import PruningMethod
 from lmray.methods.base import Collectives
-from lmray.pruning.masks import PruningBudget
-from lmray.pruning.search import (
-    CALIBRATION_FRACTION,
-    RAMP_FRACTION,
-    MaskScheduler,
-    MaskSearch,
-    SearchArgs,
-    count_stages,
-)
+
+if TYPE_CHECKING:
+    from lmray.pruning.masks import PruningBudget
+    from lmray.pruning.search import MaskScheduler
 
 
 class Atp(PruningMethod):
@@ -91,6 +86,8 @@ class Atp(PruningMethod):
 
     def count_steps_to_budget(self, steps: int) -> int:
         """The first step whose masks meet `remaining`, or a later one of the search."""
+        from lmray.pruning.search import CALIBRATION_FRACTION, RAMP_FRACTION
+
         search = self.count_joint_steps(steps)
         ramp = CALIBRATION_FRACTION + (1 - CALIBRATION_FRACTION) * RAMP_FRACTION
         return {"warm_start": 0, "progressive": search, "at once": min(search, math.ceil(ramp * search) + 1)}[
@@ -117,6 +114,8 @@ class Atp(PruningMethod):
             raise ConfigError("method.freeze_after", problem, allowed=allowed, hint=hint)
 
     def make_decider(self, budget: PruningBudget, ranks: Collectives, *, steps: int, seed: int) -> MaskScheduler:
+        from lmray.pruning.search import MaskSearch, SearchArgs, count_stages
+
         args = SearchArgs(
             steps=self.num_search_steps(steps),
             learning_rate=self.generator_learning_rate,

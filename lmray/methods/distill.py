@@ -11,14 +11,16 @@ Differs from the papers in: a run trains either on the dataset's completions or 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
 from pydantic import model_validator
 
 from lmray.methods._distill import DistillationArgs
 from lmray.methods._teacher import OnPolicy, TeacherSpec
 from lmray.methods.base import DataKind, Method, Objective, RolloutConfig, TeacherConfig
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Distill(Method, DistillationArgs):
@@ -65,6 +67,8 @@ class Distill(Method, DistillationArgs):
         )
 
     def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+        import torch
+
         return torch.ones_like(rewards_PK)
 
     def get_metric_settings(self, metric: str) -> Mapping[str, Any]:

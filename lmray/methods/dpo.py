@@ -20,13 +20,14 @@ Shapes: P pairs; a dimension of size 2 holds the chosen completion first, then t
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
-import torch
 from pydantic import Field, model_validator
-from torch.nn.functional import logsigmoid
 
 from lmray.methods._preference import PairLogprobs, PreferenceMethod
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Dpo(PreferenceMethod):
@@ -51,6 +52,9 @@ class Dpo(PreferenceMethod):
         return self
 
     def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
+        import torch
+        from torch.nn.functional import logsigmoid
+
         chosen_log_ratio_P, rejected_log_ratio_P = self.implicit_rewards(pair_logprobs).unbind(dim=1)
         margin_P = chosen_log_ratio_P - rejected_log_ratio_P
         if self.loss == "ipo":

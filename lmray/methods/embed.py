@@ -11,16 +11,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from typing import Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-import torch
 from pydantic import Field
-from torch.nn.functional import cross_entropy, normalize
 
 from lmray.errors import ConfigError
 from lmray.methods._pooling import PoolingMethod
 from lmray.models.pooling.spec import PoolingTask
-from lmray.ops.transfer import copy_to_device
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Embed(PoolingMethod):
@@ -43,6 +43,11 @@ class Embed(PoolingMethod):
     def losses(
         self, outputs_ED: torch.Tensor, sizes: Sequence[int], extras: Mapping[str, torch.Tensor]
     ) -> torch.Tensor:
+        import torch
+        from torch.nn.functional import cross_entropy, normalize
+
+        from lmray.ops.transfer import copy_to_device
+
         starts = list(accumulate(sizes, initial=0))[:-1]
         others = sorted(set(range(sum(sizes))).difference(starts))
         targets = [start - row for row, start in enumerate(starts)]
@@ -66,6 +71,8 @@ def _find_false_negatives(
     extras: Mapping[str, torch.Tensor], queries_Q: torch.Tensor, candidates_C: torch.Tensor
 ) -> torch.Tensor:
     """(Q, C) whether a candidate has the text of the query, or of any positive of its group, in this step or not."""
+    import torch
+
     texts_E = extras["text_id"]
     groups_E = extras["group_id"]
     texts_C = texts_E[candidates_C]
@@ -84,6 +91,8 @@ def _find_false_negatives(
 
 def _find_slots(ids: torch.Tensor, known: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """A slot for each of `ids` and of `known`, equal for equal ids. Ids that are not known share the last slot."""
+    import torch
+
     ordered = known.sort().values
     slots = torch.searchsorted(ordered, ids.contiguous()).clamp(max=len(known) - 1)
     return slots.masked_fill(ordered[slots] != ids, len(known)), torch.searchsorted(ordered, known)

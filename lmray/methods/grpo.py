@@ -22,15 +22,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-import torch
 from pydantic import Field
 
 from lmray.config import OmitDefaultFromRunKey
-from lmray.data.batching.batch import Batch
 from lmray.methods._online import OnlineMethod
 from lmray.methods.base import Objective, Policy, RolloutConfig
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.batching.batch import Batch
 
 STD_EPSILON = 1e-4
 """Added to the standard deviation of the rewards, which is zero if they are all equal."""
@@ -78,6 +81,8 @@ class Grpo(OnlineMethod):
         return {"learning_rate": 1e-6 if is_full else 1e-5, "lr_scheduler_type": "constant"}
 
     def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+        import torch
+
         advantages_PK = rewards_PK - rewards_PK.mean(dim=1, keepdim=True)
         if self.scale_rewards == "group":
             advantages_PK = advantages_PK / (rewards_PK.std(dim=1, keepdim=True) + STD_EPSILON)
@@ -128,6 +133,8 @@ class Grpo(OnlineMethod):
 
     def _record_bounds(self, policy: Policy, logprobs_N: torch.Tensor, batch: Batch) -> None:
         """Records the tokens whose ratio is clipped, so that they have no gradient, and whose weight is truncated."""
+        import torch
+
         old_logprobs_N = batch.extras.get("old_logprobs", logprobs_N)
         ratio_N = torch.exp(logprobs_N - old_logprobs_N)
         is_rewarded_N = batch.expand_to_tokens(batch.extras["advantage"]) > 0
@@ -142,6 +149,8 @@ class Grpo(OnlineMethod):
         self, logprobs_N: torch.Tensor, batch: Batch, *, ref_logprobs_N: torch.Tensor | None = None
     ) -> torch.Tensor:
         """(N,) the loss of each token, by the formula at the top of this file."""
+        import torch
+
         # A round of a single step has no `old_logprobs`, because pi_old is the current policy. The ratio is then 1, but
         # still has a gradient.
         old_logprobs_N = batch.extras.get("old_logprobs", logprobs_N.detach())

@@ -9,14 +9,17 @@ Differs from the paper in: nothing.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
-import torch
 from pydantic import Field
 
-from lmray.data.batching.batch import Batch
 from lmray.methods._preference import count_pairs
 from lmray.methods.base import DataKind, Method, Objective, Policy
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.batching.batch import Batch
 
 
 class Kto(Method):
@@ -51,6 +54,8 @@ class Kto(Method):
         self, log_ratios_E: torch.Tensor, is_desirable_E: torch.Tensor, baseline: float | torch.Tensor
     ) -> torch.Tensor:
         """(E,) the loss of each completion, between 0 and its weight. `baseline`: the KL estimate z_0."""
+        import torch
+
         margin_E = self.beta * (log_ratios_E - _clamp(baseline))
         desirable_loss_E = self.desirable_weight * (1 - torch.sigmoid(margin_E))
         return torch.where(is_desirable_E, desirable_loss_E, self.undesirable_weight * (1 - torch.sigmoid(-margin_E)))
@@ -64,6 +69,8 @@ class Kto(Method):
         return self._log_ratios(policy, batch)[:, 1].sum()
 
     def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
+        import torch
+
         log_ratios_E = self._log_ratios(policy, batch)[:, 0]
         is_desirable_E = batch.to_device(batch.is_desirable[::2])
         margin_E = log_ratios_E - _clamp(policy.baseline)
@@ -80,4 +87,6 @@ class Kto(Method):
 
 def _clamp(baseline: float | torch.Tensor) -> torch.Tensor:
     """A KL divergence is not negative, but its estimate may be."""
+    import torch
+
     return torch.as_tensor(baseline).clamp(min=0)

@@ -8,13 +8,14 @@ Differs from the paper in: nothing. (TRL's SFT term also covers the prompt.)
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
-import torch
 from pydantic import Field
-from torch.nn.functional import logsigmoid
 
 from lmray.methods._preference import PairLogprobs, PreferenceMethod
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Orpo(PreferenceMethod):
@@ -24,6 +25,8 @@ class Orpo(PreferenceMethod):
     """Weight of the odds-ratio loss relative to the SFT loss; lambda in the paper."""
 
     def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
+        from torch.nn.functional import logsigmoid
+
         mean_logprobs_P2 = self.implicit_rewards(pair_logprobs)
         log_odds_P2 = mean_logprobs_P2 - _log1mexp(mean_logprobs_P2)
         return -mean_logprobs_P2[:, 0] - self.beta * logsigmoid(log_odds_P2[:, 0] - log_odds_P2[:, 1])
@@ -34,5 +37,7 @@ class Orpo(PreferenceMethod):
 
 def _log1mexp(value: torch.Tensor) -> torch.Tensor:
     """log(1 - exp(value)) for negative values, exact near zero."""
+    import torch
+
     value = value.clamp(max=-1e-7)
     return torch.where(value > -0.6931, torch.log(-torch.expm1(value)), torch.log1p(-torch.exp(value)))

@@ -8,16 +8,16 @@ pruned layers are reconstructed before the recovery (`lmray.pruning.reconstructi
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
 from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS, PruningMethod
 from lmray.methods.base import Collectives
-from lmray.pruning.depth import count_retained_layers
-from lmray.pruning.masks import PruningBudget
-from lmray.pruning.one_shot import Criterion, OneShot
-from lmray.pruning.search import MaskScheduler
+
+if TYPE_CHECKING:
+    from lmray.pruning.masks import PruningBudget
+    from lmray.pruning.search import MaskScheduler
 
 
 class Prune(PruningMethod):
@@ -25,7 +25,7 @@ class Prune(PruningMethod):
 
     GRADUAL_HINT: ClassVar[str] = "prune in two runs, the second with the first's artifact as `model.source`"
 
-    criterion: Criterion = "wanda_sp"
+    criterion: Literal["wanda_sp", "taylor", "magnitude", "depth"] = "wanda_sp"
     """What to remove. `wanda_sp`: the heads and MLP channels with the least weight magnitude times activation norm.
     `taylor`: those with the least first-order effect on the loss. `magnitude`: those with the smallest weights, a
     baseline. `depth`: whole layers, those that change the hidden state least."""
@@ -52,6 +52,8 @@ class Prune(PruningMethod):
         return super().prunes_heads and self.criterion != "depth"
 
     def count_layers(self, total: int) -> int | None:
+        from lmray.pruning.depth import count_retained_layers
+
         return count_retained_layers(total, self.remaining) if self.criterion == "depth" else self.layers
 
     def warnings(self) -> tuple[str, ...]:
@@ -66,5 +68,7 @@ class Prune(PruningMethod):
         return f"pruned by `{self.criterion}`{rows}"
 
     def make_decider(self, budget: PruningBudget, ranks: Collectives, *, steps: int, seed: int) -> MaskScheduler:
+        from lmray.pruning.one_shot import OneShot
+
         rows = self.calibration_rows if self._is_calibrated else 0
         return OneShot(budget, self.criterion, ranks, calibration_rows=rows)

@@ -8,14 +8,16 @@ is no better than the others.
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
-import torch
 from pydantic import Field
 
 from lmray.methods._online import OnlineMethod
 from lmray.methods.base import Objective
 from lmray.methods.sft import sft_loss
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Raft(OnlineMethod):
@@ -34,6 +36,8 @@ class Raft(OnlineMethod):
         return self.temperature
 
     def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+        import torch
+
         best_P1 = rewards_PK.argmax(dim=1, keepdim=True)
         selected_PK = torch.zeros_like(rewards_PK).scatter_(1, best_P1, 1.0)
         if self.min_reward is None:  # equal rewards may all be failures
@@ -41,6 +45,8 @@ class Raft(OnlineMethod):
         return selected_PK * (rewards_PK >= self.min_reward)
 
     def partial_advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+        import torch
+
         if self.min_reward is None:
             return super().partial_advantages(rewards_PK)
         return self.advantages(rewards_PK.nan_to_num(-torch.inf))  # a completion needs no other to be good enough

@@ -7,13 +7,13 @@ sentence-transformers. Differs from the paper in: a label may lie between 0 and 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import ClassVar
-
-import torch
-from torch.nn.functional import binary_cross_entropy_with_logits
+from typing import TYPE_CHECKING, ClassVar
 
 from lmray.methods._pooling import PoolingMethod
 from lmray.models.pooling.spec import PoolingTask
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Rerank(PoolingMethod):
@@ -24,4 +24,6 @@ class Rerank(PoolingMethod):
     def losses(
         self, outputs_ED: torch.Tensor, sizes: Sequence[int], extras: Mapping[str, torch.Tensor]
     ) -> torch.Tensor:
+        from torch.nn.functional import binary_cross_entropy_with_logits
+
         return binary_cross_entropy_with_logits(outputs_ED[:, 0], extras["label"], reduction="none")

@@ -10,23 +10,26 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-import torch
 from pydantic import Field
-from torch.nn.functional import logsigmoid
 
-from lmray.data.batching.batch import Batch
 from lmray.methods._preference import count_pairs
 from lmray.methods.base import DataKind, Method, ModelFinalizer, Objective, Policy
-from lmray.models.loading.classifier import add_score_head, score_sequences, to_classifier
-from lmray.models.merge_in_memory import merge_and_round
-from lmray.models.precision import cast_weights
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.batching.batch import Batch
 
 
 class _ClassifierFinalizer:
     def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
         """Merges in float32, then rounds once."""
+        from lmray.models.loading.classifier import to_classifier
+        from lmray.models.merge_in_memory import merge_and_round
+        from lmray.models.precision import cast_weights
+
         merged = merge_and_round(adapted, dtype) if hasattr(adapted, "get_base_model") else adapted
         return cast_weights(to_classifier(merged), dtype)
 
@@ -52,6 +55,8 @@ class Reward(Method):
     """Weight of the penalty that centers scores around zero, which makes reward models comparable; 0.01 is typical."""
 
     def with_head(self, model: Any) -> Any:
+        from lmray.models.loading.classifier import add_score_head
+
         return add_score_head(model)
 
     def finalizer(self) -> ModelFinalizer:
@@ -64,6 +69,8 @@ class Reward(Method):
 
     def losses(self, scores_P2: torch.Tensor) -> torch.Tensor:
         """(P,) the loss of each pair."""
+        from torch.nn.functional import logsigmoid
+
         difference_P = scores_P2[:, 0] - scores_P2[:, 1]
         return -logsigmoid(difference_P - self.margin) + self.center_rewards_coefficient * scores_P2.sum(dim=1) ** 2
 
@@ -71,6 +78,8 @@ class Reward(Method):
         return self.losses(_scores(policy, batch)).sum()
 
     def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
+        import torch
+
         scores_P2 = _scores(policy, batch)
         difference_P = scores_P2[:, 0] - scores_P2[:, 1]
         return {
@@ -82,4 +91,6 @@ class Reward(Method):
 
 
 def _scores(policy: Policy, batch: Batch) -> torch.Tensor:
+    from lmray.models.loading.classifier import score_sequences
+
     return score_sequences(policy.model, batch.inputs, batch.lengths).view(-1, 2)

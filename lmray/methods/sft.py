@@ -7,16 +7,17 @@ Differs from the paper in: nothing; there is no single paper.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
-import torch
 from pydantic import Field
 
 from lmray.config import OmitDefaultFromRunKey
-from lmray.data.batching.batch import Batch
 from lmray.methods.base import Method, Objective, Policy
-from lmray.models.kernels.lm_loss import supervised_distillation_loss, supervised_loss
-from lmray.ops.distillation import DistillationLoss
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.batching.batch import Batch
 
 
 class Sft(Method):
@@ -44,6 +45,9 @@ class Sft(Method):
 
     def _loss_with_kl(self, policy: Policy, batch: Batch) -> torch.Tensor:
         """Cross-entropy plus `kl_to_base` times KL(base || policy), summed over the batch's supervised tokens."""
+        from lmray.models.kernels.lm_loss import supervised_distillation_loss
+        from lmray.ops.distillation import DistillationLoss
+
         # The penalty is distillation with the base model as the teacher.
         base_targets = policy.reference_targets(batch)
         loss = DistillationLoss(weight=self.kl_to_base)
@@ -52,4 +56,6 @@ class Sft(Method):
 
 def sft_loss(policy: Policy, batch: Batch) -> torch.Tensor:
     """Summed cross-entropy in nats over the batch's supervised tokens."""
+    from lmray.models.kernels.lm_loss import supervised_loss
+
     return supervised_loss(policy.model, batch.inputs, batch.targets)

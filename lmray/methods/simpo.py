@@ -7,13 +7,14 @@ Differs from the paper in: nothing. Runs on every rank.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
-import torch
 from pydantic import Field
-from torch.nn.functional import logsigmoid
 
 from lmray.methods._preference import PairLogprobs, PreferenceMethod
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Simpo(PreferenceMethod):
@@ -25,6 +26,8 @@ class Simpo(PreferenceMethod):
     """Target reward margin between the chosen and the rejected completion, after scaling by `beta`."""
 
     def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
+        from torch.nn.functional import logsigmoid
+
         mean_logprobs_P2 = self.implicit_rewards(pair_logprobs)
         return -logsigmoid(self.beta * (mean_logprobs_P2[:, 0] - mean_logprobs_P2[:, 1]) - self.gamma)
 

@@ -10,9 +10,10 @@ Shapes: O outputs, I inputs, r rank of one term, R total rank.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-import torch
+if TYPE_CHECKING:
+    import torch
 
 
 class LowRank(NamedTuple):
@@ -32,6 +33,8 @@ class LowRank(NamedTuple):
 
 def stack_low_rank(parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
     """The exact weighted sum of `parts`; its rank is the sum of theirs."""
+    import torch
+
     rows = [weight * part.a_rI for part, weight in zip(parts, weights, strict=True)]
     return LowRank(torch.cat([part.b_Or for part in parts], dim=1), torch.cat(rows))
 
@@ -39,6 +42,8 @@ def stack_low_rank(parts: Sequence[LowRank], weights: Sequence[float]) -> LowRan
 def truncate_rank(matrix: LowRank, *, max_rank: int, energy: float = 1.0) -> LowRank:
     """Truncated SVD: as many singular values as hold the fraction `energy` of the sum of their squares, between 1 and
     `max_rank`. Both factors take their square roots."""
+    import torch
+
     left_OR, upper = torch.linalg.qr(matrix.b_Or.double())
     right_IR, lower = torch.linalg.qr(matrix.a_rI.double().T)
     u, values, v = torch.linalg.svd(upper @ lower.T)

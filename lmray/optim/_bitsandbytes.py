@@ -7,12 +7,13 @@ scale per block.
 from __future__ import annotations
 
 from math import prod
-from typing import ClassVar
-
-from torch.optim import Optimizer
+from typing import TYPE_CHECKING, ClassVar
 
 from lmray.libraries import import_bitsandbytes
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 MIN_8BIT_SIZE = 4096
 """Parameters with fewer elements have float32 state."""

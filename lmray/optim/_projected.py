@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import prod
-from typing import Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-import torch
 from pydantic import Field
 
 from lmray.errors import ConfigError
 from lmray.optim.base import OptimizerConfig, Shapes, split_weight_decay
+
+if TYPE_CHECKING:
+    import torch
 
 
 class ProjectedOptimizer(OptimizerConfig):
@@ -97,6 +99,8 @@ def register_projector_hooks(
 
 def _compact(value: Any) -> Any:
     """A contiguous tensor that owns exactly its storage."""
+    import torch
+
     if not isinstance(value, torch.Tensor):
         return value
     is_view = value.untyped_storage().nbytes() > value.nbytes

@@ -8,17 +8,20 @@ Differs from the paper in: the job's learning rate is used, without relative ste
 from __future__ import annotations
 
 from math import prod
-
-from torch.optim import Optimizer
-from transformers import Adafactor as _Adafactor
+from typing import TYPE_CHECKING
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 
 class Adafactor(OptimizerConfig):
     """Adafactor: adaptive learning rates with almost no optimizer state."""
 
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
+        from transformers import Adafactor as _Adafactor
+
         split = split_weight_decay(groups, weight_decay)
         return _Adafactor(split, lr=learning_rate, scale_parameter=False, relative_step=False)
 

@@ -6,10 +6,13 @@ Differs from the paper in: nothing; weight decay is multiplied by the learning r
 
 from __future__ import annotations
 
-from torch.optim import AdamW, Optimizer
+from typing import TYPE_CHECKING
 
 from lmray.optim._adamw import AdamwConfig
 from lmray.optim.base import ParamGroups, Shapes, count_elements, split_weight_decay
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 
 class AdamwTorch(AdamwConfig):
@@ -18,6 +21,8 @@ class AdamwTorch(AdamwConfig):
     elementwise = True
 
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
+        from torch.optim import AdamW
+
         return AdamW(split_weight_decay(groups, weight_decay), lr=learning_rate, fused=True, **self.optimizer_kwargs)
 
     def state_bytes(self, shapes: Shapes) -> int:

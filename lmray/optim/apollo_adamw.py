@@ -6,13 +6,14 @@ Differs from the paper in: nothing.
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
-
-from torch.optim import Optimizer
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from lmray.libraries import import_bitsandbytes
 from lmray.optim._projected import ProjectedOptimizer, register_projector_hooks
 from lmray.optim.base import ParamGroups
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 
 class ApolloAdamw(ProjectedOptimizer):

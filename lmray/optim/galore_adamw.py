@@ -7,14 +7,16 @@ Differs from the paper in: nothing.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from pydantic import Field
-from torch.optim import Optimizer
 
 from lmray.libraries import import_bitsandbytes
 from lmray.optim._projected import ProjectedOptimizer, register_projector_hooks
 from lmray.optim.base import ParamGroups
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 
 class GaloreAdamw(ProjectedOptimizer):

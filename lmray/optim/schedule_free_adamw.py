@@ -7,9 +7,12 @@ Differs from the paper in: nothing.
 
 from __future__ import annotations
 
-from torch.optim import Optimizer
+from typing import TYPE_CHECKING
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 
 class ScheduleFreeAdamw(OptimizerConfig):

@@ -6,12 +6,14 @@ Differs from the paper in: the learning rate multiplies the whole velocity, as i
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
-from torch.optim import SGD, Optimizer
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 
 class Sgd(OptimizerConfig):
@@ -23,6 +25,8 @@ class Sgd(OptimizerConfig):
     """Momentum coefficient. 0: no momentum, and no optimizer state."""
 
     def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
+        from torch.optim import SGD
+
         return SGD(split_weight_decay(groups, weight_decay), lr=learning_rate, momentum=self.momentum)
 
     def state_bytes(self, shapes: Shapes) -> int:

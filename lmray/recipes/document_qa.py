@@ -7,17 +7,19 @@ Nayak et al., "Learning to Generate Instruction Tuning Datasets for Zero-Shot Ta
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
 from lmray.data.bad_rows import BadRowCollector
 from lmray.data.base import Example
-from lmray.data.readers.documents import Passage, find_documents, read_passages
 from lmray.data.spec import DocumentSource
 from lmray.errors import DataError
 from lmray.recipes._pairs import PairRecipe, parse_pairs
 from lmray.recipes.base import Candidate, RecipeInput, TeacherRequest, list_parents
+
+if TYPE_CHECKING:
+    from lmray.data.readers.documents import Passage
 
 PROMPT = """{passage}
 
@@ -64,6 +66,8 @@ class DocumentQa(PairRecipe):
         ]
 
     def _read(self, source: DocumentSource, data: RecipeInput, bad_files: BadRowCollector) -> Iterator[Passage]:
+        from lmray.data.readers.documents import find_documents, read_passages
+
         files, others = find_documents(source.source)
         count = 0
         for file in others:

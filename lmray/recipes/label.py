@@ -14,7 +14,6 @@ from pydantic import Field
 
 from lmray.data.base import Example, Prompt
 from lmray.data.conversations import normalize_json
-from lmray.data.prompts import read_prompts
 from lmray.data.spec import PromptSource, PromptSpec
 from lmray.recipes.base import (
     Candidate,
@@ -58,6 +57,8 @@ class Label(Recipe):
             raise ValueError("`recipe.min_agreement` needs several completions per prompt; hint: set `sampling.n=5`")
 
     def make_requests(self, data: RecipeInput) -> list[TeacherRequest]:
+        from lmray.data.prompts import read_prompts
+
         rows = read_prompts(PromptSpec(sources=self.unlabeled), takes_images=True)
         data.lines += rows.formats
         seeds = data.select((_to_example(row.prompt) for row in rows), lambda seed: None)

@@ -5,16 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
-from lmray.data.responses import join_reasoning
 from lmray.episodes.args import EpisodeArgs
-from lmray.episodes.chat import add_observation
 from lmray.episodes.episode import Episode
-from lmray.episodes.loop import Scorer
 from lmray.errors import ConfigError
 from lmray.rewards.base import Reward, RewardFn, RewardInput
+
+if TYPE_CHECKING:
+    from lmray.episodes.loop import Scorer
 
 
 def check_environment_rewards(rewards: Sequence[Reward], args: EpisodeArgs | None, where: str) -> None:
@@ -55,6 +55,9 @@ def score_episodes(
 
 
 def to_reward_input(example: Example, episode: Episode) -> RewardInput:
+    from lmray.data.responses import join_reasoning
+    from lmray.episodes.chat import add_observation
+
     last = next(message for message in reversed(episode.messages) if message["role"] == "assistant")
     text = join_reasoning(last.get("reasoning_content", ""), last["content"])
     ids = tuple(episode.sampled_ids)

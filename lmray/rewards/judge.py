@@ -13,7 +13,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from pydantic import model_validator
 
@@ -21,9 +21,10 @@ from lmray.logs import get_logger
 from lmray.metrics.counter import ProgressCounter
 from lmray.rewards.base import Reward, RewardFn, RewardInput
 from lmray.tasks._judge.config import JudgeConfig
-from lmray.tasks._judge.plan import check_judge
 from lmray.tasks._judge.prompts import JudgeItem
-from lmray.tasks._judge.session import REPLIES, JudgeSession, Judgment, check_failures, describe_failures
+
+if TYPE_CHECKING:
+    from lmray.tasks._judge.session import Judgment
 
 MIN_WINDOW = 20
 """`max_unparsed` applies once a worker has judged this many completions, so that one small batch does not end a run."""
@@ -44,12 +45,16 @@ class Judge(JudgeConfig, Reward):
         return self
 
     def check(self, *, storage: str | None) -> None:
+        from lmray.tasks._judge.plan import check_judge
+
         check_judge(self, storage)
 
     def needs_expected(self) -> bool:
         return self.against == "reference"
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
+        from lmray.tasks._judge.session import JudgeSession, Judgment, check_failures, describe_failures
+
         session = JudgeSession(self, storage=storage, device=device)
         window = deque[Judgment](maxlen=MAX_WINDOW)
 
@@ -68,6 +73,8 @@ class Judge(JudgeConfig, Reward):
         return score
 
     def score_new_rows(self, rows: Sequence[RewardInput], *, storage: str | None, folder: Path) -> list[float | str]:
+        from lmray.tasks._judge.session import REPLIES, JudgeSession, check_failures
+
         items = []
         for row in rows:  # a new row's last turn is the completion itself, not a reference
             example = replace(row.example, messages=(*row.example.prompt, {"role": "assistant", "content": ""}))

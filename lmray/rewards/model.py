@@ -6,13 +6,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, ClassVar
 
-import torch
 from pydantic import Field
 
 from lmray.config import HoldsPath
-from lmray.data.tokenization.tokenize import tokenize_example
-from lmray.models.loading.classifier import get_classifier_pad_id, load_classifier
-from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.rewards.base import Reward, RewardFn, RewardInput, score_in_batches
 
@@ -30,6 +26,12 @@ class Model(Reward):
         find_model(self.source, storage=storage, weights=False)
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
+        import torch
+
+        from lmray.data.tokenization.tokenize import tokenize_example
+        from lmray.models.loading.classifier import get_classifier_pad_id, load_classifier
+        from lmray.models.loading.load import load_tokenizer
+
         folder = find_model(self.source, storage=storage).folder
         tokenizer = load_tokenizer(folder)
         model = load_classifier(folder, device=device)

@@ -12,8 +12,6 @@ from difflib import SequenceMatcher
 from types import SimpleNamespace
 from typing import Literal
 
-from rouge_score.rouge_scorer import RougeScorer
-
 from lmray.data.base import Example
 from lmray.rewards._grader import Grader
 from lmray.tasks._words import split_words
@@ -32,6 +30,8 @@ class TextSimilarity(Grader):
     """`fuzzy_match`: the share of matching characters. `bleu`, `gleu`: per sentence. `rouge_*`: the F-measure."""
 
     def compare(self, text: str, reference: str) -> float:
+        from rouge_score.rouge_scorer import RougeScorer
+
         if self.evaluation_metric == "fuzzy_match":
             return SequenceMatcher(None, text, reference, autojunk=False).ratio()
         if self.evaluation_metric == "bleu":

@@ -27,6 +27,8 @@ from lmray.sharding._state import list_result_weights
 from lmray.sharding.base import RetryingWrite
 
 WEIGHT = "weight"
+ELEMENTWISE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD)
+"""Optimizers that can update a slice of a flattened tensor."""
 
 
 class DeepspeedModel(DistributedCollectives):

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
-import torch
 from pydantic import Field
 
 from lmray.config import OmitDefaultFromRunKey
@@ -12,6 +11,9 @@ from lmray.sharding.base import MakeOptimizer, ModelNeeds, ParallelModel, Shardi
 from lmray.sharding.ddp import Ddp
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.sharding.single import Single
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Auto(Sharding):

@@ -16,15 +16,13 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
-import torch
 from pydantic import model_validator
 
 from lmray.config import HoldsPath
 from lmray.errors import CapacityError, ConfigError
 from lmray.libraries import is_installed
-from lmray.sharding._blocks import find_blocks
 from lmray.sharding._deepspeed_config import (
     bucket_size,
     build_engine_config,
@@ -33,10 +31,10 @@ from lmray.sharding._deepspeed_config import (
     get_job_values,
     read_config,
 )
-from lmray.sharding._deepspeed_nvme import check_absolute, prepare_offload, remove_with
-from lmray.sharding._deepspeed_placed import DeepspeedModel
-from lmray.sharding._ranks import ensure_process_group, get_collective_timeout
 from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, ShardedState, Sharding
+
+if TYPE_CHECKING:
+    import torch
 
 OffloadDevice = Literal["none", "cpu", "nvme"]
 STAGE_DESCRIPTIONS = {
@@ -51,8 +49,6 @@ SHARDED_BY_STAGE: dict[int, frozenset[ShardedState]] = {
 }
 NUM_BUFFERS = 3
 """Float32 buffers of one bucket each: for gradients being collected, being sent, and reduced."""
-ELEMENTWISE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD)
-"""Optimizers that can update a slice of a flattened tensor."""
 
 
 class Deepspeed(Sharding):
@@ -116,6 +112,8 @@ class Deepspeed(Sharding):
         return self, f"ZeRO stage {self.stage}: {STAGE_DESCRIPTIONS[self.stage]} sharded over {workers} workers"
 
     def check(self, train: Mapping[str, Any], *, workers: int, dtype: str) -> None:
+        from lmray.sharding._deepspeed_nvme import check_absolute
+
         if self.nvme_path is not None:
             check_absolute(self.nvme_path)  # the folder itself is checked on the workers
         if self.config is not None:
@@ -133,6 +131,10 @@ class Deepspeed(Sharding):
         dtype: str = "float32",
         fill: Fill | None = None,
     ) -> ParallelModel:
+        from lmray.sharding._blocks import find_blocks
+        from lmray.sharding._deepspeed_nvme import prepare_offload, remove_with
+        from lmray.sharding._deepspeed_placed import ELEMENTWISE, DeepspeedModel
+
         optimizer = make_optimizer(model)  # first: it recognizes matrices by shapes, which stage 3 removes
         if type(optimizer) not in ELEMENTWISE:
             allowed = ", ".join(kind.__name__ for kind in ELEMENTWISE)
@@ -179,6 +181,8 @@ class Deepspeed(Sharding):
 
 def _num_live(model: torch.nn.Module) -> int | None:
     """Elements that may be gathered at a time: the current block, the next one, and the weights outside of blocks."""
+    from lmray.sharding._blocks import find_blocks
+
     blocks = [sum(parameter.numel() for parameter in block.parameters()) for block in find_blocks(model)]
     total = sum(parameter.numel() for parameter in model.parameters())
     return total - sum(blocks) + 2 * max(blocks) if blocks else None
@@ -187,6 +191,10 @@ def _num_live(model: torch.nn.Module) -> int | None:
 def _import_deepspeed(device: str) -> ModuleType:
     """Imports deepspeed and binds it to `device` and the current process group (or a single-process one), so that it
     writes nothing to stdout and compiles nothing."""
+    import torch
+
+    from lmray.sharding._ranks import ensure_process_group, get_collective_timeout
+
     kind = torch.device(device).type
     index = torch.device(device).index
     os.environ["DS_ACCELERATOR"] = kind

@@ -9,40 +9,20 @@ they are reduced after every micro-batch, so that no worker ever holds the full 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
-from datetime import timedelta
-from functools import cached_property, partial
-from pathlib import Path
-from typing import Annotated, Any, ClassVar, get_args
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, get_args
 
-import torch
-import torch.distributed as dist
 from pydantic import Field
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionPolicy, OffloadPolicy, fully_shard
-from torch.distributed.tensor import DTensor
 
 from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import CapacityError, ConfigError
-from lmray.models.kinds import unwrap_peft
-from lmray.models.layers import find_decoder_layers
-from lmray.models.loading.sharded_load import get_local_rows
-from lmray.sharding._blocks import find_blocks
-from lmray.sharding._context_parallel import enable_context_parallel
-from lmray.sharding._gather_check import check_gathered, choose_checked_weight
-from lmray.sharding._ranks import (
-    DistributedCollectives,
-    broadcast_weights,
-    ensure_process_group,
-    get_collective_timeout,
-)
-from lmray.sharding._state import list_result_weights, save_sharded, stage_sharded
-from lmray.sharding._whole import BaseParallelModel
-from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, RetryingWrite, ShardedState, Sharding
-from lmray.torch_internals import list_fsdp_parameters
+from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, ShardedState, Sharding
 
-WRITE_TIMEOUT = timedelta(hours=2)
-"""How long a rank waits for the slowest to write its shard."""
+if TYPE_CHECKING:
+    import torch
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import MixedPrecisionPolicy
 
 
 class Fsdp2(Sharding):
@@ -87,6 +67,14 @@ class Fsdp2(Sharding):
         dtype: str = "float32",
         fill: Fill | None = None,
     ) -> ParallelModel:
+        import torch
+        import torch.distributed as dist
+        from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, OffloadPolicy, fully_shard
+
+        from lmray.sharding._context_parallel import enable_context_parallel
+        from lmray.sharding._fsdp2_model import FsdpModel
+        from lmray.sharding._ranks import broadcast_weights, ensure_process_group
+
         ensure_process_group()
         device_type = torch.device(device).type
         mesh = _make_mesh(device_type, self.count_shards(dist.get_world_size()))
@@ -122,7 +110,7 @@ class Fsdp2(Sharding):
                 module.set_force_sum_reduction_for_comms(True)
 
         # The optimizer is made only now, because `fully_shard` has replaced the parameters with DTensors.
-        parallel = _FsdpModel(model, make_optimizer(model), torch.device(device))
+        parallel = FsdpModel(model, make_optimizer(model), torch.device(device))
         if self.context_parallel > 1:
             parallel.context_parallel = self.context_parallel
             enable_context_parallel(model, _make_mesh(device_type, self.context_parallel).get_group("group"))
@@ -132,6 +120,12 @@ class Fsdp2(Sharding):
 def _make_mesh(device_type: str, group_size: int) -> DeviceMesh:
     """A mesh of all ranks whose last dimension, `group`, holds `group_size` neighboring ranks. Given two dimensions,
     `fully_shard` replicates over the first and shards over the second."""
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+    from lmray.sharding._ranks import get_collective_timeout
+
     world_size = dist.get_world_size()
     if group_size == world_size:
         return init_device_mesh(device_type, (group_size,), mesh_dim_names=("group",))
@@ -147,6 +141,9 @@ def _make_mesh(device_type: str, group_size: int) -> DeviceMesh:
 
 def _check_all_gather(model: torch.nn.Module, blocks: list[torch.nn.Module], mesh: DeviceMesh) -> None:
     """Gathers one block as a step does, and checks one of its weights. Collective."""
+    from lmray.models.loading.sharded_load import get_local_rows
+    from lmray.sharding._gather_check import check_gathered, choose_checked_weight
+
     paths = {module: path for path, module in model.named_modules()}
     owners: dict[str, Any] = {}
     for block in blocks:
@@ -166,6 +163,9 @@ def _check_all_gather(model: torch.nn.Module, blocks: list[torch.nn.Module], mes
 
 def _keep_packed_weights_uncast(model: torch.nn.Module) -> None:
     """Exempts integer parameters from mixed precision, as FSDP2 itself does in torch 2.13."""
+    from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy
+
+    from lmray.torch_internals import list_fsdp_parameters
 
     def init_without_policy(init: Callable[[MixedPrecisionPolicy], None], _policy: MixedPrecisionPolicy) -> None:
         init(MixedPrecisionPolicy())
@@ -177,98 +177,11 @@ def _keep_packed_weights_uncast(model: torch.nn.Module) -> None:
                 parameter.init_dtype_attrs = partial(init_without_policy, parameter.init_dtype_attrs)
 
 
-@dataclass
-class _FsdpModel(DistributedCollectives, BaseParallelModel):
-    """The `ParallelModel` of FSDP2. Its parameters are DTensors, of which this rank holds some rows."""
-
-    is_replicated: bool = field(default=False, init=False)
-    saves_independently: bool = field(default=False, init=False)
-    can_retry_step: bool = field(default=False, init=False)
-    """An aborted step cannot be repeated, because FSDP2 keeps internal state from the aborted pass."""
-    device: torch.device
-
-    def all_reduce_sum(self, value: float) -> float:
-        # The ranks of a context-parallel group all add the same value, which must count once.
-        return super().all_reduce_sum(value) / self.context_parallel
-
-    def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
-        total = super().all_reduce_tensor(tensor)
-        if self.context_parallel == 1:
-            return total
-        return (total / self.context_parallel).to(total.dtype)  # the division turns integers into floats
-
-    def backward(self, loss: torch.Tensor, *, last: bool) -> None:
-        # With hybrid sharding, gradients cross between the groups only after the last micro-batch. Only the decoder
-        # layers wait for it: other blocks, such as a vision tower's, may not run in that micro-batch.
-        for layer in self._layers:
-            layer.set_requires_all_reduce(last, recurse=False)
-
-        if self.context_parallel > 1:  # each rank of the group has the whole loss, and their gradients are summed
-            loss = loss / self.context_parallel
-        loss.backward()
-
-    @cached_property
-    def _layers(self) -> list[Any]:
-        return [layer for layer in find_decoder_layers(self.model) if isinstance(layer, FSDPModule)]
-
-    def clip_grad_norm(self, max_norm: float) -> torch.Tensor:
-        norm = torch.nn.utils.clip_grad_norm_(self.trainable_parameters, max_norm)
-        return norm.full_tensor() if isinstance(norm, DTensor) else norm
-
-    def zero_grad(self) -> None:
-        self.optimizer.zero_grad(set_to_none=True)
-        self.reshard()  # an aborted pass may have left weights gathered
-
-    def reshard(self) -> None:
-        for module in self.model.modules():
-            if isinstance(module, FSDPModule):
-                module.reshard()
-
-    def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
-        self.reshard()
-        state = list_result_weights(self.model) if trained_only else self.model.state_dict(keep_vars=True)
-        distinct = {id(tensor): tensor for tensor in state.values()}  # tied weights are gathered once
-        copies: dict[int, torch.Tensor] = {}
-        for key, tensor in distinct.items():
-            whole = self.gather_weight(tensor, tensor.dtype, 0)
-            if whole is not None:
-                copies[key] = whole.detach().to("cpu", copy=True)
-
-        if dist.get_rank() != 0:
-            return None
-        return {name: copies[id(tensor)] for name, tensor in state.items()}
-
-    def gather_weight(self, weight: torch.Tensor, dtype: torch.dtype, rank: int) -> torch.Tensor | None:
-        if isinstance(weight, DTensor):
-            if not weight.is_floating_point():  # packed weights stay bytes
-                dtype = weight.dtype
-            # The shard is cast before it is gathered, and moved to the device in case it is offloaded.
-            shard: Any = weight.detach().to(self.device, dtype)
-            weight = shard.full_tensor()
-        return weight if dist.get_rank() == rank else None
-
-    def set_weight(self, weight: torch.Tensor, read: Callable[[slice], torch.Tensor]) -> None:
-        assert isinstance(weight, DTensor)
-        local = weight.detach().to_local()  # type: ignore[attr-defined]
-        if len(local) > 0:  # a weight with few rows may leave this rank none
-            local.copy_(read(get_local_rows(weight)))
-
-    def save(self, folder: Path) -> None:
-        self.reshard()
-        save_sharded(self._collect_saved_weights(), self.optimizer, folder)
-
-    def save_async(self, folder: Path, write: RetryingWrite) -> Callable[[], object]:
-        self.reshard()
-        return stage_sharded(self._collect_saved_weights(), self.optimizer, folder, self._writers)
-
-    @cached_property
-    def _writers(self) -> Any:
-        """The process group of the threads that write checkpoints. They cannot share one with the training steps."""
-        return dist.new_group(backend="gloo", timeout=WRITE_TIMEOUT)
-
-
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:
     """The transformer blocks of `model`, which are gathered one at a time. Raises ConfigError if it declares none."""
+    from lmray.models.kinds import unwrap_peft
+    from lmray.sharding._blocks import find_blocks
+
     blocks = find_blocks(model)
     if not blocks:
         problem = f"{type(unwrap_peft(model)).__name__} does not declare its transformer blocks (`_no_split_modules`)"
@@ -278,6 +191,8 @@ def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:
 
 def _trains_separate_experts(block: torch.nn.Module) -> bool:
     """Whether `block` has a module for each expert, as remote code may, so that one without tokens gets no gradient."""
+    import torch
+
     found = (module for name, module in block.named_modules() if name.rpartition(".")[2] == "experts")
     separate = (module for module in found if isinstance(module, (torch.nn.ModuleList, torch.nn.ModuleDict)))
     return any(weight.requires_grad for experts in separate for weight in experts.parameters())
@@ -292,6 +207,9 @@ def _reduce_unused_weights(block: Any) -> None:
 
 def check_separate_experts_supported() -> None:
     """Raises ConfigError if this PyTorch cannot train experts that are separate modules on several workers."""
+    import torch
+    from torch.distributed.fsdp import FSDPModule
+
     if not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
         found = f"`fsdp2` of PyTorch {torch.__version__} cannot train experts that are separate modules"
         raise ConfigError("sharding", found, allowed="ddp, single", hint="pip install 'torch>=2.13'")
@@ -299,6 +217,9 @@ def check_separate_experts_supported() -> None:
 
 def _precision(dtype: str) -> MixedPrecisionPolicy:
     """The policy that computes in `dtype`, and reduces gradients in float32 whatever that is."""
+    import torch
+    from torch.distributed.fsdp import MixedPrecisionPolicy
+
     if dtype == "float32":
         return MixedPrecisionPolicy()
     return MixedPrecisionPolicy(param_dtype=getattr(torch, dtype), reduce_dtype=torch.float32)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import torch
+from typing import TYPE_CHECKING
 
 from lmray.errors import CapacityError
-from lmray.sharding._whole import BaseParallelModel
 from lmray.sharding.base import MakeOptimizer, ModelNeeds, ParallelModel, Sharding
+
+if TYPE_CHECKING:
+    import torch
 
 
 class Single(Sharding):
@@ -22,5 +24,7 @@ class Single(Sharding):
     def parallelize(
         self, model: torch.nn.Module, make_optimizer: MakeOptimizer, device: str, *, dtype: str = "float32"
     ) -> ParallelModel:
+        from lmray.sharding._whole import BaseParallelModel
+
         model.to(device)
         return BaseParallelModel(model, make_optimizer(model))

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-
-from sacrebleu.metrics.base import Metric
+from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
 from lmray.tasks.base import ScoredExample, Task
+
+if TYPE_CHECKING:
+    from sacrebleu.metrics.base import Metric
 
 
 class SacrebleuTask(Task):

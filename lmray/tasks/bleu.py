@@ -7,15 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from typing import Annotated, Literal, Self
-
-from sacrebleu.metrics.bleu import BLEU
+from typing import TYPE_CHECKING, Annotated, Literal, Self
 
 from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example
 from lmray.tasks._sacrebleu import SacrebleuTask, to_fraction
 from lmray.tasks._words import UNSPACED
 from lmray.tasks.base import ScoredExample
+
+if TYPE_CHECKING:
+    from sacrebleu.metrics.bleu import BLEU
 
 NUM_SCRIPT_SAMPLES = 1000
 """Number of references used to detect the script."""
@@ -62,4 +63,6 @@ def _choose_tokenizer(examples: Sequence[Example]) -> str:
 
 @cache
 def _metric(tokenize: str, lowercase: bool, *, effective_order: bool) -> BLEU:
+    from sacrebleu.metrics.bleu import BLEU
+
     return BLEU(tokenize=tokenize, lowercase=lowercase, effective_order=effective_order, force=True)

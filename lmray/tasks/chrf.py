@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from typing import Literal
-
-from sacrebleu.metrics.chrf import CHRF
+from typing import TYPE_CHECKING, Literal
 
 from lmray.data.base import Example
 from lmray.tasks._sacrebleu import SacrebleuTask, to_fraction
 from lmray.tasks.base import ScoredExample
+
+if TYPE_CHECKING:
+    from sacrebleu.metrics.chrf import CHRF
 
 
 class Chrf(SacrebleuTask):
@@ -34,4 +35,6 @@ class Chrf(SacrebleuTask):
 
 @cache
 def _metric(word_order: int) -> CHRF:
+    from sacrebleu.metrics.chrf import CHRF
+
     return CHRF(word_order=word_order)

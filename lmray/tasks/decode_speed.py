@@ -6,15 +6,14 @@ import time
 from statistics import median
 from typing import TYPE_CHECKING, Annotated
 
-import torch
 from pydantic import Field
 
 from lmray.engines.native import generate
-from lmray.models.precision import mixed_precision
 from lmray.tasks._adapter import active_adapter
 from lmray.tasks.base import Task
 
 if TYPE_CHECKING:
+    import torch
     from transformers import PreTrainedTokenizerBase
 
 PROMPT_TOKENS = 32
@@ -33,6 +32,10 @@ class DecodeSpeed(Task):
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
         """The median of three completions, excluding prefill."""
+        import torch
+
+        from lmray.models.precision import mixed_precision
+
         prompt = tuple(token % len(tokenizer) for token in range(1, PROMPT_TOKENS + 1))
 
         def seconds(count: int) -> float:

@@ -17,16 +17,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
-import torch
 from pydantic import BeforeValidator, Field
 
 from lmray.config import HoldsPath
-from lmray.data.chat.content_format import make_format_options
 from lmray.errors import ConfigError, DataError, did_you_mean
-from lmray.models.precision import mixed_precision
 from lmray.tasks.base import Task
 
 if TYPE_CHECKING:
+    import torch
     from lm_eval.tasks import TaskManager
     from transformers import PreTrainedTokenizerBase
 
@@ -82,8 +80,12 @@ class LmEval(Task):
                 raise ConfigError(WHERE, f"`{name}` has images or audio", allowed="text benchmarks", hint=hint)
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
+        import torch
         from lm_eval import evaluator
         from lm_eval.models.huggingface import HFLM
+
+        from lmray.data.chat.content_format import make_format_options
+        from lmray.models.precision import mixed_precision
 
         benchmarks = self._load()
         for benchmark in benchmarks["tasks"].values():

@@ -10,18 +10,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Annotated
 
-import torch
 from pydantic import Field
 
-from lmray.data.responses import read_response
-from lmray.data.tokenization.tokenize import encode, encode_prompt
 from lmray.engines.native import generate
-from lmray.models.loading.load import get_stop_token_ids
-from lmray.models.precision import mixed_precision
 from lmray.tasks._adapter import active_adapter
 from lmray.tasks.base import Task
 
 if TYPE_CHECKING:
+    import torch
     from transformers import PreTrainedTokenizerBase
 
 PAIRS = (
@@ -63,6 +59,12 @@ class Refusals(Task):
     metrics = ("refusals", "needless_refusals")
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
+        import torch
+
+        from lmray.data.responses import read_response
+        from lmray.models.loading.load import get_stop_token_ids
+        from lmray.models.precision import mixed_precision
+
         prompts = [_tokenize_prompt(tokenizer, text) for pair in PAIRS for text in pair]
         options = {"stop_token_ids": get_stop_token_ids(model, tokenizer), "batch_size": batch_size}  # type: ignore[arg-type]
         with mixed_precision(model):
@@ -88,6 +90,8 @@ def is_refusal(completion: str) -> bool:
 
 def _tokenize_prompt(tokenizer: PreTrainedTokenizerBase, text: str) -> tuple[int, ...]:
     """Tokenize `text` as a user message, or as plain text if there is no chat template."""
+    from lmray.data.tokenization.tokenize import encode, encode_prompt
+
     if not tokenizer.chat_template:
         return tuple(encode(tokenizer, text))
     return encode_prompt(tokenizer, [{"role": "user", "content": text}])

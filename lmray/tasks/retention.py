@@ -17,7 +17,6 @@ from pydantic import Field, model_validator
 from lmray.components import MAPPINGS
 from lmray.config import Component, HoldsPath
 from lmray.data.base import Example, Mapping
-from lmray.data.examples import read_examples
 from lmray.data.spec import DataSource, DataSpec
 from lmray.tasks.base import ScoredExample, Task
 
@@ -46,6 +45,8 @@ class Retention(Task):
 
     def read_examples(self) -> Sequence[Example]:
         """The rows of `source`. Raises DataError if they are unreadable."""
+        from lmray.data.examples import read_examples
+
         if self.source is not None:
             return read_examples(DataSpec(train=(DataSource(source=self.source, mapping=self.mapping),))).train
         paragraphs = (files("lmray.tasks") / "_general_text.txt").read_text(encoding="utf-8").strip().split("\n\n")

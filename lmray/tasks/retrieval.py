@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
 from lmray.config import HoldsPath
 from lmray.data.base import Example
-from lmray.data.retrieval import MIN_RELEVANCE, Query, get_query, list_documents, list_searched_texts, read_corpus
 from lmray.errors import DataError
 from lmray.logs import get_logger
 from lmray.tasks.base import Task
+
+if TYPE_CHECKING:
+    from lmray.data.retrieval import Query
 
 CUTOFF = 10
 logger = get_logger(__name__)
@@ -39,6 +41,8 @@ class Retrieval(Task):
 
     def for_examples(self, examples: Sequence[Example]) -> Retrieval:
         """Raises DataError for rows that are not queries, or that mix documents and classes."""
+        from lmray.data.retrieval import get_query
+
         for example in examples:
             get_query(example)
             if example.is_class != examples[0].is_class:
@@ -55,6 +59,8 @@ class Retrieval(Task):
     ) -> tuple[list[Query], list[str]]:
         """The distinct queries that can be ranked rightly and wrongly, and the corpus, of which a reranker has none.
         Raises DataError if there is no such query."""
+        from lmray.data.retrieval import Query, get_query, list_documents, list_searched_texts
+
         rows = [] if is_reranker else self._sample_corpus(train)
         corpus = dict[str, None]()
         if not is_reranker:
@@ -88,6 +94,8 @@ class Retrieval(Task):
 
     def score_ranking(self, query: Query, ranking: Sequence[str]) -> dict[str, float]:
         """The scores of `query`, whose best documents are `ranking`: at least `depth` of them, if there are as many."""
+        from lmray.data.retrieval import MIN_RELEVANCE
+
         gains = [query.gains.get(text, 0.0) for text in ranking]
         hits = [gain >= MIN_RELEVANCE for gain in gains]
         num_relevant = _count_relevant(query.gains)
@@ -118,6 +126,8 @@ class Retrieval(Task):
         return max(CUTOFF, *self.k)
 
     def _read_corpus(self, train: Sequence[Example]) -> Sequence[Example]:
+        from lmray.data.retrieval import read_corpus
+
         return train if self.corpus is None else read_corpus(self.corpus)
 
     def _sample_corpus(self, train: Sequence[Example]) -> Sequence[Example]:
@@ -129,6 +139,8 @@ class Retrieval(Task):
 
 
 def _count_relevant(gains: Mapping[str, float]) -> int:
+    from lmray.data.retrieval import MIN_RELEVANCE
+
     return sum(gain >= MIN_RELEVANCE for gain in gains.values())
 
 

@@ -6,20 +6,27 @@ scripts are counted, those without spaces by letter; no stemming. English scores
 
 from __future__ import annotations
 
-from rouge_score.rouge_scorer import RougeScorer
-from rouge_score.tokenizers import Tokenizer
+from functools import cache
+from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
 from lmray.tasks._words import split_words
 from lmray.tasks.base import Task
 
+if TYPE_CHECKING:
+    from rouge_score.rouge_scorer import RougeScorer
 
-class _WordTokenizer(Tokenizer):
+
+class _WordTokenizer:
     def tokenize(self, text: str) -> list[str]:
         return split_words(text)
 
 
-_SCORER = RougeScorer(["rouge1", "rouge2", "rougeL"], tokenizer=_WordTokenizer())
+@cache
+def _make_scorer() -> RougeScorer:
+    from rouge_score.rouge_scorer import RougeScorer
+
+    return RougeScorer(["rouge1", "rouge2", "rougeL"], tokenizer=_WordTokenizer())
 
 
 class Rouge(Task):
@@ -29,5 +36,5 @@ class Rouge(Task):
     metrics = ("rouge1", "rouge2", "rougeL")
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
-        scores = _SCORER.score(example.completion, completion)
+        scores = _make_scorer().score(example.completion, completion)
         return {name: scores[name].fmeasure for name in self.metrics}

@@ -7,9 +7,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
-from tensorboardX import SummaryWriter
-from tensorboardX.summary import hparams
-
 from lmray.config import HoldsPath
 from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
 
@@ -35,6 +32,8 @@ class _TensorboardSession:
     last_step = 0
 
     def __init__(self, folder: Path, run: TrackedRun, *, after: int, is_resumed: bool):
+        from tensorboardX import SummaryWriter
+
         self.id = str(folder)
         # The library names files by second and host; they are read in the order of their names.
         suffix = f".{after:08d}-{secrets.token_hex(4)}"
@@ -44,6 +43,8 @@ class _TensorboardSession:
 
     def log_hyperparameters(self, fields: Mapping[str, Any]) -> None:
         """Fills the HParams tab. Only the session's start is written: TensorBoard then finds the metrics itself."""
+        from tensorboardX.summary import hparams
+
         plain = {key: value if isinstance(value, int | float | str) else str(value) for key, value in fields.items()}
         _, session_start, _ = hparams(plain, {})
         assert self._writer.file_writer is not None

@@ -14,7 +14,7 @@ from transformers import Qwen3Config
 from lmray.job import TrainJob
 from lmray.ops import linear_cross_entropy
 from lmray.resources import peak_flops
-from lmray.sharding import ddp
+from lmray.sharding import _ddp_model
 from lmray.storage.files import write_json
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
@@ -32,7 +32,7 @@ POOLING_MODELS = {"embed": "scale/embedder", "rerank": "scale/reranker"}
 def scale_buffers() -> None:
     """Shrinks lmray's buffers of a fixed size with the model. They would hold all its logits or gradients, and more."""
     linear_cross_entropy.CHUNK_BYTES["cuda"] //= SCALE**2
-    ddp.BUCKET_BYTES //= SCALE**2
+    _ddp_model.BUCKET_BYTES //= SCALE**2
     peak_flops.MATMUL_SIZES = (max(peak_flops.MATMUL_SIZES) // SCALE,)
 
 
