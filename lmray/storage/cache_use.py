@@ -36,6 +36,10 @@ class _UseList:
                 os.write(self._descriptor, f"{name}\n".encode())
                 self._names.add(name)
 
+    def list_entries(self) -> list[Path]:
+        with self._lock:
+            return [] if self._root is None else [self._root / name for name in self._names]
+
     def _open(self, root: Path) -> None:
         self.close()
         (root / FOLDER).mkdir(parents=True, exist_ok=True)
@@ -68,7 +72,7 @@ os.register_at_fork(after_in_child=_USE_LIST.__init__)
 def mark_in_use(entry: Path) -> None:
     """Keeps `lmray gc` from the cache's `entry`, a file or folder, while this process lives, and notes the time. Call
     it before looking whether the entry exists. Does nothing outside the cache, or if that is read-only."""
-    from lmray.config.places import cache_root  # noqa: PLC0415  # a job's supervisor does without pydantic
+    from lmray.config.places import cache_root  # a job's supervisor does without pydantic
 
     root = cache_root()
     if not entry.is_relative_to(root):
@@ -83,10 +87,20 @@ def mark_in_use(entry: Path) -> None:
             os.utime(entry, ns=(time.time_ns(), entry.stat().st_mtime_ns))
 
 
+def list_own_entries() -> list[Path]:
+    """The entries that this process has marked."""
+    return _USE_LIST.list_entries()
+
+
 def list_in_use(root: Path) -> set[str]:
     """The entries, as paths below the cache `root`, that living processes have marked."""
     names = set[str]()
-    for path in (root / FOLDER).glob("[!.]*"):
+    try:
+        paths = [path for path in (root / FOLDER).iterdir() if not path.name.startswith(".")]
+    except FileNotFoundError:  # `glob` would also pass over a folder that cannot be read
+        return names
+
+    for path in paths:
         with suppress(FileNotFoundError), open(path, encoding="utf-8") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
