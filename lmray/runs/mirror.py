@@ -26,7 +26,7 @@ from lmray.runs.event_segments import (
     name_segment,
     select_segments,
 )
-from lmray.storage.files import MANIFEST, make_temporary_path, write_atomic
+from lmray.storage.files import MANIFEST, make_temporary_path, raise_unless_missing, write_atomic
 
 # Both are hidden, like all machine-local files.
 INDEX = ".copy.json"
@@ -242,9 +242,9 @@ class RunMirror:
         return {name: tag for name, tag in etags.items() if is_synced(name.split("/"))}
 
     def _local_files(self) -> dict[str, list[int]]:
-        """The stamp of every synced local file."""
+        """The stamp of every synced local file. A push removes from the bucket what is not among them."""
         stamps = {}
-        for folder, folders, files in os.walk(self.folder):
+        for folder, folders, files in os.walk(self.folder, onerror=raise_unless_missing):
             parts = Path(folder).relative_to(self.folder).parts
             folders[:] = [entry for entry in folders if is_synced([entry])]
             for name in filter(lambda entry: is_synced([entry]), files):

@@ -89,13 +89,10 @@ class FileStore:
         return {key: stamp[-1] for key, stamp in stamps.items() if stamp is not None}  # else it was just removed
 
     def _walk(self, prefix: str) -> Iterator[str]:
-        """The keys below folder `prefix`, without hidden ones and without following links to folders."""
+        """The keys below folder `prefix`, without hidden ones and without following links to folders. Raises OSError
+        for a folder that cannot be read."""
         folder = f"{prefix.strip('/')}/".lstrip("/")
-        try:
-            entries = self._read_folder(folder)
-        except PermissionError:  # like `lost+found`
-            return
-        for entry in entries:
+        for entry in self._read_folder(folder):
             if entry.is_dir(follow_symlinks=False):
                 yield from self._walk(folder + entry.name)
             elif entry.is_file() and not entry.name.startswith("."):
@@ -104,7 +101,7 @@ class FileStore:
     def _read_folder(self, prefix: str) -> Sequence[os.DirEntry[str]]:
         try:
             with os.scandir(f"{self.root}/{prefix}") as entries:
-                return [*entries]
+                return [entry for entry in entries if entry.name != "lost+found"]  # only root can read that
         except (FileNotFoundError, NotADirectoryError):
             return []
 

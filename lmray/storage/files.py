@@ -60,7 +60,7 @@ def _writer_id() -> str:
 def remove_abandoned(folder: Path) -> None:
     """Removes temporary files that killed processes left in `folder`: those of this machine whose process is gone, and
     those of other machines that are older than ABANDONED_AFTER_S."""
-    for path in folder.glob(".*.tmp"):
+    for path in folder.glob(".*-[0-9]*-[0-9a-f]*.tmp"):  # an output folder also has its user's files
         writer, _, _ = path.name.rpartition("-")
         node, _, pid = writer.rpartition("-")
         try:
@@ -210,11 +210,22 @@ def sha256_json(value: Any) -> str:
 def folder_digests(folder: Path, *, skip: Iterable[str] = (MANIFEST,)) -> dict[str, dict[str, Any]]:
     """`{relative path: {sha256, bytes}}` of every file below `folder`, sorted by path."""
     skipped = set(skip)
-    paths = sorted(path for path in folder.rglob("*") if path.is_file() and path.name not in skipped)
+    paths = sorted(path for path in _list_files(folder) if path.name not in skipped)
     is_large = sum(path.stat().st_size for path in paths) > LARGE_BYTES
     with ThreadPoolExecutor(HASH_THREADS) as pool:  # it starts no thread before it has work
         entries = list(pool.map(_describe_file, paths) if is_large else map(_describe_file, paths))
     return {path.relative_to(folder).as_posix(): entry for path, entry in zip(paths, entries, strict=True)}
+
+
+def _list_files(folder: Path) -> Iterator[Path]:
+    for parent, _, names in os.walk(folder, onerror=raise_unless_missing):
+        yield from filter(Path.is_file, (Path(parent, name) for name in names))
+
+
+def raise_unless_missing(error: OSError) -> None:
+    """The `onerror` of `os.walk`, which by default takes a folder that it cannot read for an empty one."""
+    if not isinstance(error, FileNotFoundError | NotADirectoryError):
+        raise error
 
 
 def _describe_file(path: Path) -> dict[str, Any]:
@@ -228,14 +239,14 @@ def write_manifest(folder: Path, **metadata: Any) -> None:
 
 def verify_manifest(folder: Path, select: Callable[[Iterable[str]], Iterable[str]] = list) -> dict[str, Any]:
     """Verifies the files of `folder` that `select` picks, by default all, and returns its manifest. Raises
-    ArtifactError for the first mismatch."""
+    ArtifactError for the first mismatch. A failed read is an OSError, since callers discard what is corrupt."""
     path = folder / MANIFEST
     try:
         manifest = json.loads(path.read_text(encoding="utf-8"))
         files = dict(manifest["files"])
     except FileNotFoundError:
         raise ArtifactError(str(folder), "has no manifest", hint="the folder is incomplete") from None
-    except (OSError, ValueError, TypeError, KeyError) as error:
+    except (IsADirectoryError, NotADirectoryError, ValueError, TypeError, KeyError) as error:
         raise ArtifactError(str(path), f"unreadable manifest: {error}", hint="the folder is incomplete") from None
     for name in select(files):
         if not (folder / name).is_file() or _describe_file(folder / name) != files[name]:
