@@ -25,6 +25,7 @@ from lmray.audit.log import record
 from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
+from lmray.logs import get_logger
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.cache_links import link_cached_file
 from lmray.storage.file_store import FileStore
@@ -41,6 +42,7 @@ OBJECTS = "objects"
 """Folder of the store that holds the files of all artifacts, each once, under its SHA-256."""
 
 _ID = re.compile(r"[0-9a-f]{64}")
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -182,8 +184,17 @@ class Artifacts:
         return self.find(ArtifactRef(name, version))
 
     def names(self) -> list[str]:
-        """Names of all artifacts, sorted."""
-        return sorted({key.split("/")[1] for key in self.store.list("artifacts") if "/versions/" in key})
+        """Names of the artifacts that this user can read, sorted. Warns of others, so it is not for a removal."""
+        try:
+            keys = self.store.list("artifacts")
+        except PermissionError:
+            keys = []
+            for name in self.store.folders("artifacts"):
+                try:
+                    keys += self.store.list(f"artifacts/{name}/versions")
+                except PermissionError as error:
+                    logger.warning("artifact `%s` is left out, because it cannot be read: %s", name, error)
+        return sorted({key.split("/")[1] for key in keys if "/versions/" in key})
 
     def versions(self, name: str) -> list[Artifact]:
         """All versions of `name`, oldest first."""
@@ -314,15 +325,24 @@ class Artifacts:
         return ArtifactError(f"{artifact.ref}: {path}", problem, hint="register it again")
 
     def _read(self, key: str) -> Artifact:
-        try:
-            fields = {"kind": "adapter", **json.loads(self.store.get(key) or b"{}")}  # old records have no kind
-            artifact = Artifact(**{**fields, "parents": tuple(fields["parents"])})
-        except (ValueError, TypeError, KeyError):
-            raise make_corrupt_error(self.store, key, "not a version record") from None
-        # Both name and id become parts of paths.
-        if key != record_key(artifact.name, artifact.id) or not _ID.fullmatch(str(artifact.id)):
-            raise make_corrupt_error(self.store, key, "not the record of the version it is named after")
-        return artifact
+        return decode_version(self.store, key, self.store.get(key) or b"{}")
+
+
+def decode_version(store: Store, key: str, content: bytes) -> Artifact:
+    """The version in `content`, the record at `key`. Raises ArtifactError if it is corrupt."""
+    try:
+        fields = {"kind": "adapter", **json.loads(content)}  # old records have no kind
+        artifact = Artifact(**{**fields, "parents": tuple(fields["parents"])})
+        has_digests = all(isinstance(entry["sha256"], str) and "bytes" in entry for entry in artifact.files.values())
+    except (ValueError, TypeError, KeyError, AttributeError):
+        raise make_corrupt_error(store, key, "not a version record") from None
+    if not has_digests:
+        raise make_corrupt_error(store, key, "a file has no digest or no size")
+
+    # Both name and id become parts of paths.
+    if key != record_key(artifact.name, artifact.id) or not _ID.fullmatch(str(artifact.id)):
+        raise make_corrupt_error(store, key, "not the record of the version it is named after")
+    return artifact
 
 
 def name_unquantized(name: str) -> str:

@@ -142,12 +142,20 @@ def _read_leases(store: Store, folder: str) -> dict[str, Lease]:
     """By key. A corrupt one is left out: its holder, if it lives, writes it again."""
     leases = {}
     for key, content in read_all(store, store.list(folder)).items():
-        with suppress(ValueError, TypeError, KeyError):
-            saved = json.loads(content)
-            versions = tuple(saved["versions"])
-            stages = tuple(saved["stages"])
-            leases[key] = Lease(saved["endpoint"], saved["holder"], versions, stages, float(saved["renewed_at"]))
+        if (lease := decode_lease(content)) is not None:
+            leases[key] = lease
     return leases
+
+
+def decode_lease(content: bytes) -> Lease | None:
+    """None if `content` is corrupt."""
+    try:
+        saved = json.loads(content)
+        versions = tuple(saved["versions"])
+        stages = tuple(saved["stages"])
+        return Lease(saved["endpoint"], saved["holder"], versions, stages, float(saved["renewed_at"]))
+    except (ValueError, TypeError, KeyError):
+        return None
 
 
 def _sort(names: Iterable[str]) -> tuple[str, ...]:

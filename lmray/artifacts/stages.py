@@ -79,11 +79,17 @@ class StageLog:
         hint = f"lmray artifacts show {self._name} lists versions and stages"
         raise ArtifactError(f"artifact `{self._name}@{stage}`", "no previous version to roll back to", hint=hint)
 
+    def decode(self, document: bytes) -> StageEntries:
+        """The log in the content of `stages.json`. Raises ArtifactError if that is corrupt, as an empty file is."""
+        parsed = decode_document(self._store, self._key, document, "not a list of stage changes")
+        return self._read_legacy_layout(parsed) if isinstance(parsed, dict) else parsed
+
     def _read(self) -> tuple[StageEntries, bytes | None]:
         """The log and its raw document."""
         document = self._store.get(self._key)
-        parsed = decode_document(self._store, self._key, document, "not a list of stage changes") if document else []
-        return (self._read_legacy_layout(parsed) if isinstance(parsed, dict) else parsed), document
+        if document is None:
+            return [], None
+        return self.decode(document), document
 
     def _read_legacy_layout(self, stages: Mapping[str, str]) -> StageEntries:
         """Reads the legacy layout, which stored stages and log separately; reconstructs entries lost to a kill."""

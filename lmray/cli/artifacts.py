@@ -153,9 +153,9 @@ def remove(
     store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Remove versions that no stage, endpoint, run or other artifact needs. Shows the space it frees and asks first."""
-    from lmray.artifacts.gc import plan_removal
-    from lmray.artifacts.gc import remove as apply_removal
+    """Remove versions that no stage, endpoint, job, run or other artifact needs. Shows their size and asks first."""
+    from lmray.removal.artifacts import plan_removal
+    from lmray.removal.artifacts import remove as apply_removal
 
     registry = _open_registry(store)
     removal = plan_removal(registry, artifacts or ())
@@ -205,7 +205,10 @@ def export(
         str | None,
         typer.Option(metavar="hf:OWNER/NAME", help="Push to the Hugging Face Hub instead, with a model card."),
     ] = None,
-    private: Annotated[bool, typer.Option("--private", help="With --push: create the repository as private.")] = False,
+    private: Annotated[
+        bool,
+        typer.Option("--private", help="With --push: create the repository as private, and refuse one that is public."),
+    ] = False,
     store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
@@ -309,7 +312,13 @@ def _publish(
 def _warn_of_driverless_endpoints(registry: Artifacts, name: str, stage: str) -> None:
     from lmray.artifacts.leases import list_driverless_endpoints
 
-    for endpoint in list_driverless_endpoints(registry.store, f"{name}@{stage}"):
+    try:
+        endpoints = list_driverless_endpoints(registry.store, f"{name}@{stage}")
+    except OSError as error:  # the stage has changed all the same
+        print_stderr(f"warning: cannot tell whether every endpoint follows {name}@{stage}: {error}")
+        return
+
+    for endpoint in endpoints:
         hint = "`lmray endpoints update CONFIG` starts one; a Serve config must be deployed again"
         print_stderr(f"warning: endpoint `{endpoint}` has no driver, so it keeps the version that it serves: {hint}")
 

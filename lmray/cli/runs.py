@@ -60,22 +60,31 @@ def remove(
 ) -> None:
     """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
     from lmray.audit.log import record
+    from lmray.removal.reader import StoreReader, explain_read_errors
+    from lmray.removal.runs import check_runs_unneeded
     from lmray.runs.listing import find_run, remove_run
     from lmray.storage.store import open_store
 
     opened = open_store(store)
-    selected = [find_run(opened, name) for name in dict.fromkeys(runs)]
+    with explain_read_errors(opened):
+        selected = [find_run(opened, name) for name in dict.fromkeys(runs)]
     if running := [run.name for run in selected if run.state == "running"]:
         hint = "stop it first: Ctrl-C where it runs, or `lmray jobs stop ID`"
         raise CapacityError(f"run `{running[0]}`", "is running", hint=hint)
+    names = [run.name for run in selected]
+    reader = StoreReader(opened)
+    check_runs_unneeded(reader, names)
+
     for run in selected:
         cells = _format_cells(run)
         artifact_note = f"; artifact {run.artifact} is not removed" if run.artifact else ""
         resume_note = "; it cannot be resumed afterwards" if run.state in ("unfinished", "stopped") else ""
         print_stderr(f"{run.name}  {cells['kind']}, {run.state}, {cells['size']}{artifact_note}{resume_note}")
-    names = [run.name for run in selected]
     total = sum(run.num_bytes for run in selected)
     confirm_removal(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
+    if not yes:  # the answer may have taken hours
+        check_runs_unneeded(reader, names)
+
     for name in names:
         remove_run(opened, name)
         record(opened, "run.remove", name)

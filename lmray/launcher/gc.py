@@ -10,12 +10,14 @@ from pathlib import PurePosixPath
 
 from lmray.launcher import job_files, records
 from lmray.launcher.records import get_record_key, get_record_name, read_records
-from lmray.launcher.resumption import SUBMITTED_ID, get_work, select_displaced, select_lost
+from lmray.launcher.resumption import SUBMITTED_ID, find_successor, get_work
 from lmray.launcher.state import JobRecord
 from lmray.storage.store import Store, read_all
 
 KEYS_PER_REMOVAL = 500
 _DIGEST = re.compile(r"[0-9a-f]{64}")
+_INPUT_KEY = re.compile(rf"{job_files.INPUTS_FOLDER}/[0-9a-f]{{2}}/[0-9a-f]{{64}}")
+_JOB_FILES = (job_files.JOB_FILE, job_files.MANIFEST_FILE, job_files.LOG_FILE)
 
 
 @dataclass(frozen=True)
@@ -33,14 +35,33 @@ class JobGarbage:
 
 def list_needed(stored: Sequence[JobRecord]) -> list[JobRecord]:
     """Of all records of a store, the jobs that run or wait, and the lost ones that are yet to be resumed."""
-    return [record for record in stored if not record.has_ended] + select_lost(stored) + select_displaced(stored)
+    by_name = defaultdict[str, list[JobRecord]](list)
+    for record in stored:
+        by_name[record.name].append(record)
+    return [record for record in stored if not record.has_ended or _awaits_resumption(record, by_name[record.name])]
+
+
+def _awaits_resumption(record: JobRecord, namesakes: Sequence[JobRecord]) -> bool:
+    if record.state != "lost" or not record.has_job_file:
+        return False
+
+    # A step comes back with its pipeline, and a team's job from the team's own record.
+    if record.origin == "pipeline" or (record.origin == "managed" and record.kind != "serve"):
+        return False
+
+    successor = find_successor(record, namesakes)
+    if successor is None:
+        return True
+
+    # A new job of the same name that has only failed has not taken over its work.
+    return not successor.resumes and find_successor(record, namesakes, passes_failed=True) is None
 
 
 def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collection[str]) -> list[JobRecord]:
     """Of all records of a store, oldest first, those of the jobs that ended before `before` and are not needed.
-    `in_use`: the ids and names of further jobs that stay."""
+    `in_use`: further jobs that stay, each by its id, its name or its `TIME-ID`."""
     needed = list_needed(stored)
-    spared = {get_record_name(record) for record in needed}
+    spared = {*in_use, *map(get_record_name, needed)}
     spared |= {record.resumes for record in needed}  # its successor may not have saved its own files yet
 
     chosen = []
@@ -49,33 +70,42 @@ def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collec
         is_old = max(record.updated_at, record.resumed_at) < before
         is_spared = get_record_name(record) in spared or record.id in in_use or record.name in in_use
 
-        # It is a later record that says that a lost job has been taken over, so none goes before an older one.
+        # Delete oldest first. Without its successor's record, a lost job would be resumed twice.
         work = get_work(record.kind, record.name)
         if is_old and not is_spared and work not in kept_work:
             chosen.append(record)
-        elif record.name:
+        elif record.name and not (is_old and record.state == "succeeded"):
             kept_work.add(work)
     return chosen
 
 
-def plan_job_removal(store: Store, sizes: Mapping[str, int], *, before: float, in_use: Collection[str]) -> JobGarbage:
-    """`sizes`: of all keys of the store. `in_use`: see `choose_records`. A corrupt record stays, with its files."""
+def plan_job_removal(
+    store: Store,
+    sizes: Mapping[str, int],
+    *,
+    before: float,
+    in_use: Collection[str],
+    stored: Sequence[JobRecord] | None = None,
+) -> JobGarbage:
+    """`sizes` has all keys of the store, and `stored` all its records if the caller has read them. For `in_use`, see
+    `choose_records`."""
     record_keys = sorted(key for key in sizes if key.startswith(f"{records.FOLDER}/"))
-    stored = read_records(store, record_keys)
+    if stored is None:
+        stored = read_records(store, record_keys)
     chosen = choose_records(stored, before=before, in_use=in_use)
     chosen_names = set(map(get_record_name, chosen))
     files = {key: sizes[key] for key in map(get_record_key, chosen) if key in sizes}
 
     folders = defaultdict[str, list[str]](list)
     for key in sizes:
-        if key.startswith(f"{job_files.FOLDER}/"):
+        if key.startswith(f"{job_files.FOLDER}/") and key.split("/", 2)[-1] in _JOB_FILES and key.count("/") == 2:
             folders[key.split("/")[1]].append(key)
     recorded = {PurePosixPath(key).stem for key in record_keys}
     for name, keys in folders.items():
         if name in chosen_names or (name not in recorded and all(_is_older(store, key, before) for key in keys)):
             files |= {key: sizes[key] for key in keys}
 
-    inputs = [key for key in sizes if key.startswith(f"{job_files.INPUTS_FOLDER}/")]
+    inputs = [key for key in sizes if _INPUT_KEY.fullmatch(key)]
     unreferenced = _drop_referenced(store, inputs, [key for key in sizes if key not in files])
     return JobGarbage(
         records=chosen,
@@ -85,22 +115,28 @@ def plan_job_removal(store: Store, sizes: Mapping[str, int], *, before: float, i
     )
 
 
-def remove_jobs(store: Store, garbage: JobGarbage) -> JobGarbage:
+def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = ()) -> JobGarbage:
     """Removes `garbage`, and returns it without what has come into use since it was planned. A kill leaves files
-    without a record, which the next collection takes."""
+    without a record, which the next collection takes. `in_use` has `TIME-ID` of the jobs that are needed now."""
     current = read_records(store, [get_record_key(record) for record in garbage.records])
     planned = {get_record_name(record): record for record in garbage.records}
-    resumed_names = {record.name for record in current if record != planned[get_record_name(record)]}
-    removed = [record for record in garbage.records if record.name not in resumed_names]
-    spared = {name for name, record in planned.items() if record.name in resumed_names}
+    needed_names = {record.name for record in current if record != planned[get_record_name(record)]}
+    needed_names |= {record.name for name, record in planned.items() if name in in_use}
+    removed = [record for record in garbage.records if record.name not in needed_names]
+    spared = {name for name, record in planned.items() if record.name in needed_names}
     files = {key: size for key, size in garbage.files.items() if _get_owner(key) not in spared}
+
+    # A folder goes as a whole unless it has a file that lmray did not write.
+    foreign = {_get_owner(key) for key in store.list(job_files.FOLDER) if key not in files}
+    own_files = [key for key in files if key.startswith(f"{job_files.FOLDER}/")]
 
     # The lost ones first, and oldest first, for the reason in `choose_records`: a bucket removes a batch in any order.
     for record in removed:
         if record.state == "lost":
             store.remove(get_record_key(record))
     _remove_keys(store, [get_record_key(record) for record in removed])
-    for name in sorted({_get_owner(key) for key in files if key.startswith(f"{job_files.FOLDER}/")}):
+    _remove_keys(store, [key for key in own_files if _get_owner(key) in foreign])
+    for name in sorted(set(map(_get_owner, own_files)) - foreign):
         store.remove(f"{job_files.FOLDER}/{name}/")
 
     # A job that has begun meanwhile does not upload again what it finds in the store.

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import heapq
-import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
-from lmray.artifacts.leases import list_served_versions
+from lmray.artifacts.artifact import Artifact
 from lmray.audit.log import record
 from lmray.launcher.gc import JobGarbage, choose_submissions, list_needed, plan_job_removal, remove_jobs
+from lmray.logs import get_logger
+from lmray.removal.reader import StoreReader, explain_read_errors
+from lmray.removal.references import References
 from lmray.runs.listing import RUNS_FOLDER, is_running
 from lmray.storage.cache_gc import HUB_MODELS, CacheEntry, CacheSurvey, choose_unused, remove_entries, survey_cache
 from lmray.storage.file_store import FileStore
-from lmray.storage.store import Store, read_all
+from lmray.storage.store import Store
 from lmray.teams.gc import list_ids_in_use, list_watched_submissions
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ STORE_KINDS = {
 }
 """A folder of the store -> the kind of its content, and what removes that."""
 OTHER = ("other", None)
+logger = get_logger(__name__)
 
 
 class GarbageCollection:
@@ -50,24 +52,30 @@ class GarbageCollection:
         # The cluster is asked first: a job that starts meanwhile then has a record, but is not among the submissions.
         ended_at = {} if cluster is None else cluster.list_submissions()
         self._caches = {"": survey_cache()} if cluster is None else cluster.survey_caches()
-        self._sizes = store.sizes("")
+        self._sizes = _measure_store(store)
 
+        self._reader = StoreReader(store)
+        references = References(self._reader)
+        self._versions = list(references.versions.values())
+        needed_jobs = references.list_needed_jobs()
         team_ids = list_ids_in_use(store, self._sizes)
         active_ids = {id for id, ended in ended_at.items() if ended is None}  # also if a record could not be written
-        self._jobs = plan_job_removal(store, self._sizes, before=before, in_use=team_ids | active_ids)
+        in_use = needed_jobs | team_ids | active_ids
+        with explain_read_errors(store):
+            self._jobs = plan_job_removal(store, self._sizes, before=before, in_use=in_use, stored=references.jobs)
         needed_ids = {job.id for job in self._jobs.kept} | list_watched_submissions(ended_at, self._sizes, team_ids)
         self._submissions = choose_submissions(ended_at, before=before, needed=needed_ids)
 
         needed = team_ids | {job.name for job in list_needed(self._jobs.kept)}
-        needed |= {ref.partition("@")[2] for ref in list_served_versions(store)}
-        self._entries = {node: self._choose_entries(cache, needed) for node, cache in self._caches.items()}
+        needed |= {ref.partition("@")[2] for ref in references.served}
+        self._entries = {node: self._choose_entries(cache, needed, references) for node, cache in self._caches.items()}
 
     def describe(self) -> dict[str, Any]:
         """What the store and the caches hold, and the `garbage` in them, as JSON types."""
         entries = [entry for chosen in self._entries.values() for entry in chosen]
         return {
             "before": self._before,
-            "store": {"location": self._store.location, "kinds": _describe_store(self._store, self._sizes)},
+            "store": {"location": self._store.location, "kinds": _describe_store(self._versions, self._sizes)},
             "caches": [_describe_cache(cache) for cache in self._caches.values()],
             "has_cluster": self._cluster is not None,
             "garbage": _describe_garbage(self._jobs, self._submissions, entries),
@@ -75,7 +83,7 @@ class GarbageCollection:
 
     def remove(self) -> dict[str, dict[str, int]]:
         """Removes the garbage, but for what has come into use since, and describes what went."""
-        jobs = remove_jobs(self._store, self._jobs)
+        jobs = remove_jobs(self._store, self._jobs, in_use=References(self._reader).list_needed_jobs())
         if self._cluster is None:
             submissions = []
             entries = remove_entries(self._entries[""])
@@ -91,15 +99,44 @@ class GarbageCollection:
             record(self._store, "store.gc", self._store.location, removed=removed)
         return removed
 
-    def _choose_entries(self, cache: CacheSurvey, needed: set[str]) -> list[CacheEntry]:
+    def _choose_entries(self, cache: CacheSurvey, needed: set[str], references: References) -> list[CacheEntry]:
         mirror = None if isinstance(self._store, FileStore) else self._store.root.name
         chosen = []
         for entry in choose_unused(cache.entries, before=self._before, mirror=mirror, needed=needed):
             path = PurePosixPath(entry.name)
-            # Only the driver's node has a run's lock, and not every run is named after a job: ask the bucket.
-            if not (path.match(f"buckets/*/{RUNS_FOLDER}/*") and is_running(self._store, path.name)):
+            if not (path.match(f"buckets/*/{RUNS_FOLDER}/*") and self._is_mirror_needed(path.name, references)):
                 chosen.append(entry)
         return chosen
+
+    def _is_mirror_needed(self, run: str, references: References) -> bool:
+        # Only the driver's node has a run's lock, and not every run is named after a job: ask the bucket.
+        if is_running(self._store, run):
+            return True
+
+        # A result names the folders of the mirror, so that is where an adapter may have its base.
+        folder = f"{RUNS_FOLDER}/{run}"
+        return bool(references.list_for_folder(folder, self._store.list(folder)))
+
+
+def _measure_store(store: Store) -> dict[str, int]:
+    """The size of every key. A folder that nothing is collected from, and that says nothing about what is needed, may
+    be unreadable: the store may lie in a folder that others use too."""
+    if not isinstance(store, FileStore):
+        return store.sizes("")
+
+    with explain_read_errors(store):
+        entries = store.scan("")
+        sizes = {name: int(stamp[-1]) for name, stamp in entries.stamps.items() if not name.startswith(".")}
+        for folder in entries.folders:
+            if folder not in STORE_KINDS and (store.root / folder).is_symlink():
+                continue
+            try:
+                sizes |= store.sizes(folder)
+            except PermissionError as error:
+                if folder in ("jobs", "job-files", "job-inputs", "endpoints"):
+                    raise
+                logger.warning("the sizes leave out %s/%s: %s", store.location, folder, error)
+    return sizes
 
 
 def _describe_garbage(
@@ -113,12 +150,14 @@ def _describe_garbage(
     }
 
 
-def _describe_store(store: Store, sizes: Mapping[str, int]) -> list[dict[str, Any]]:
+def _describe_store(versions: Iterable[Artifact], sizes: Mapping[str, int]) -> list[dict[str, Any]]:
     totals = Counter[tuple[str, str | None]]()
     items = defaultdict[tuple[str, str | None], Counter[str]](Counter)
     for key, size in sizes.items():
         parts = key.split("/")
         kind = STORE_KINDS.get(parts[0], OTHER)
+        if parts[0] == "endpoints" and parts[2:3] != ["teams"]:  # an endpoint's own state
+            kind = OTHER
         totals[kind] += size
         if kind == OTHER:
             items[kind][parts[0]] += size
@@ -127,18 +166,15 @@ def _describe_store(store: Store, sizes: Mapping[str, int]) -> list[dict[str, An
         elif parts[0] == "endpoints" and len(parts) > 4:
             items[kind][f"{parts[1]}/{parts[3]}"] += size
 
-    items[STORE_KINDS["artifacts"]] = _measure_artifacts(store, sizes)
+    items[STORE_KINDS["artifacts"]] = _measure_artifacts(versions)
     return [_describe_kind(*kind, total, items[kind]) for kind, total in totals.most_common()]
 
 
-def _measure_artifacts(store: Store, keys: Iterable[str]) -> Counter[str]:
+def _measure_artifacts(versions: Iterable[Artifact]) -> Counter[str]:
     """The bytes of each artifact. A file that several of its versions have counts once."""
-    versions = [key for key in keys if PurePosixPath(key).match("artifacts/*/versions/*.json")]
     files = defaultdict[str, dict[str, int]](dict)
-    for key, content in read_all(store, versions).items():
-        with suppress(ValueError, TypeError, KeyError, AttributeError):  # `lmray artifacts` reports a corrupt one
-            listed = json.loads(content)["files"].values()
-            files[key.split("/")[1]] |= {file["sha256"]: int(file["bytes"]) for file in listed}
+    for version in versions:
+        files[version.name] |= {file["sha256"]: file["bytes"] for file in version.files.values()}
     return Counter({name: sum(own.values()) for name, own in files.items()})
 
 

@@ -14,9 +14,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmray.artifacts.artifact import BucketFolder
-from lmray.errors import LmrayError
+from lmray.errors import ArtifactError, LmrayError
 from lmray.job import SweepJob
 from lmray.logs import get_logger
+from lmray.removal.reader import StoreReader
+from lmray.removal.references import References, refuse_if_referenced
 from lmray.runs.checkpoints import REJECTED_PREFIX, clean_up
 from lmray.runs.storage import make_run_storage, open_run_storage
 from lmray.storage.file_store import FileStore
@@ -132,6 +134,8 @@ class WeightRemover:
         self._job = job
         self._folder = open_run_storage(job).folder
         self._store = open_store(job.storage)
+        self._reader = StoreReader(self._store)
+        self._warnings = set[str]()
         self._trials = TrialStore(job)
         self._applied: dict[str, Kept] = {}
 
@@ -147,6 +151,7 @@ class WeightRemover:
         runs = [replace(run, state="unfinished") if run.id in running else run for run in runs]
         untimed = [trial.id for trial in trials if self._is_untimed(trial)]
         plan = plan_retention(self._job, runs, untimed=untimed, is_over=is_over)
+        references = References(self._reader, ignored=[self._job.name])
 
         for run in runs:
             kept = plan[run.id]
@@ -154,7 +159,12 @@ class WeightRemover:
                 self._applied.pop(run.id, None)  # it may write new weights
             elif run.id not in self._exempt and self._applied.get(run.id) != kept:
                 try:
-                    self._remove(run, kept)
+                    self._remove(run, kept, references)
+                except ArtifactError as error:
+                    if str(error) not in self._warnings:
+                        logger.warning(f"trial {run.id} keeps its weights: {error}")
+                    self._warnings.add(str(error))
+                    continue
                 except (OSError, LmrayError) as error:
                     logger.warning(f"could not remove the spare weights of trial {run.id}: {error}")
                     return
@@ -166,6 +176,7 @@ class WeightRemover:
         folder = self._folder / "trials" / name
         self._applied.pop(name, None)
         if not read_trial(folder).is_open or (folder / REMOVED_FILE).is_file():
+            self._check_unneeded(self._trials.get_place(name), References(self._reader, ignored=[self._job.name]))
             self._store.remove(f"{self._trials.get_place(name)}/")
             shutil.rmtree(folder, ignore_errors=True)
 
@@ -176,7 +187,12 @@ class WeightRemover:
         is_timed = (self._folder / "trials" / trial.id / TIMED_METRICS_FILE).is_file()
         return not is_timed and make_timing_job(self._job, trial) is not None
 
-    def _remove(self, run: Trial, kept: Kept) -> None:
+    def _check_unneeded(self, folder: str, references: References) -> None:
+        """Raises ArtifactError if anything outside the sweep needs `folder`, or if a damaged record might."""
+        if files := self._store.list(folder):
+            refuse_if_referenced(f"{self._store.location}/{folder}", references.list_for_folder(folder, files))
+
+    def _remove(self, run: Trial, kept: Kept, references: References) -> None:
         place = self._trials.get_place(run.id)
         folder = self._folder / "trials" / run.id
         clean_up(folder)  # what a killed removal left
@@ -188,13 +204,23 @@ class WeightRemover:
         result = _get_result_folder(run)
         if result is not None and result.name in models and kept == "result":
             models.remove(result.name)
-        elif result is not None and result.name in models:
-            self._store.put(f"{place}/{REMOVED_FILE}", b"{}")
-            write_json(folder / REMOVED_FILE, {})
 
-        # Checkpoints go first, since a training that finds one expects the other folders. Without its manifest, a
-        # folder that a bucket has removed in part counts as incomplete.
-        for name in (*checkpoints, *models):
+        # Checkpoints go first, since a training that finds one expects the other folders. They serve only their own
+        # training, so a sweep of adapters never has to read the rest of the store.
+        self._remove_folders(run, checkpoints)
+        for name in sorted(models, key=lambda name: result is not None and name == result.name):
+            if name in MODEL_FOLDERS:
+                self._check_unneeded(f"{place}/{name}", references)
+            if result is not None and name == result.name:
+                self._store.put(f"{place}/{REMOVED_FILE}", b"{}")
+                write_json(folder / REMOVED_FILE, {})
+            self._remove_folders(run, [name])
+
+    def _remove_folders(self, run: Trial, names: Sequence[str]) -> None:
+        place = self._trials.get_place(run.id)
+        folder = self._folder / "trials" / run.id
+        for name in names:
+            # Without its manifest, a folder that a bucket has removed in part counts as incomplete.
             if not self._trials.get_storage(run.id).is_shared:
                 self._store.remove(f"{place}/{name}/{MANIFEST}")
             self._store.remove(f"{place}/{name}/")

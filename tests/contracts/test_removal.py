@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts import gc as removals
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.gc import plan_removal, remove
 from lmray.artifacts.gc_guard import KEY, TTL_S, removal_lock, wait_until_idle
 from lmray.errors import ArtifactError, CapacityError
+from lmray.removal import artifacts as removals
+from lmray.removal.artifacts import plan_removal, remove
 from lmray.storage.store import open_store
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}

@@ -14,11 +14,11 @@ import httpx
 import pytest
 
 from lmray.artifacts.artifact import GGUF_FILE, Artifacts
-from lmray.artifacts.gc import plan_removal
 from lmray.errors import ArtifactError
 from lmray.job import ServeJob
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.source import find_model
+from lmray.removal.artifacts import plan_removal
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, RollingUpdater
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.fleet.stages import StageFollower, record_last_served

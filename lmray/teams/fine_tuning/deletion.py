@@ -7,10 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.gc import Removal, plan_removal, remove
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, CapacityError
+from lmray.logs import get_logger
 from lmray.protocol.failures import HttpError, error_body
+from lmray.removal.artifacts import Removal, plan_removal, remove
+from lmray.removal.reader import StoreReader
+from lmray.removal.runs import check_runs_unneeded
 from lmray.runs.listing import RUNS_FOLDER, is_running, parse_file
 from lmray.storage.store import Store
 from lmray.teams.batch_record import BatchRecord
@@ -20,6 +23,7 @@ from lmray.teams.records import Records
 from lmray.teams.service import Teams, make_in_use_error
 
 CONFLICT_CODE = "model_in_use"
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -75,8 +79,12 @@ def _plan_deletion(teams: Teams, team: str, registry: Artifacts, version: Artifa
     # Ended work keeps its run, and no longer needs the version. A job that was cancelled and repeated has its run key.
     ignored_runs = {record.run_name for record in (*users, *siblings) if record.is_settled}
     try:
-        return Deletion(plan_removal(registry, [version.ref, *orphans], ignored_runs=ignored_runs), doomed)
+        removal = plan_removal(registry, [version.ref, *orphans], ignored_runs=ignored_runs)
+        reader = removal.reader or StoreReader(store)
+        check_runs_unneeded(reader, [job.run_name for job in doomed], ignored=ignored_runs)
+        return Deletion(removal, doomed)
     except ArtifactError as error:
+        logger.warning("`%s` is not deleted: %s", name, error)  # for the administrator; it may name others' work
         for job in siblings:
             if not job.is_settled:  # it may be about to register the same version
                 raise make_in_use_error(job, f"`{name}`", code=CONFLICT_CODE, param="model") from error

@@ -94,6 +94,15 @@ def test_weights_are_removed_from_a_bucket(make, bucket):
     check_only_the_front_keeps_a_model(make(space=SPACE, max_concurrent_trials=1, storage=bucket))
 
 
+def test_a_trial_keeps_the_model_that_an_adapter_was_trained_on(make, tmp_path):
+    job = make(space=SPACE, scheduler="none", max_concurrent_trials=1)
+    write_json(tmp_path / "on-top" / "adapter_config.json", {})
+    base = {"source": str(open_run_storage(job).folder / "trials/001/model")}
+    Artifacts(open_store(job.storage)).register("on-top", tmp_path / "on-top", base=base)
+    best = FullModels(job).run().details["best"]
+    assert list_weights(job) == ["001/model", f"{best}/model"]
+
+
 def test_all_finished_trials_keep_one_copy_if_asked(make):
     job = make(space=SPACE, scheduler="none", search={"keep_weights": "all"})
     FullModels(job).run()

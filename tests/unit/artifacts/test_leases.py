@@ -6,12 +6,11 @@ import time
 
 import pytest
 
-from lmray.artifacts import gc
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.gc import plan_removal, remove
 from lmray.artifacts.leases import RENEW_S, TTL_S, LeaseHolder, list_served_versions, release_endpoint
 from lmray.cli import main
 from lmray.errors import ArtifactError
+from lmray.removal.artifacts import plan_removal, remove
 from lmray.storage.store import open_store
 
 
@@ -60,13 +59,14 @@ def test_lease_of_a_killed_process_lapses_unless_its_endpoint_is_stopped_first(r
     assert list_served_versions(registry.store) == {refs[0]: ["chat-2"]}
 
 
-def test_version_that_is_deployed_during_its_removal_stays_whole(registry, refs, monkeypatch):
-    def plan_then_deploy(*arguments, **options):
-        removal = plan_removal(*arguments, **options)
+def test_version_that_is_deployed_during_its_removal_stays_whole(registry, refs):
+    def deploy_then_remove(*keys):
+        patch.undo()
         LeaseHolder(registry.store, "chat", "driver").hold(refs[:1])
-        return removal
+        registry.store.remove(*keys)
 
-    monkeypatch.setattr(gc, "plan_removal", plan_then_deploy)
+    patch = pytest.MonkeyPatch()
+    patch.setattr(registry.store, "remove", deploy_then_remove)
     with pytest.raises(ArtifactError, match="is retained"):
         remove(registry, plan_removal(registry, refs[:1]))
     registry.verify(registry.find(refs[0]))
