@@ -10,9 +10,10 @@ import os
 import signal
 import traceback
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from multiprocessing import get_context
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from typing import Any
 
 import torch
@@ -29,6 +30,9 @@ from tests.support.pictures import disable_plots
 _PROCESSES = get_context("forkserver")
 # DeepSpeed imports MLflow, which is most of the time that a new rank needs to import DeepSpeed.
 _PROCESSES.set_forkserver_preload(["lmray.train.program", "lmray.train.group", "mlflow"])
+TIMEOUT_S = 400.0
+GRACE_S = 60.0
+"""How long the other ranks may take once a rank has failed as its test expects."""
 
 
 class RankDiedError(Exception):
@@ -47,12 +51,14 @@ class _Rank:
     def submit(self, placement: tuple[int, int, int], function: Callable[..., Any], args: tuple[Any, ...]) -> None:
         self._pipe.send((placement, function, args))
 
-    def outcome(self, timeout_s: float) -> Any:
-        if not self._pipe.poll(timeout_s):
-            raise TimeoutError(f"a rank did not finish within {timeout_s:.0f} s")
+    def fileno(self) -> int:
+        """Readable once the function has ended."""
+        return self._pipe.fileno()
+
+    def receive_outcome(self) -> Any:
         try:
             return self._pipe.recv()
-        except EOFError:
+        except (EOFError, ConnectionResetError):
             self._process.join()
             return RankDiedError(f"exit code {self._process.exitcode}")
 
@@ -66,30 +72,57 @@ _IDLE: dict[str, list[_Rank]] = defaultdict(list)
 """Idle processes, by pool name."""
 
 
-def collect_outcomes(
-    count: int, function: Callable[..., Any], *args: Any, timeout_s: float = 400.0, pool: str = ""
-) -> list[Any]:
-    """The result or exception of `function(rank, *args)` in each of `count` processes, set up for a process group.
+def run_ranks(count: int, function: Callable[..., Any], *args: Any, pool: str = "") -> list[Any]:
+    """The result of `function(rank, *args)` in each of `count` processes, set up for a process group.
 
-    `function` must be importable. If a rank hangs, kills all of them and raises TimeoutError. Calls with the same
-    non-empty `pool` reuse the processes, so they must leave them in a compatible state.
+    `function` must be importable. As soon as a rank fails, kills all ranks and raises its exception. Calls with the
+    same non-empty `pool` reuse the processes, so they must leave them in a compatible state.
     """
+    results = [None] * count
+    with closing(_stream_outcomes(count, function, args, pool=pool)) as outcomes:
+        for rank, outcome in outcomes:
+            if isinstance(outcome, Exception):
+                raise outcome
+            results[rank] = outcome
+    return results
+
+
+def collect_outcomes(count: int, function: Callable[..., Any], *args: Any, grace_s: float = GRACE_S) -> list[Any]:
+    """Like `run_ranks`, for a test that expects failures: the result or the exception of each rank."""
+    outcomes = dict(_stream_outcomes(count, function, args, grace_s=grace_s))
+    return [outcomes[rank] for rank in range(count)]
+
+
+def _stream_outcomes(
+    count: int, function: Callable[..., Any], args: tuple[Any, ...], *, pool: str = "", grace_s: float = GRACE_S
+) -> Iterator[tuple[int, Any]]:
+    """Yields each rank with its result or exception, in the order in which they end. Raises TimeoutError on a hang."""
     port = free_port()
-    is_reusable = False
     idle = _IDLE[pool]
-    ranks = [idle.pop(0) if idle else _Rank() for _ in range(count)]
+    processes = [idle.pop(0) if idle else _Rank() for _ in range(count)]
+    running = {process: rank for rank, process in enumerate(processes)}
+    failure = None
+    is_reusable = False
     try:
-        for rank, process in enumerate(ranks):
+        for process, rank in running.items():
             process.submit((rank, count, port), function, args)
-        results = [process.outcome(timeout_s) for process in ranks]
-        is_reusable = pool != "" and not any(isinstance(result, Exception) for result in results)
+
+        while running:
+            timeout_s = TIMEOUT_S if failure is None else grace_s
+            ended = wait(list(running), timeout_s)
+            if not ended:
+                raise TimeoutError(f"ranks {[*running.values()]} did not finish within {timeout_s:.0f} s") from failure
+            outcome = ended[0].receive_outcome()
+            if failure is None and isinstance(outcome, Exception):
+                failure = outcome
+            yield running.pop(ended[0]), outcome
+        is_reusable = pool != "" and failure is None
     finally:
         if is_reusable:
-            idle[:0] = ranks
+            idle[:0] = processes
         else:
-            for process in ranks:
+            for process in processes:
                 process.kill()
-    return results
 
 
 def _serve(pipe: Connection) -> None:
@@ -113,15 +146,6 @@ def _serve(pipe: Connection) -> None:
             traceback.print_exc()
             pipe.send(error)
             return  # exiting unblocks the ranks that wait for this one
-
-
-def run_ranks(count: int, function: Callable[..., Any], *args: Any, pool: str = "") -> list[Any]:
-    """Like `collect_outcomes`, but raises the first exception."""
-    results = collect_outcomes(count, function, *args, pool=pool)
-    for result in results:
-        if isinstance(result, Exception):
-            raise result
-    return results
 
 
 def train_ranks(job: TrainJob, *, stop_at: int | None = None, workers: int | None = None) -> Result:
