@@ -33,6 +33,7 @@ from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
 from tests.groups import GROUPS, QUICK_PATHS, find_group, is_integration
 from tests.support.base_model import base_model_folder
+from tests.support.forks import fork_server, forks, module_forks  # noqa: F401  fixtures
 from tests.support.pictures import disable_plots
 
 gc.set_threshold(50_000)  # imports create millions of objects, and little garbage

@@ -24,6 +24,7 @@ from lmray.config import dump
 from lmray.testing.jobs import tiny_job
 from tests.homes import make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
+from tests.support.forks import ADDRESS_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -60,12 +61,13 @@ class Shell:
         )
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """Starts `lmray ARGUMENTS` in its own session, which is killed after the test."""
+        """Starts `lmray ARGUMENTS` in its own session, which is killed after the test. Nothing in it is forked, since
+        tests send it signals and look for its processes."""
         command = [sys.executable, "-m", "lmray", *arguments]
         process = subprocess.Popen(
             command,
             cwd=self.folder,
-            env=self.env,
+            env=self.env | {ADDRESS_VARIABLE: ""},
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,

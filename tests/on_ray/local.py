@@ -11,6 +11,7 @@ import pytest
 import ray
 
 from tests.homes import make_home
+from tests.support.forks import make_fork_variables
 
 OBJECT_STORE_BYTES = 100 * 2**20
 BESIDE_OTHER_TESTS = {"RAY_worker_niceness": "5"}
@@ -42,14 +43,17 @@ def local_ray(root: Path) -> Iterator[None]:
         patch.delenv("RAY_ADDRESS", raising=False)
         for name, value in settings.items():
             patch.setenv(name, value)
-        ray.init(
-            address="local",
-            num_cpus=4,
-            include_dashboard=False,
-            object_store_memory=OBJECT_STORE_BYTES,
-            log_to_driver=False,
-            logging_level="ERROR",
-        )
+        with pytest.MonkeyPatch.context() as only_for_ray:
+            for name, value in make_fork_variables().items():
+                only_for_ray.setenv(name, value)
+            ray.init(
+                address="local",
+                num_cpus=4,
+                include_dashboard=False,
+                object_store_memory=OBJECT_STORE_BYTES,
+                log_to_driver=False,
+                logging_level="ERROR",
+            )
         try:
             yield
         finally:

@@ -65,6 +65,7 @@ def test_store_that_is_a_file_fails_before_ray_starts(make, tmp_path, monkeypatc
         sweep(make(storage=str(tmp_path / "file")))
 
 
+@pytest.mark.usefixtures("forks")
 def test_tune_reuses_workers_retries_dead_one_and_returns_result_grid(ray_cluster, make, folder, tmp_path):
     def learn(job, ctx, *, until, machines):
         """Fake training. One trial's process is killed at its second rung; another trial runs out of memory."""
