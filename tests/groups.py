@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-QUICK_PATHS = ("architecture/", "contracts/", "numerics/", "plugins/", "unit/", "e2e/test_workflow.py")
+QUICK_PATHS = ("architecture/", "contracts/", "numerics/", "plugins/", "unit/", "e2e/test_short_run.py")
 """Tests anywhere else start Ray or ranks."""
 EXPENSIVE_FIXTURES = {"shell", "bucket_server", "bucket", "path of a bucket", "browser", "wheel", "everything"}
 """They start other programs."""

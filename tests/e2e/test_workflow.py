@@ -84,7 +84,6 @@ def intrusions(shell, tmp_path):
         yield lambda: log.read_text().splitlines()
 
 
-@pytest.mark.quick
 @pytest.mark.timeout(1200)
 def test_train_register_serve_query(shell, train_file, tmp_path, intrusions):
     checked = shell.lmray_here("check", "train.yaml", "--json")
