@@ -19,6 +19,7 @@ from lmray.evaluate.judge_report import SUMMARY, describe_target
 from lmray.job import EvaluateArgs
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.redaction import redact_urls
 from lmray.storage.files import write_json
 from lmray.tasks._judge.plan import hash_judge, name_judge
 from lmray.tasks._judge.prompts import JudgeItem
@@ -105,5 +106,5 @@ def _summarize(judgments: Sequence[Judgment]) -> dict[str, Any]:
             sorted(Counter(verdict for item in judgments for verdict in item.verdicts if verdict).items())
         ),
         "consistent": [item.is_consistent for item in judgments].count(True),
-        "unparsed": [[item.where, item.describe_failure()] for item in judgments if item.score is None],
+        "unparsed": [[redact_urls(item.where), item.describe_failure()] for item in judgments if item.score is None],
     }

@@ -8,6 +8,7 @@ from pathlib import Path
 from lmray.config import Document, decode, dump
 from lmray.evaluate.confidence import TaskScores
 from lmray.job import EvaluateArgs
+from lmray.redaction import redact_urls
 from lmray.runs.archive import RESTART_HINT
 from lmray.storage.files import read_json, write_json
 from lmray.tasks.base import ScoredExample
@@ -18,7 +19,7 @@ SCORES_FILE = "scores.json"
 def save_scores(folder: Path, scores: TaskScores) -> None:
     """Writes each task, with its data-dependent settings, and its scored examples."""
     examples = [[asdict(example) for example in scored] for _, scored in scores]
-    write_json(folder / SCORES_FILE, {"tasks": [dump(task) for task, _ in scores], "examples": examples})
+    write_json(folder / SCORES_FILE, {"tasks": [redact_urls(dump(task)) for task, _ in scores], "examples": examples})
 
 
 def read_scores(folder: Path) -> TaskScores:
