@@ -198,9 +198,10 @@ def sweep(
         on_cluster = CLIENT.get() is not None
 
         def estimate_seconds(job: TrainJob) -> float:
-            """Two trials on a CPU share its cores."""
+            """Two trials on a CPU share its cores. They are ranked by validation, and generate no completions."""
             report = check_train(job, cluster=on_cluster, examples=0, trial=True)
-            seconds = report.value["preflight"]["total_seconds"][1]
+            estimates = report.value["preflight"]
+            seconds = estimates["total_seconds"][1] - estimates["generation_seconds"][1]
             return seconds if job.resources.num_gpus else 2 * seconds
 
         if not isinstance(job := load(file), TrainJob):

@@ -17,6 +17,7 @@ from lmray.storage.store import check_run_writable
 from lmray.units import human_bytes, human_seconds
 
 if TYPE_CHECKING:
+    from lmray.evaluate.program import PreparedEvaluation
     from lmray.job import (
         BatchJob,
         EvaluateJob,
@@ -104,7 +105,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         check_searcher(job)
     check_run_writable(job)
     values = find_largest_trial(job)
-    largest_job = with_values(get_train_job(job), values)
+    largest_job = _drop_unused_generation(with_values(get_train_job(job), values), job, values)
     largest = check_train(largest_job, cluster=cluster, examples=examples, trial=True)
     trials = job.num_trials
     concurrent = min(job.max_concurrent_trials, job.num_trials)
@@ -156,6 +157,19 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     return CheckReport({"sweep": head, **largest.value}, lines + largest.lines, largest.examples)
 
 
+def _drop_unused_generation(job: TrainJob, sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
+    """`job` without the completions that its trial does not generate, because no metric of the sweep needs them."""
+    from lmray.sweep.trial_jobs import make_trial_job
+
+    if all(task.needs != "answers" for task in job.evaluate.tasks):
+        return job
+    in_trial = make_trial_job(sweep, values, "largest").evaluate
+    names = {task.name for task in in_trial.tasks}
+    tasks = tuple(task for task in job.evaluate.tasks if task.needs != "answers" or task.name in names)
+    evaluate = job.evaluate.model_copy(update={"tasks": tasks, "base": in_trial.base})
+    return job.model_copy(update={"evaluate": evaluate})
+
+
 def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckReport:
     """Each site's work per round, and the resource that limits it."""
     from lmray.data.sampling import sample_large_data
@@ -201,10 +215,10 @@ def _describe_stopping(job: SweepJob) -> str:
 
 
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckReport:
-    """The targets, the held-out data and the memory for generation."""
+    """The targets, the held-out data and the memory and time for generation."""
     from lmray.data.examples import read_examples
     from lmray.data.retrieval import read_retrieval_examples
-    from lmray.evaluate.program import prepare_evaluation
+    from lmray.evaluate.program import find_length_warning, prepare_evaluation
     from lmray.models.pooling.spec import require_pooling_task
 
     prepared = prepare_evaluation(job)
@@ -243,7 +257,29 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
         "answered": num_generated,
         "model": {"source": job.model.source, "digest": prepared.model.digest},
     }
-    return CheckReport(value | memory, head + lines)
+    time = _time_evaluation(job, prepared, cluster=cluster)
+    lines += time.lines
+    if warning := find_length_warning(job, prepared):
+        memory["warnings"].append(warning)
+        lines.append(f"warning    {warning}")
+    return CheckReport(value | memory | time.value, head + lines)
+
+
+def _time_evaluation(job: EvaluateJob, prepared: PreparedEvaluation, *, cluster: bool) -> CheckReport:
+    """The time of a job that generates completions. Empty for a server of its own, whose hardware is unknown."""
+    from lmray.train.planning.evaluation_time import estimate_evaluation_seconds
+    from lmray.train.planning.preflight import describe_time, list_untimed
+
+    is_remote = job.engine is not None and not job.engine.loads_job_model
+    if is_remote or all(task.needs != "answers" for task in job.evaluate.tasks):
+        return CheckReport({}, [])
+
+    on_gpu = job.resources.num_gpus > 0
+    machines = find_machines(on_gpu=on_gpu, cluster=cluster, speed_in=job.model.dtype, resources=job.resources)
+    seconds = estimate_evaluation_seconds(job, prepared, machines)
+    if seconds is None:
+        return CheckReport({}, [])
+    return CheckReport({"total_seconds": seconds}, [describe_time(seconds, list_untimed(job.evaluate))])
 
 
 def _plan_judges(job: EvaluateJob, available: int | None, *, cluster: bool) -> list[str]:

@@ -42,6 +42,7 @@ from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.engine import EngineRunner, check_engine_length
 from lmray.evaluate.episodes import EpisodeTarget, check_episode_task, find_episode_task
 from lmray.evaluate.evaluator import (
+    LOSSES,
     EvalData,
     TargetResult,
     check_tasks,
@@ -51,6 +52,7 @@ from lmray.evaluate.evaluator import (
 )
 from lmray.evaluate.judge_report import SUMMARY, read_judge_summary
 from lmray.evaluate.judging import judge_targets
+from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
 from lmray.evaluate.retention import check_retention, tokenize_retention
@@ -78,6 +80,7 @@ from lmray.models.pooling.spec import check_no_prompts, read_pooling_spec, requi
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import check_positions, get_max_positions
 from lmray.models.vision.processor import ImageProcessor
+from lmray.redaction import redact_urls
 from lmray.resources.hardware import limit_onednn_cache
 from lmray.storage.files import folder_digests, write_atomic, write_json
 from lmray.tasks._judge.plan import check_judge, find_judges, plan_judge
@@ -166,6 +169,18 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared
+
+
+def measure_target_lengths(job: EvaluateJob, prepared: PreparedEvaluation, num_fewshot: int) -> Lengths | None:
+    """The lengths of a target's prompts and references; None if no task scores completions."""
+    shots = select_shortest(prepared.few_shot_pool, num_fewshot) if num_fewshot else ()
+    return measure_lengths(prepared.tokenizer, prepared.held_out.examples, job.evaluate, shots)
+
+
+def find_length_warning(job: EvaluateJob, prepared: PreparedEvaluation) -> str | None:
+    """The warning if `evaluate.max_new_tokens` is far beyond the longest reference."""
+    lengths = measure_target_lengths(job, prepared, max(target.num_fewshot for target in job.targets))
+    return find_limit_warning(job.evaluate, lengths, flag="--max-new-tokens")
 
 
 def _check_few_shot(job: EvaluateJob) -> None:
@@ -303,6 +318,8 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     artifact_versions = resolve_versions(job)
     if prepared is None or artifact_versions:  # a stage may have moved since preparation
         prepared = prepare_evaluation(pin_versions(job, artifact_versions))
+    if warning := find_length_warning(job, prepared):
+        logger.warning(warning)
     if (ctx.folder / RESULT).is_file():
         clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
     for old in (ctx.folder / RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
@@ -329,7 +346,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details)
     completions = {label: target.completions for label, target in results.items()}
     write_comparison(ctx.folder / "comparison.html", name=job.name, result=result, completions=completions)
-    write_json(ctx.folder / RESULT, result.to_json() | {"job": dump(job)})
+    write_json(ctx.folder / RESULT, result.to_json() | {"job": redact_urls(dump(job))})
     clear_result_cache(ctx.folder)
     return result
 
@@ -379,10 +396,15 @@ def _evaluate_on_model(
     shared += [hash_examples(prepared.held_out.examples), hash_examples(prepared.few_shot_pool)]
     shared += make_processor_key(prepared.tokenizer)
     results = {}
+    losses_by_adapter: dict[str | None, list[tuple[float, int]]] = {}
     select = _select_on_model if job.engine is None else _select_on_engine
     with closing(select(job, prepared, resolved, adapters, ctx)) as selected:
         for target, adapter, evaluate_target in zip(targets, adapters, selected, strict=True):
             cache_key = [shared, dump(target), adapter and folder_digests(adapter.folder)]
+            cache = ResultCache(result_cache_path(ctx.folder, target.label), cache_key)
+            # The loss takes no few-shot examples, so targets that differ only in those have the same.
+            if target.adapter in losses_by_adapter:
+                cache.values[LOSSES] = losses_by_adapter[target.adapter]
             results[target.label] = evaluate_target(
                 prepared.tokenizer,
                 prepared.held_out,
@@ -391,8 +413,10 @@ def _evaluate_on_model(
                 device=ctx.device,
                 threads=ctx.threads,
                 progress=with_label(target.label, ctx.report_progress),
-                cache=ResultCache(result_cache_path(ctx.folder, target.label), cache_key),
+                cache=cache,
             )
+            if LOSSES in cache.values:
+                losses_by_adapter[target.adapter] = cache.values[LOSSES]
     return results
 
 

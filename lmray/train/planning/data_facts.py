@@ -26,6 +26,7 @@ from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.job import TrainJob
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.rewards._grader import Grader
+from lmray.train.planning.generation import GenerationWork
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.units import human_count
 
@@ -71,6 +72,8 @@ class DataFacts(TypedDict):
     """Sequences per epoch."""
     joined: ConcatMode | None
     prefix_sharing: NotRequired[dict[str, Any]]
+    generation: NotRequired[list[GenerationWork]]
+    """The work of the completions after training: the tuned model's, then the base model's if it is evaluated."""
     stop: dict[str, Any]
     """The EOS token that ends the most examples."""
     num_choices: NotRequired[int]
@@ -137,6 +140,11 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
 def count_sequences(prepared: PreparedTraining) -> int:
     """Sequences per epoch; an estimate if the data is a sample."""
     return round(len(prepared.sequences) * _find_scale(prepared, prepared.train.examples))
+
+
+def count_held_out(prepared: PreparedTraining) -> int:
+    """Validation rows, with those that are too long for the loss; an estimate if the data is a sample."""
+    return round(len(prepared.examples.eval) * _find_scale(prepared, prepared.eval.examples))
 
 
 def _weigh_examples(prepared: PreparedTraining, table: TokenTable) -> np.ndarray:

@@ -39,7 +39,12 @@ def estimate_flops(
     step = count_step_flops(shape, tokens=tokens, supervised=supervised, seq_length=row_tokens)
     validation = count_forward_flops(shape, tokens=data["eval_tokens"])
     passes = 1 + max(0, steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
-    passes += 2 * bool(job.evaluate.tasks and job.evaluate.base)  # the base model, and the tuned model per example
+    if any(task.needs == "loss" for task in job.evaluate.tasks):
+        passes += job.evaluate.base
+        # The tuned model's loss is that of the last validation, unless the result has other weights.
+        passes += bool(job.train.load_best_model_at_end or job.method.prunes or job.quantize)
+    if any(task.needs in ("choices", "decisions", "pooling") for task in job.evaluate.tasks):
+        passes += 1 + job.evaluate.base
     total = job.method.estimate_step_cost(steps) * step + passes * validation
     if teacher is not None and (config := job.method.teacher_config):
         teacher_step = _count_teacher_flops(teacher, tokens=tokens, supervised=supervised, seq_length=row_tokens)
@@ -105,3 +110,9 @@ def estimate_seconds(
     """Shortest, likely and longest duration."""
     low, likely, high = efficiency
     return tuple(flops / (flops_per_s * share) for share in (high, likely, low))  # type: ignore[return-value]
+
+
+def add_seconds(*estimates: tuple[float, float, float]) -> tuple[float, float, float]:
+    """The shortest, likely and longest duration of phases that follow each other."""
+    low, likely, high = map(sum, zip(*estimates, strict=True))
+    return low, likely, high

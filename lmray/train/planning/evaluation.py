@@ -1,8 +1,10 @@
-"""Where the evaluation after training runs: on the shards, on one device, or on an engine of its own."""
+"""The evaluation after training: what it generates, and whether it runs on the shards, one device or an engine."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
 from lmray.data.tokenization.decisions import get_input
 from lmray.engines._native.slot_core import check_layer_types
@@ -11,6 +13,7 @@ from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.decisions import DecisionTarget, check_decisions_fit
 from lmray.evaluate.engine import check_engine_length
+from lmray.evaluate.lengths import find_limit_warning, measure_lengths
 from lmray.job import TrainJob
 from lmray.models.loading.load import load_empty_model
 from lmray.models.rope import get_max_positions
@@ -19,6 +22,8 @@ from lmray.resources.hardware import Machine, get_worker_memory
 from lmray.sharding.base import Sharding
 from lmray.tasks.base import Task
 from lmray.tasks.retention import Retention
+from lmray.train.planning.data_facts import count_held_out
+from lmray.train.planning.generation import GenerationWork, count_generation_work
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.units import human_bytes
 
@@ -50,6 +55,27 @@ def list_unsharded_tasks(job: TrainJob, loading: str) -> list[Task]:
         return on_shards and needs_forward_only(task)
 
     return [task for task in job.evaluate.tasks if not runs_elsewhere(task)]
+
+
+def plan_generation(
+    job: TrainJob, prepared: PreparedTraining, shape: ModelShape, dtype: str
+) -> tuple[list[GenerationWork], str | None]:
+    """The work of each target's completions, and a warning if their limit is needlessly high."""
+    args = job.evaluate
+    lengths = measure_lengths(prepared.tokenizer, prepared.examples.eval, args)
+    if lengths is None:
+        return [], None
+    if job.method.rollout_config:  # an online method does not teach the references, and may reward long answers
+        lengths = replace(lengths, may_reason=True)
+
+    count_work = partial(
+        count_generation_work, shape, lengths, args, num_held_out=count_held_out(prepared), dtype=dtype
+    )
+    works = [count_work(knows_format=True)]
+    if args.base:
+        works.append(count_work(knows_format=False))
+    longest_trained = int(prepared.train.examples.supervised.max())
+    return works, find_limit_warning(args, lengths, longest_trained=longest_trained)
 
 
 def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> None:

@@ -38,7 +38,7 @@ from lmray.train.planning.data_facts import (
 from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import count_step_flops, estimate_flops
 from lmray.train.planning.episodes import check_episodes
-from lmray.train.planning.evaluation import check_decisions, check_evaluation_engine
+from lmray.train.planning.evaluation import check_decisions, check_evaluation_engine, plan_generation
 from lmray.train.planning.identity import compute_identity, resume_defaults, resume_recovery
 from lmray.train.planning.job_memory import add_evaluation_memory
 from lmray.train.planning.judges import plan_judges
@@ -448,6 +448,12 @@ def _assemble_plan(
         job, planner, placement.sharding, data, dtype_reason=reasons["dtype"], rows_per_step=rows_per_step
     )
     warnings += tuple(find_schedule_warnings(job, schedule))
+
+    generation, limit_warning = plan_generation(job, prepared, shape, dtype)
+    if generation:
+        data["generation"] = generation
+    if limit_warning and previous is None:  # the limit is in the run key, so a resumed run cannot change it
+        warnings += (f"{limit_warning}, with `--restart` if the run has begun",)
 
     model = _describe_model(job, prepared, shape, dtype=dtype, data=data)
     model |= {"disk_bytes": disk, "host_bytes": placement.host_memory}

@@ -9,7 +9,7 @@ from typing import Any
 
 from lmray.data.images.reader import TakesImages
 from lmray.errors import CapacityError, ConfigError, LmrayError, Problem
-from lmray.job import Resources, TrainJob
+from lmray.job import EvaluateArgs, Resources, TrainJob
 from lmray.models.loading.source import find_job_model
 from lmray.resources.capacity import (
     check_worker_capacity,
@@ -19,7 +19,15 @@ from lmray.resources.capacity import (
 )
 from lmray.resources.hardware import Machine, get_worker_memory
 from lmray.train.planning.disk import check_planned_disk
-from lmray.train.planning.duration import EFFICIENCY, FORMULA, VECTOR_EFFICIENCY, Efficiency, estimate_seconds
+from lmray.train.planning.duration import (
+    EFFICIENCY,
+    FORMULA,
+    VECTOR_EFFICIENCY,
+    Efficiency,
+    add_seconds,
+    estimate_seconds,
+)
+from lmray.train.planning.generation import estimate_generation_seconds
 from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
 from lmray.train.planning.placement import get_host_memory
 from lmray.train.planning.plan import TrainPlan
@@ -50,6 +58,10 @@ class Preflight:
     """The cost of each of `total_seconds`, in the currency of `resources.price_per_worker_hour`."""
     warnings: tuple[str, ...]
     efficiency: Efficiency = EFFICIENCY
+    generation_seconds: tuple[float, float, float] = (0.0, 0.0, 0.0)
+    """The part of each of `total_seconds` in which the evaluation after training generates completions."""
+    untimed: tuple[str, ...] = ()
+    """The job's work that `total_seconds` leaves out."""
 
     def to_json(self) -> dict[str, Any]:
         fields = {name: value for name, value in asdict(self).items() if name not in ("plan", "warnings")}
@@ -59,18 +71,20 @@ class Preflight:
 
     def lines(self) -> list[str]:
         """Text lines in addition to those of the plan."""
-        low, likely, high = self.total_seconds
         available = human_bytes(self.worker_memory_bytes) if self.worker_memory_bytes else "an unknown amount"
         lines = [f"resources  {self.resources}", f"machines   {', '.join(map(str, self.machines))}"]
         if self.max_micro_batch is not None:
             fits = f"at most {self.max_micro_batch} sequences per micro-batch"
             lines.append(f"fits       {fits} in {USABLE_FRACTION:.0%} of {available} per worker")
+        lines.append(describe_time(self.total_seconds, self.untimed))
+        num_completions = sum(work["completions"] for work in self.plan.data.get("generation", ()))
+        if num_completions:
+            generating = human_seconds(self.generation_seconds[1])
+            lines.append(
+                f"           about {generating} of it to generate {num_completions} completions after training"
+            )
         lines.append(
-            f"time       about {human_seconds(likely)} of steps and validation, likely between {human_seconds(low)} "
-            f"and {human_seconds(high)}; generation is not included"
-        )
-        lines.append(
-            f"           {self.plan.flops['total']:.2e} FLOPs ({FORMULA}) at "
+            f"           steps and validation: {self.plan.flops['total']:.2e} FLOPs ({FORMULA}) at "
             f"{self.efficiency[0]:.0%} to {self.efficiency[2]:.0%} of the {self.flops_per_s / 1e9:.0f} GFLOP/s "
             "measured here"
         )
@@ -108,10 +122,23 @@ def preflight(
         _check_host_memory(job, plan, machines)
     if disk:
         check_planned_disk(job, plan, machines)
-    speed = workers * flops_per_s * (1.0 if on_gpu else _get_core_fraction(resources, machines, workers))
-    uses_amx = plan.dtype == "bfloat16" and any(machine.cpu_bfloat16 == "AMX" for machine in machines)
-    efficiency = EFFICIENCY if on_gpu or uses_amx else VECTOR_EFFICIENCY
-    total = estimate_seconds(plan.flops["total"], speed, efficiency)
+
+    worker_speed = flops_per_s * get_speed_fraction(resources, machines, workers)
+    speed = workers * worker_speed
+    efficiency = choose_efficiency(plan.dtype, machines, on_gpu=on_gpu)
+    # Rank 0 generates alone. Its engine can take the GPUs of the workers on its node, but no others.
+    generation = estimate_generation_seconds(
+        plan.data.get("generation", ()),
+        job.evaluate.engine,
+        flops_per_s=worker_speed,
+        efficiency=efficiency,
+        num_gpus=min(workers * resources.num_gpus, max(machine.gpus for machine in machines)),
+    )
+    total = add_seconds(estimate_seconds(plan.flops["total"], speed, efficiency), generation)
+    untimed = list_untimed(job.evaluate)
+    if job.method.rollout_config:
+        untimed.append("rollouts")
+
     price = resources.price_per_worker_hour
     return Preflight(
         plan=plan,
@@ -125,11 +152,33 @@ def preflight(
         cost=None if price is None else tuple(compute_cost(resources, duration, workers=workers) for duration in total),  # type: ignore[arg-type]
         warnings=tuple(warnings),
         efficiency=efficiency,
+        generation_seconds=generation,
+        untimed=tuple(untimed),
     )
 
 
-def _get_core_fraction(resources: Resources, machines: Sequence[Machine], workers: int) -> float:
-    """The fraction of a machine's cores that one worker uses; throughput was measured on all of them."""
+def list_untimed(args: EvaluateArgs) -> list[str]:
+    """The work of an evaluation whose time cannot be told from the job's model and data."""
+    tasks = [task for task in args.tasks if task.is_deferred or task.needs in ("episodes", "own_loss", "model")]
+    return ["loading", *(f"`{task.name}`" for task in tasks)]
+
+
+def describe_time(seconds: tuple[float, float, float], untimed: Sequence[str]) -> str:
+    """The plan's line for a shortest, likely and longest duration."""
+    low, likely, high = map(human_seconds, seconds)
+    line = f"time       about {likely}, likely between {low} and {high}"
+    return f"{line}; not included: {', '.join(untimed)}" if untimed else line
+
+
+def choose_efficiency(dtype: str, machines: Sequence[Machine], *, on_gpu: bool) -> Efficiency:
+    uses_amx = dtype == "bfloat16" and any(machine.cpu_bfloat16 == "AMX" for machine in machines)
+    return EFFICIENCY if on_gpu or uses_amx else VECTOR_EFFICIENCY
+
+
+def get_speed_fraction(resources: Resources, machines: Sequence[Machine], workers: int) -> float:
+    """One worker's fraction of the throughput that was measured, on one GPU or on all cores of a machine."""
+    if resources.num_gpus:
+        return 1.0
     cores = resources.cpus_per_worker or choose_cpus_per_worker(machines, workers=workers, gpus=0)
     return min(1.0, cores / min(machine.cpus for machine in machines if machine.cpus))
 

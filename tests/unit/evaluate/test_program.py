@@ -179,3 +179,19 @@ def test_duplicate_labels_are_rejected(job):
 def test_prequantized_weights_are_rejected(job, quantised_model):
     with pytest.raises(ConfigError, match=r"gptq"):
         prepare_evaluation(job(model={"source": str(quantised_model), "dtype": "float32"}, targets=[{"label": "base"}]))
+
+
+def test_targets_with_the_same_weights_compute_their_loss_once(job, tmp_path, monkeypatch):
+    calls = []
+    example_losses = measuring.example_losses
+
+    def count_call(*arguments, **options):
+        calls.append(1)
+        return example_losses(*arguments, **options)
+
+    monkeypatch.setattr(measuring, "example_losses", count_call)
+    tuned = {"label": "tuned", "adapter": job().targets[1].adapter}
+    targets = [{"label": "base"}, tuned, {"label": "shots", "num_fewshot": 2}]
+    scores = run(job(targets=targets, evaluate={"tasks": ["loss"]}), tmp_path).details["targets"]
+    assert len(calls) == 2
+    assert scores["shots"] == scores["base"] != scores["tuned"]
