@@ -29,9 +29,10 @@ class TextSimilarity(Grader):
     ] = "fuzzy_match"
     """`fuzzy_match`: the share of matching characters. `bleu`, `gleu`: per sentence. `rouge_*`: the F-measure."""
 
-    def compare(self, text: str, reference: str) -> float:
-        from rouge_score.rouge_scorer import RougeScorer
+    def check(self, *, storage: str | None) -> None:
+        self.compare("text", "text")  # a missing library fails the plan, not the first rollout
 
+    def compare(self, text: str, reference: str) -> float:
         if self.evaluation_metric == "fuzzy_match":
             return SequenceMatcher(None, text, reference, autojunk=False).ratio()
         if self.evaluation_metric == "bleu":
@@ -41,6 +42,9 @@ class TextSimilarity(Grader):
             ours = _count_ngrams(text)
             theirs = _count_ngrams(reference)
             return (ours & theirs).total() / max(ours.total(), theirs.total(), 1)
+
+        from rouge_score.rouge_scorer import RougeScorer
+
         name = "rouge" + self.evaluation_metric[-1].upper()
         scorer = RougeScorer([name], tokenizer=SimpleNamespace(tokenize=split_words))
         return float(scorer.score(reference, text)[name].fmeasure)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
@@ -21,6 +22,9 @@ class SacrebleuTask(Task):
     @abstractmethod
     def corpus_metric(self) -> Metric:
         raise NotImplementedError
+
+    def check(self) -> None:
+        import_module("sacrebleu")  # a missing library fails the plan, not the end of the run
 
     def statistics(self, example: Example, completion: str) -> tuple[float, ...]:
         # Every sacrebleu metric implements this for its own bootstrap: n-grams are counted once for all resamples.

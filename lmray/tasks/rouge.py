@@ -35,6 +35,9 @@ class Rouge(Task):
     needs = "answers"
     metrics = ("rouge1", "rouge2", "rougeL")
 
+    def check(self) -> None:
+        _make_scorer()  # a missing library fails the plan, not the end of the run
+
     def score(self, example: Example, completion: str) -> dict[str, float]:
         scores = _make_scorer().score(example.completion, completion)
         return {name: scores[name].fmeasure for name in self.metrics}

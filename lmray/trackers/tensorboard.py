@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
+from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,6 +17,9 @@ class Tensorboard(Tracker):
 
     logdir: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Log directory, with a subfolder `GROUP/NAME` or `NAME` for each run. Default: `tensorboard` in the run folder."""
+
+    def check(self) -> None:
+        import_module("tensorboardX")  # a missing library fails the plan, before a run is left untracked
 
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> TrackerSession:
         shared = Path(self.logdir or "", self.group or "", run.name).expanduser()
