@@ -14,6 +14,7 @@ from lmray.config.plugins import allow_loaded_plugins
 from lmray.config.reader import parse_value
 from lmray.config.tree import STORED_KEYS, Document, Path_, get_value, set_value
 from lmray.errors import ConfigError, Problem, did_you_mean
+from lmray.redaction import redact_urls
 
 T = TypeVar("T", bound=Config)
 BOUNDS = {
@@ -118,7 +119,7 @@ def _describe_bounds(parts: Sequence[Any]) -> list[str]:
 
 
 def _format_value(value: Any) -> str:
-    text = repr(value)
+    text = redact_urls(repr(value))  # before the cut, after which a URL is not recognized
     return f"{text if len(text) <= 60 else text[:57] + '...'} ({type(value).__name__})"
 
 
