@@ -1,4 +1,4 @@
-"""What an import costs, and where one may stand inside a function. Cost is counted in modules: clocks differ."""
+"""What an import costs, and which libraries a process does without. Cost is counted in modules: clocks differ."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_import_lmray_costs_next_to_nothing():
     assert len(found) < 50, sorted(found)
 
 
-@pytest.mark.parametrize("module", [name for layer in read_layers()[-3:] for name in layer])
+@pytest.mark.parametrize("module", [name for layer in read_layers()[-4:] for name in layer])
 def test_the_lowest_layers_import_nothing_heavy(module):
     found = modules_after(f"import lmray.{module}")
     assert sorted(found & HEAVY) == []
@@ -52,6 +52,53 @@ def test_the_lowest_layers_import_nothing_heavy(module):
 
 def test_the_types_of_jobs_import_nothing_heavy():
     assert sorted(modules_after("import lmray.job") & HEAVY) == []
+
+
+def run_light_jobs(*steps: str) -> None:
+    done = python("import runpy; runpy.run_module('tests.architecture.light_jobs', run_name='__main__')", *steps)
+    assert done.returncode == 0, f"{done.stderr}\nhint: see Imports in CONTRIBUTING.md"
+
+
+def test_no_component_and_no_config_imports_a_heavy_library():
+    run_light_jobs("read")
+
+
+@pytest.mark.integration
+def test_showing_and_submitting_a_job_imports_no_heavy_library():
+    run_light_jobs("show", "submit")
+
+
+@pytest.mark.slow
+def test_no_value_of_a_field_imports_a_heavy_library():
+    run_light_jobs("vary_components", "vary_sections")
+
+
+def test_the_rule_sees_a_heavy_import_whose_error_is_caught():
+    done = python(
+        "import contextlib, sys\n"
+        "from tests.architecture.light_jobs import exit_at_heavy_import\n"
+        "sys.addaudithook(exit_at_heavy_import)\n"
+        "with contextlib.suppress(BaseException): import lmray.ops.transfer"
+    )
+    assert done.returncode == 1
+    assert "transfer.py" in done.stderr and "imports torch" in done.stderr
+
+
+@pytest.mark.integration
+def test_a_library_that_scores_or_tracks_is_missed_by_the_check_before_the_run():
+    done = python("""
+import sys, pytest
+sys.modules.update(rouge_score=None, sacrebleu=None, tensorboardX=None)
+from lmray.components import REWARDS, TASKS, TRACKERS
+
+for component in (TASKS.load("bleu"), TASKS.load("chrf"), TASKS.load("rouge"), TRACKERS.load("tensorboard")):
+    with pytest.raises(ModuleNotFoundError):
+        component().check()
+for metric in ("bleu", "rouge_l"):
+    with pytest.raises(ModuleNotFoundError):
+        REWARDS.load("text_similarity")(reference="a", evaluation_metric=metric).check(storage=None)
+""")
+    assert done.returncode == 0, done.stderr
 
 
 def test_modules_of_the_supervisor_are_light():
