@@ -47,8 +47,8 @@ def run(
 
     with track_submission(current, restart=restart) as tracker:
         publish_record(current, tracker)
-        keep_job_files(tracker, *arguments[:2])
-        wait_in_queue(current, *arguments[:2], tracker)
+        decoded = keep_job_files(tracker, *arguments[:2])
+        wait_in_queue(current, *arguments[:2], tracker, decoded)
         raise_if_stopping(tracker)
         exit_info = supervise_command(run_job_file, arguments, tracker, as_json=as_json, is_submitted=True)
         raise_if_died(exit_info, tracker, current)

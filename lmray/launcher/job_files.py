@@ -49,7 +49,7 @@ def save_log(store: Store, record: JobRecord, text: str) -> None:
 def save_job(store: Store, record: JobRecord, job: Job) -> None:
     """Keeps `job` with its plug-ins and uploaded inputs beside `record`, in place of an earlier one. A running job
     calls `lmray.launcher.tracker.report_job` instead, which also tells its record."""
-    from lmray.launcher.input_files import collect_job_files  # noqa: PLC0415  # a supervisor does without job types
+    from lmray.launcher.input_files import collect_job_files  # a supervisor does without job types
 
     save_job_files(store, record, collect_job_files(job))
 

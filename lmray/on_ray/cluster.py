@@ -35,7 +35,7 @@ from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.compatibility import check_installed_ray
-from lmray.on_ray.environment import read_user_token, restore_variables
+from lmray.on_ray.environment import joins_existing_cluster, read_user_token, restore_variables
 from lmray.on_ray.gpus import HIDE_GPUS_VARIABLE
 from lmray.on_ray.metrics import export_job_metrics
 from lmray.on_ray.placement import list_live_nodes
@@ -118,11 +118,6 @@ class JobApi:
 
     url: str
     token: str | None = field(repr=False)
-
-
-def joins_existing_cluster() -> bool:
-    """Whether `connect_ray` joins an existing cluster, whose machines may differ from this one."""
-    return ray.is_initialized() or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
 def is_local_ray() -> bool:

@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from lmray.errors import ConfigError
+
+
+def joins_existing_cluster() -> bool:
+    """Whether the jobs of this process run on a Ray that it has joined or will join, whose machines may differ from
+    this one."""
+    is_connected = "ray" in sys.modules and sys.modules["ray"].is_initialized()
+    return is_connected or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
 def read_user_token() -> str | None:

@@ -24,7 +24,8 @@ from lmray.federate.program import read_finished_result, run_federation
 from lmray.job import FederateJob, Site
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.models.precision import with_measured_flops
-from lmray.on_ray.cluster import connect_ray, joins_existing_cluster, read_cluster_resources
+from lmray.on_ray.cluster import connect_ray, read_cluster_resources
+from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.site_actor import SiteActor
@@ -43,7 +44,7 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
     cluster, and the errors of `lmray.federate.program.run_federation`.
     """
     if job.superlink is not None:
-        from lmray.federate.flower.submit import submit  # noqa: PLC0415
+        from lmray.federate.flower.submit import submit
 
         return submit(job, progress=progress)
     storage = open_run_storage(job)

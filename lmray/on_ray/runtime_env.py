@@ -119,7 +119,7 @@ def get_setup_timeout_s(runtime_env: Mapping[str, Any]) -> float:
 
 def load_runtime_env(source: RuntimeEnvSource) -> RuntimeEnv:
     """Validates `source`, and reads the requirements file that it names. Raises ConfigError."""
-    from ray.runtime_env import RuntimeEnv as RayRuntimeEnv  # noqa: PLC0415  # a job's supervisor does without Ray
+    from ray.runtime_env import RuntimeEnv as RayRuntimeEnv  # a job's supervisor does without Ray
 
     if isinstance(source, Mapping):
         where = "runtime_env"

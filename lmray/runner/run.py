@@ -18,7 +18,8 @@ from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import Reporter, report_job, track_unless_supervised
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.logs import get_logger
-from lmray.on_ray.auto_gpus import count_local_gpus, is_on_cluster, resolve_auto_gpus
+from lmray.on_ray.auto_gpus import count_local_gpus, resolve_auto_gpus
+from lmray.on_ray.environment import joins_existing_cluster
 from lmray.runner.kinds import JOB_KINDS, Launcher, open_data_pool
 from lmray.runner.select import load_launcher
 from lmray.runs.archive import archive_runs
@@ -75,7 +76,7 @@ def _download_weights(job: Job, result: Result) -> None:
 
 def _resolve_hardware(job: Job) -> Job:
     """`job` with a number of GPUs. On a cluster, the warning of unused GPUs comes once the job has connected."""
-    on_cluster = is_on_cluster()
+    on_cluster = joins_existing_cluster()
     job = resolve_auto_gpus(job, on_cluster=on_cluster)
     if not on_cluster and not job.request_resources().gpus:
         warn_of_unused_gpus(job, count_local_gpus(), place="this machine")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.state import Described
@@ -32,15 +33,16 @@ class QueueEntry:
     """The job is an endpoint that runs already, so its new driver does not wait."""
 
 
-def join_queue(metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> QueueEntry:
+def join_queue(
+    metadata: Mapping[str, str], config: str, overrides: tuple[str, ...], decoded: Described | None = None
+) -> QueueEntry:
     """Collects what a submission needs to wait in the queue. Raises RemoteError if the cluster has no Jobs API; Ray's
-    own errors pass through."""
+    own errors pass through. `decoded`: as for `read_description`."""
     gcs = private.connect_gcs(os.environ["RAY_ADDRESS"])
-    if (address := private.read_dashboard_address(gcs)) is None:
-        raise RemoteError("the cluster", "has no Jobs API address")
-    job = read_description(metadata, config, overrides)
+    url = find_dashboard_url(gcs)
+    job = read_description(metadata, config, overrides, decoded)
     request = parse_request(job.resources) or ResourceRequest()
-    entry = QueueEntry(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs), job)
+    entry = QueueEntry(request, url, private.get_auth_headers(), read_autoscaler(gcs), job)
     if job.kind != "serve":
         return entry
     from lmray.on_ray.driver_log import NAMESPACE
@@ -49,14 +51,29 @@ def join_queue(metadata: Mapping[str, str], config: str, overrides: tuple[str, .
     return replace(entry, holds_resources=gcs.internal_kv_exists(RECORD_KEY.format(job.name).encode(), NAMESPACE))
 
 
-def read_description(metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> Described:
-    """What the job file `config` is. Only that of a plain `ray job submit` is decoded, since its metadata lacks the
-    request. An invalid file requests nothing: its driver reports the error."""
+def find_dashboard_url(gcs: Any) -> str:
+    """The address of the Jobs API, as seen from this node. Raises RemoteError if the cluster has none."""
+    address = private.read_dashboard_address(gcs)
+    if address is None:
+        raise RemoteError("the cluster", "has no Jobs API address")
+    return f"http://{address}"
+
+
+def read_description(
+    metadata: Mapping[str, str], config: str, overrides: tuple[str, ...], decoded: Described | None = None
+) -> Described:
+    """What the job file `config` is. It is decoded only if the supervisor has not `decoded` it, and the metadata lacks
+    the request, as after a plain `ray job submit`. An invalid file requests nothing: its driver reports the error."""
+    request = parse_request(metadata)
+    if decoded is not None:
+        # The metadata's request is the one that the other jobs see. A resumed job's has the GPUs that it ran on.
+        return decoded if request is None else replace(decoded, resources=request.to_metadata())
+
     from lmray.config import read_document
 
     kind, name = (metadata.get(key, "") for key in ("lmray.kind", "lmray.name"))
     try:
-        if (request := parse_request(metadata)) is not None:
+        if request is not None:
             return describe_job(kind, name, request, read_document(config).tree.get("storage"))
         from lmray.job import load
 

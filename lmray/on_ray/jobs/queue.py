@@ -26,7 +26,7 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.launcher.records import RESUMES_KEY, encode_record
 from lmray.launcher.signals import enable_stop_signals, treat_sigterm_as_interrupt
 from lmray.launcher.spawn import call_in_subprocess
-from lmray.launcher.state import JobRecord, Waiting
+from lmray.launcher.state import Described, JobRecord, Waiting
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.supervisor import OOM_KILL_HINT, ExitInfo
 from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
@@ -144,9 +144,12 @@ def _write_record(path: Path, record: JobRecord) -> None:
     write_atomic(path, encode_record(record))
 
 
-def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], report: Reporter) -> None:
+def wait_in_queue(
+    current: Submission, config: str, overrides: Sequence[str], report: Reporter, decoded: Described | None = None
+) -> None:
     """Blocks until the job in the file `config` may start, then prepares this process for starting its driver. Raises
-    CapacityError if the job can never fit, and KeyboardInterrupt if it is stopped."""
+    CapacityError if the job can never fit, and KeyboardInterrupt if it is stopped. `decoded`: what the job is, if
+    that is known already."""
     check_installed_ray(warn=False)  # the driver warns
     enable_stop_signals()
     mark_started = partial(_mark_started, current)
@@ -156,7 +159,7 @@ def wait_in_queue(current: Submission, config: str, overrides: Sequence[str], re
     with treat_sigterm_as_interrupt():
         try:
             # Joining imports Ray. A subprocess gives that memory back before the wait begins.
-            entry = call_in_subprocess(join_queue, current.metadata, config, tuple(overrides))
+            entry = call_in_subprocess(join_queue, current.metadata, config, tuple(overrides), decoded)
         except Exception as error:  # whatever Ray raises, maybe in another version, is no reason not to run
             logger.warning(f"starting without waiting in the queue: {error}")
         else:

@@ -18,7 +18,7 @@ from lmray.launcher.job_log import is_harmless_variable, redact
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.signals import find_session_starter, watch_sigterm
 from lmray.launcher.spawn import call_in_subprocess
-from lmray.launcher.state import Event, Interrupted, Resolved, StopRequested
+from lmray.launcher.state import Described, Event, Interrupted, Resolved, StopRequested
 from lmray.launcher.tracker import JobTracker, report_job
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import Submission
@@ -72,11 +72,11 @@ def read_submission_time(log: Path | None) -> float:
     return 0.0
 
 
-def keep_job_files(tracker: JobTracker, config: str, overrides: Sequence[str]) -> None:
-    """Has the job in the file `config` stored before it waits in the queue. Raises KeyboardInterrupt if it is stopped
-    meanwhile."""
+def keep_job_files(tracker: JobTracker, config: str, overrides: Sequence[str]) -> Described | None:
+    """Has the job in the file `config` stored before it waits in the queue. Returns what the job is, or None if
+    it could not be decoded. Raises KeyboardInterrupt if it is stopped meanwhile."""
     if Path(config).exists() and not Path(config).is_file():  # a pipe can be read once, by the driver
-        return
+        return None
 
     try:
         # A subprocess gives back the memory of the job's types and plug-ins.
@@ -91,6 +91,7 @@ def keep_job_files(tracker: JobTracker, config: str, overrides: Sequence[str]) -
             event = Resolved(replace(event.job_files, runtime_env=select_runtime_env(runtime_env)))
         tracker.apply(event)
     raise_if_stopping(tracker)
+    return next((event for event in events if isinstance(event, Described)), None)
 
 
 def raise_if_stopping(tracker: JobTracker) -> None:
@@ -101,7 +102,7 @@ def raise_if_stopping(tracker: JobTracker) -> None:
 
 def _resolve_job(config: str, overrides: Sequence[str]) -> list[Event]:
     """The events that describe the job; none if it is invalid, which its driver reports."""
-    from lmray.job import load  # noqa: PLC0415  # only in the subprocess
+    from lmray.job import load  # only in the subprocess
 
     events: list[Event] = []
     with suppress(ConfigError):

@@ -29,15 +29,16 @@ from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.supervisor import STOPPING_MESSAGE
 from lmray.logs import get_logger
 from lmray.metrics.events import read_attempts
-from lmray.on_ray.cluster import connect_ray, joins_existing_cluster
+from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.driver_log import relay_worker_logs
+from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
 from lmray.on_ray.private import ELASTIC_POLICY, PREEMPTION_NOTICES, make_trainer
 from lmray.on_ray.reservation import report_waiting, reserve_workers
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.train.context import RayContext
 from lmray.on_ray.train.out_of_memory import AbortOnOom, restart_on_oom
-from lmray.on_ray.train.rendezvous import RendezvousConfig
+from lmray.on_ray.train.rendezvous import RendezvousConfig, finish_imports
 from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.resources.cuda import select_device
@@ -178,6 +179,7 @@ def _worker(
 ) -> Result | LmrayError:
     """Trains on one rank. Ray Train restarts the group after an error that a worker raises, so an error that would
     only recur is returned instead, and the driver raises it."""
+    finish_imports()
     try:
         is_on_cpu = select_device(job.resources.num_gpus) == "cpu"
         device = "cpu" if is_on_cpu else str(get_device())

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 from typing import Any
@@ -10,6 +11,11 @@ from typing import Any
 import psutil
 import ray.train
 from ray.train.backend import Backend, BackendConfig
+
+IMPORT_GC_THRESHOLD = 100_000
+"""Allocations between two garbage collections while a worker imports torch. At Python's default, collections take a
+tenth of that time."""
+_USUAL_GC_THRESHOLDS = gc.get_threshold()
 
 
 class RendezvousConfig(BackendConfig):
@@ -26,6 +32,17 @@ class _EnvironmentBackend(Backend):
     def on_start(self, worker_group: Any, backend_config: BackendConfig) -> None:
         address, port = worker_group.execute_single(0, _find_address)
         worker_group.execute(_set_environment, address, port)
+        worker_group.execute(_begin_imports)  # a worker's next call unpickles the training function
+
+
+def _begin_imports() -> None:
+    gc.set_threshold(IMPORT_GC_THRESHOLD)
+
+
+def finish_imports() -> None:
+    """In a worker: collects garbage as often as usual again, and never among the objects that its imports made."""
+    gc.freeze()
+    gc.set_threshold(*_USUAL_GC_THRESHOLDS)
 
 
 def _find_address() -> tuple[str, int]:

@@ -17,8 +17,9 @@ from ray import tune
 
 from lmray.context import Result
 from lmray.job import EvaluateJob, Resources, SweepJob
-from lmray.on_ray.cluster import check_resources, connect_ray, joins_existing_cluster
+from lmray.on_ray.cluster import check_resources, connect_ray
 from lmray.on_ray.driver_log import relay_worker_logs
+from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.metrics import SweepGauges
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import read_capacity, report_waiting, reserve

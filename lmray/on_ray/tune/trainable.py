@@ -27,10 +27,11 @@ from lmray.job.space import with_values
 from lmray.launcher.spawn import call_in_logged_subprocess
 from lmray.metrics.events import extract_metrics, read_events
 from lmray.metrics.polling import polling
-from lmray.on_ray.auto_gpus import is_on_cluster, resolve_auto_gpus
+from lmray.on_ray.auto_gpus import resolve_auto_gpus
 from lmray.on_ray.cluster import connect_ray, make_join_variables
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.driver_log import log_to_driver
+from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.placement import to_bundle
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
@@ -197,7 +198,7 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
     if report_steps is not None and report_steps < 1:
         raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
     check_installed_ray(job.kind)
-    job = resolve_auto_gpus(job, on_cluster=is_on_cluster())
+    job = resolve_auto_gpus(job, on_cluster=joins_existing_cluster())
     resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
     fields = {"job": resolved, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}
     # Nothing tells lmray when the user's Tuner has ended, so each machine has one marker, which stays.
@@ -243,7 +244,7 @@ def _run_ray_train(job: TrainJob, place: str, until: int | None, *, driver: str)
 
 
 def _drive_ray_train(job: TrainJob, place: str, until: int | None, runtime_env: dict[str, Any]) -> Result:
-    from lmray.on_ray.train.driver import train  # noqa: PLC0415  single-worker trials skip Ray Train
+    from lmray.on_ray.train.driver import train
 
     storage = open_run_storage(job, place)
     interrupted = list[bool]()
