@@ -8,11 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from peft import PeftModel
 from torch.distributed.tensor import DTensor
 
 from lmray.models.patches import Patches
-from lmray.models.peft_internals import BaseTunerLayer
 from lmray.resources.hardware import Machine, get_local_machine, measure_flops
 
 
@@ -77,6 +75,10 @@ def mixed_precision(model: torch.nn.Module) -> Iterator[None]:
 
 def disable_input_casts(model: torch.nn.Module) -> Patches:
     """The patches that stop the adapter of a 16-bit model from casting its inputs to its weights' dtype."""
+    from peft import PeftModel  # a node's probe imports this module, and does without peft
+
+    from lmray.models.peft_internals import BaseTunerLayer
+
     if not isinstance(model, PeftModel) or get_compute_dtype(model) == torch.float32:
         return Patches({})
     layers = (module for module in model.modules() if isinstance(module, BaseTunerLayer))

@@ -18,22 +18,22 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import Resources
 from lmray.logs import get_logger
-from lmray.models.precision import with_measured_flops
 from lmray.on_ray.cluster import check_resources, read_cluster
 from lmray.on_ray.jobs.queue import check_fits
+from lmray.on_ray.node_probe import inspect_machine, probe_node
 from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
 from lmray.on_ray.reservation import has_nodes, reserve
 from lmray.on_ray.runtime_env import get_setup_timeout_s, read_own_runtime_env
 from lmray.resources.capacity import count_fitting_workers
 from lmray.resources.cuda import format_cuda_install_command
-from lmray.resources.hardware import Machine, get_local_machine
+from lmray.resources.hardware import Machine
 from lmray.scheduling.queue import ResourceRequest, to_request
 
 logger = get_logger(__name__)
 PROBE_TIMEOUT_S = 60.0
 PROBE_ATTEMPTS = 3
-"""A probe starts a process that imports torch, which can take minutes on a busy node."""
+"""A node's first probe imports torch, which can take minutes on a busy node."""
 
 
 def survey_machines(resources: Resources, *, speed_in: str | None = None) -> tuple[Machine, ...]:
@@ -89,14 +89,15 @@ def probe_machines(
 def _probe_nodes(nodes: Sequence[dict], speed_in: str | None, on_gpu: bool) -> list[Machine | None]:
     """Each node's hardware; None for one that does not respond."""
     if len(nodes) == 1 and _is_this_node(nodes[0]) and (not on_gpu or torch.cuda.is_available()):
-        return [_inspect_machine(speed_in, on_gpu)]  # avoids a process that imports torch
+        return [inspect_machine(speed_in, on_gpu)]  # avoids a process that imports torch
     # No GPU is requested, since all may be taken; a cluster may hide the GPUs from such tasks.
     runtime_env = {"env_vars": {KEEP_GPUS_VISIBLE_VARIABLE: "1"}}
     options: Any = {"num_cpus": 0} | ({"runtime_env": runtime_env} if on_gpu else {})
 
     def start_probe(node: dict) -> ray.ObjectRef:
         pin = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-        return _probe.options(**options, scheduling_strategy=pin).remote(speed_in, on_gpu)
+        num_gpus = node["Resources"].get("GPU", 0.0)
+        return _probe.options(**options, scheduling_strategy=pin).remote(speed_in, on_gpu, num_gpus)
 
     machines: list[Machine | None] = [None] * len(nodes)
     running: dict[int, ray.ObjectRef] = {}
@@ -147,9 +148,5 @@ def _check_gpus(machine: Machine, *, on_gpu: bool) -> None:
 
 
 @ray.remote(max_retries=1)
-def _probe(speed_in: str | None, on_gpu: bool) -> Machine:
-    return _inspect_machine(speed_in, on_gpu)
-
-
-def _inspect_machine(speed_in: str | None, on_gpu: bool) -> Machine:
-    return with_measured_flops(get_local_machine(), speed_in, on_gpu=on_gpu) if speed_in else get_local_machine()
+def _probe(speed_in: str | None, on_gpu: bool, num_gpus: float) -> Machine:
+    return probe_node(speed_in, on_gpu, num_gpus)

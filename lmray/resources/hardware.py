@@ -1,4 +1,7 @@
-"""Hardware of a machine (cores, memory, GPUs, matmul throughput), and memory tuning of the current process."""
+"""Hardware of a machine (cores, memory, GPUs, matmul throughput), and memory tuning of the current process.
+
+Imports of torch are local: the probe of a known node does without it.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
-import torch
 
 from lmray.libraries import list_installed
 from lmray.resources.capacity import distribute_workers
-from lmray.torch_internals import detect_cpu_bfloat16
 from lmray.units import human_bytes
 
 CGROUP_MEMORY_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
@@ -75,14 +76,17 @@ def describe_machines(machines: Sequence[Machine]) -> tuple[str, ...]:
 
 def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
     """This machine, limited to the process's CPU affinity and the container's memory."""
+    import torch
+
+    from lmray.torch_internals import detect_cpu_bfloat16
+
     count = torch.cuda.device_count()
     gpus = [torch.cuda.get_device_properties(index) for index in range(count)]
-    memory = min([psutil.virtual_memory().total, *filter(None, map(_read_limit, limits))])
     return Machine(
         platform.node(),
         len(os.sched_getaffinity(0)),
         count,
-        memory,
+        read_total_memory(limits),
         min((gpu.total_memory for gpu in gpus), default=None),
         cpu_bfloat16=detect_cpu_bfloat16(),
         gpu_bfloat16=count > 0 and torch.cuda.is_bf16_supported(including_emulation=False),
@@ -90,6 +94,11 @@ def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
         libraries=list_installed(),
         torch_gpus=torch.backends.cuda.is_built(),
     )
+
+
+def read_total_memory(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> int:
+    """This machine's bytes of memory, or its container's."""
+    return min([psutil.virtual_memory().total, *filter(None, map(_read_limit, limits))])
 
 
 def get_worker_memory(machines: Sequence[Machine], *, workers: int, on_gpu: bool, share: float = 1.0) -> int | None:
@@ -111,6 +120,8 @@ def _read_limit(path: str) -> int | None:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
+    import torch
+
     if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
         return True
     return isinstance(error, RuntimeError) and OOM_MESSAGES.search(str(error)) is not None
@@ -150,6 +161,8 @@ def release_heap() -> None:
 def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size: int | None = None) -> float:
     """FLOP/s of square matmuls in `dtype`, the best within about `seconds`: a processor's clock takes time to rise. A
     GPU gets large ones, several per synchronization, since an H100 finishes a small one faster than it is launched."""
+    import torch
+
     default_size, count = (1024, 1) if device == "cpu" else (4096, 16)
     size = size or default_size
     left, right = (torch.randn(size, size, device=device).to(getattr(torch, dtype)) for _ in range(2))

@@ -10,9 +10,10 @@ import ray
 
 from lmray.cli.preflight import find_machines
 from lmray.errors import CapacityError, RemoteError
-from lmray.on_ray import resources
+from lmray.on_ray import node_probe, resources
 from lmray.on_ray.resources import probe_machines
 from lmray.resources.hardware import get_local_machine
+from tests.architecture.source import python
 
 
 @pytest.mark.parametrize("here", [True, False])
@@ -24,6 +25,45 @@ def test_every_node_reports_its_hardware(ray_cluster, monkeypatch, here):
     assert machine.memory_bytes > 10**8 and machine.flops_per_s["float32"] > 1e6
     assert machine.libraries == get_local_machine().libraries
     assert find_machines(on_gpu=False, cluster=True) == (replace(machine, flops_per_s={}),)
+
+
+def test_node_is_inspected_again_only_if_its_description_may_have_changed(ray_cluster, monkeypatch):
+    inspected = []
+
+    def inspect(speed_in, on_gpu):
+        inspected.append(speed_in)
+        return replace(get_local_machine(), gpus=0, flops_per_s={speed_in: 1.0} if speed_in else {})
+
+    def count_inspections(speed_in=None, on_gpu=False, num_gpus=0) -> int:
+        inspected.clear()
+        assert node_probe.probe_node(speed_in, on_gpu, num_gpus) == node_probe.probe_node(speed_in, on_gpu, num_gpus)
+        return len(inspected)
+
+    monkeypatch.setattr(node_probe, "inspect_machine", inspect)
+    monkeypatch.setattr(node_probe, "NAMESPACE", b"of this test")
+    assert count_inspections() == 1
+    assert count_inspections("float32") == 2
+    assert node_probe.probe_node(None, False, 0).flops_per_s == {}
+    assert count_inspections(on_gpu=True, num_gpus=8) == 2, "PyTorch did not find the node's GPUs"
+
+    changes = {
+        "lmray.__version__": "another",
+        "sys.executable": "/another/python",
+        "lmray.on_ray.node_probe._identify_torch": lambda: ("reinstalled", 0),
+        "lmray.on_ray.node_probe.list_installed": lambda: ("flash_attn",),
+        "lmray.on_ray.node_probe.read_total_memory": lambda: 1,
+        "ray.runtime_context.RuntimeContext.get_node_id": lambda context: "another",
+        "ray.runtime_context.RuntimeContext.runtime_env": {"image_uri": "another"},
+    }
+    for name, value in changes.items():
+        monkeypatch.setattr(name, value)
+        assert count_inspections() == 1, name
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
+    assert count_inspections() == 1
+
+
+def test_probe_of_a_known_node_needs_no_torch():
+    assert python("import sys, lmray.on_ray.node_probe; sys.exit('torch' in sys.modules)").returncode == 0
 
 
 def test_unresponsive_node_is_named(ray_cluster, monkeypatch):
@@ -48,7 +88,9 @@ def test_probe_that_is_slow_or_fails_gets_another_attempt(monkeypatch):
     monkeypatch.setattr(resources, "_probe", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=start)))
     monkeypatch.setattr(resources, "_get_probe_result", [None, "machine"].__getitem__)
     monkeypatch.setattr(ray, "wait", wait)
-    assert resources._probe_nodes([{"NodeID": "1" * 56, "NodeManagerAddress": "busy"}], None, False) == ["machine"]
+    assert resources._probe_nodes(
+        [{"NodeID": "1" * 56, "NodeManagerAddress": "busy", "Resources": {}}], None, False
+    ) == ["machine"]
     assert waits == [[0], [0], [1]], "a slow probe is awaited again, a failed one repeated"
 
 
