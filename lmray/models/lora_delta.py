@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,16 +12,11 @@ from safetensors.torch import load, save
 from torch.nn.functional import linear, pad
 
 from lmray.errors import ArtifactError
-from lmray.models.peft_internals import get_pattern_key
+from lmray.models.lora_format import CONFIG, FACTOR, PREFIX, WEIGHTS, get_scale
 from lmray.models.tensors import save_tensors
 from lmray.ops.low_rank_mean import LowRank
 from lmray.storage.files import write_json
 
-CONFIG = "adapter_config.json"
-WEIGHTS = "adapter_model.safetensors"
-PREFIX = "base_model.model."
-"""PEFT's prefix of adapted layer names."""
-FACTOR = re.compile(re.escape(PREFIX) + r"(?P<layer>.+)\.lora_(?P<side>[AB])\.weight")
 LoraDeltas = Mapping[str, LowRank]
 
 
@@ -43,15 +37,9 @@ def parse_factors(tensors: Mapping[str, torch.Tensor], where: str) -> dict[str, 
 def scale_factors(factors: LoraDeltas, config: Mapping[str, Any]) -> dict[str, LowRank]:
     """The deltas of `factors` in float32, with the scales from PEFT's `config`."""
     return {
-        layer: LowRank(delta.b_Or.float() * _get_scale(layer, delta.rank, config), delta.a_rI.float())
+        layer: LowRank(delta.b_Or.float() * get_scale(layer, delta.rank, config), delta.a_rI.float())
         for layer, delta in factors.items()
     }
-
-
-def _get_scale(layer: str, rank: int, config: Mapping[str, Any]) -> float:
-    alpha_pattern = config.get("alpha_pattern") or {}
-    alpha = alpha_pattern.get(get_pattern_key(list(alpha_pattern), layer), config["lora_alpha"])
-    return alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)
 
 
 def write_deltas(folder: Path, deltas: LoraDeltas, config: Mapping[str, Any]) -> None:

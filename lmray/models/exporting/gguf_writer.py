@@ -4,8 +4,6 @@ Keys and tensor names follow the GGUF specification, via the `gguf` package. The
 key rows in the original Llama's order, where RoPE pairs adjacent dimensions; `transformers` pairs the two halves of a
 head. Mistral is also written as `llama`. If its head count does not divide its hidden size, as after pruning,
 `transformers` needs an explicit config to read the file back, since it assumes a Llama.
-
-Shapes: H heads, P RoPE pairs of a head.
 """
 
 from __future__ import annotations
@@ -29,6 +27,8 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.architectures import get_architecture, list_model_types
+from lmray.models.exporting.gguf_layout import interleave_rope_rows as interleave_rope_rows
+from lmray.models.exporting.gguf_layout import make_name_map, reorder_rows
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program, quantize_file
 from lmray.models.loading.lazy_model import LazyModel, load_lazy_model, split_rows
 from lmray.models.loading.load import load_tokenizer
@@ -257,26 +257,6 @@ def _rename_tensors(lazy: LazyModel) -> Iterator[tuple[str, torch.Tensor]]:
                 f"weights `{name}`", f"have no name in GGUF's `{get_architecture(config.model_type).gguf}`"
             )
         yield gguf_name, lazy.make_weight(tensor, partial(read, name, tensor))
-
-
-def make_name_map(config: Any) -> gguf.TensorNameMap:
-    """The map from the module names of a model of `config` to GGUF's."""
-    architecture = get_architecture(config.model_type).gguf
-    (arch,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture]
-    return gguf.get_tensor_name_map(arch, config.num_hidden_layers)
-
-
-def reorder_rows(tensor: torch.Tensor, module: str, config: Any) -> torch.Tensor:
-    """`tensor`, whose rows are the outputs of `module`, in GGUF's order."""
-    heads = {"q_proj": config.num_attention_heads, "k_proj": config.num_key_value_heads}.get(module.rpartition(".")[2])
-    is_interleaved = get_architecture(config.model_type).gguf == "llama"
-    return interleave_rope_rows(tensor, heads) if heads and is_interleaved else tensor
-
-
-def interleave_rope_rows(tensor: torch.Tensor, heads: int) -> torch.Tensor:
-    """Reorders each head's rows from the half-split RoPE layout to the interleaved one."""
-    paired_HDP = tensor.unflatten(0, (heads, 2, -1)).transpose(1, 2)
-    return paired_HDP.reshape(tensor.shape)
 
 
 def _compute_rope_divisors(model: Any) -> torch.Tensor:

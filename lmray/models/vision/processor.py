@@ -26,6 +26,14 @@ from lmray.storage.files import sha256_json, write_json
 PROCESSOR_FILE = "processor_config.json"
 IMAGE_PROCESSOR_FILE = "preprocessor_config.json"
 PROCESSOR_FILES = (PROCESSOR_FILE, IMAGE_PROCESSOR_FILE, "video_preprocessor_config.json")
+NUMPY_PROCESSORS = {
+    ("Gemma3Processor", "Gemma3ImageProcessorPil"),
+    ("Gemma4Processor", "Gemma4ImageProcessorPil"),
+    ("Idefics3Processor", "Idefics3ImageProcessorPil"),
+    ("LlavaProcessor", "CLIPImageProcessorPil"),
+    ("Qwen3VLProcessor", "Qwen2VLImageProcessorPil"),
+}
+"""The processors, each with its part for images, that a test has seen to give the same tokens without torch."""
 _ATTRIBUTE = "lmray_image_processor"
 _LOCK = Lock()
 """A processor's tokenizer must not be called from two threads at once."""
@@ -58,6 +66,12 @@ class ImageProcessor:
         """Ids of the special tokens that images expand to."""
         return _find_token_ids(self)
 
+    @property
+    def needs_torch(self) -> bool:
+        """Whether a process that expands images has to import torch. Raises ArtifactError."""
+        processor = _load(self)
+        return (type(processor).__name__, type(processor.image_processor).__name__) not in NUMPY_PROCESSORS
+
     def expand(self, text: str, images: Sequence[Image]) -> str:
         """Rendered `text` with each placeholder replaced by its image's tokens. Raises DataError if counts differ."""
         first, *rest = text.split(self.placeholder)
@@ -83,7 +97,7 @@ class ImageProcessor:
                     images=[[pixels]],
                     add_special_tokens=False,
                     return_text_replacement_offsets=True,
-                    return_tensors="pt",
+                    return_tensors="pt" if transformers.is_torch_available() else "np",
                 )
                 return dict(processed)
         except ValueError as error:

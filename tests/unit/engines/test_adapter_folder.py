@@ -12,7 +12,14 @@ from safetensors.torch import load_file, save_file
 
 from lmray.engines._native.adapters import PeftAdapterBank
 from lmray.errors import ArtifactError
-from lmray.models.loading.adapter_folder import CONFIG, MAX_RANK, WEIGHTS, read_adapter_folder
+from lmray.models.loading.adapter_folder import (
+    CONFIG,
+    MAX_RANK,
+    WEIGHTS,
+    check_adapter_folder,
+    describe_base,
+    read_adapter_folder,
+)
 
 Q_PROJ = "base_model.model.model.layers.0.self_attn.q_proj.lora_{}.weight"
 
@@ -35,7 +42,19 @@ def set_tensors(folder: Path, **changes: torch.Tensor | None) -> None:
 def refused(folder: Path, model) -> str:
     with pytest.raises(ArtifactError) as caught:
         read_adapter_folder(folder, model)
+    with pytest.raises(ArtifactError) as without_torch:
+        check_adapter_folder(folder, describe_base(model))
+    assert str(without_torch.value) == str(caught.value)
     return str(caught.value)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16, torch.float64])
+def test_weights_that_are_read_without_torch_are_the_same(folder, model, dtype):
+    tensors = {name: tensor.to(dtype) for name, tensor in load_file(folder / WEIGHTS).items()}
+    set_tensors(folder, **tensors)
+    found = check_adapter_folder(folder, describe_base(model)).read_weights()
+    expected = {name: tensor.float().tolist() for name, tensor in tensors.items()}
+    assert {name: values.tolist() for name, values in found} == expected
 
 
 def test_valid_folder_is_read(folder, model):
