@@ -12,16 +12,17 @@ import PIL.Image
 
 from lmray.engines.base import Request
 from lmray.errors import ConfigError, DataError, LmrayError
-from lmray.models.kinds import get_image_inputs, get_model_kind, unwrap_peft
 from lmray.models.vision.processor import ImageProcessor
 
 _HINT = "encode the prompt with `encode_prompt`, and pass all its images in their order"
 
 
 class ImageTokens:
-    """The image tokens of one model, which may have no weights, or take only text."""
+    """The image tokens of one model, which may have no weights, or take only text. Unpickled without torch."""
 
     def __init__(self, model: Any):
+        from lmray.models.kinds import get_image_inputs, get_model_kind
+
         has_tower = get_model_kind(model.config).takes_images
         self.token_id: int | None = getattr(model.config, "image_token_id", None) if has_tower else None
         inputs = get_image_inputs(model) if self.token_id is not None else None
@@ -52,6 +53,8 @@ class ImageTokens:
 
 def supports_images(model: Any) -> bool:
     """Whether the forward pass of `model` takes `images`."""
+    from lmray.models.kinds import get_image_inputs, unwrap_peft
+
     if ImageTokens(model).processor is not None and (inputs := get_image_inputs(model)) is not None:
         with suppress(ConfigError):
             inputs.check(unwrap_peft(model).base_model)

@@ -315,6 +315,17 @@ class Engine(Protocol):
 DEFAULT_MAX_LENGTH = 2048
 
 
+class EngineLaunch(Protocol):
+    """An engine in another process, ready to start. It is unpickled and started without torch."""
+
+    @property
+    def needs_tokenizer(self) -> bool: ...
+
+    def start(self, tokenizer: Any = None) -> Engine:
+        """Blocks until the engine is ready, and raises as `EngineConfig.start`."""
+        ...
+
+
 class EngineConfig(ComponentConfig):
     """Base class of the engine configs."""
 
@@ -431,6 +442,12 @@ class EngineConfig(ComponentConfig):
     ) -> Engine:
         """`start` within `placement`, which matters only to an engine that does not run on the model's device."""
         return self.start(model, stop_token_ids=stop_token_ids, threads=threads, tokenizer=tokenizer)
+
+    def prepare_launch(
+        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int
+    ) -> EngineLaunch:
+        """The part of `start_on` that needs torch. Only the built-in engines without `needs_weights` have it."""
+        raise NotImplementedError
 
     def check_outside_endpoint(self) -> None:
         """Raise ValueError if only an endpoint can use this engine."""

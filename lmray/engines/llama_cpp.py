@@ -15,7 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
-from lmray.engines.base import Engine, EngineConfig, WeightFormat
+from lmray.engines.base import Engine, EngineConfig, EngineLaunch, Placement, WeightFormat
 from lmray.models.spec import ModelSpec
 
 _RESERVED_ARGUMENTS = (
@@ -80,19 +80,24 @@ class LlamaCpp(EngineConfig):
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
         """Also raises CapacityError if llama.cpp is not installed on this node."""
-        from lmray.engines._llama_cpp import launch  # noqa: PLC0415
+        from lmray.engines._llama_cpp import launch
 
         launch.check(self, model, adapters)
 
     def check_model(self, model: Any, adapters: Mapping[str, Path]) -> None:
         """`check` for another node, which is known to have llama.cpp."""
-        from lmray.engines._llama_cpp import launch  # noqa: PLC0415
+        from lmray.engines._llama_cpp import launch
 
         launch.check_model(self, model, adapters)
 
     def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
         """Blocks until the model is converted and the server is ready. Raises as `check`, and RemoteError with the tail
         of the server's log if it does not start."""
-        from lmray.engines._llama_cpp import launch  # noqa: PLC0415
+        return self.prepare_launch(Placement(), model, stop_token_ids=stop_token_ids, threads=threads).start(tokenizer)
 
-        return launch.start(self, model, stop_token_ids=stop_token_ids, threads=threads, tokenizer=tokenizer)
+    def prepare_launch(
+        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int
+    ) -> EngineLaunch:
+        from lmray.engines._llama_cpp import launch
+
+        return launch.prepare(self, model, stop_token_ids=stop_token_ids, threads=threads)

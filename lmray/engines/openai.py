@@ -11,25 +11,18 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
-from lmray.engines._images import ImageTokens
-from lmray.engines._remote.adapters import check_applied
-from lmray.engines._remote.completions import TextCodec, TokenIdCodec, supports_piecewise_tokenization
-from lmray.engines._remote.engine import RemoteEngine, RemoteSettings
-from lmray.engines._remote.server import ServerAddress, ServerClient, fetch_models, read_api_key
-from lmray.engines._vllm.support import Support
-from lmray.engines.base import Capabilities, EngineConfig, check_length
-from lmray.errors import ConfigError, did_you_mean
-from lmray.models.loading.adapter_folder import read_adapter_folder
+from lmray.engines.base import Capabilities, EngineConfig, Placement, check_length
+from lmray.errors import ConfigError
 
-_EXTENDED_SERVERS = ("vllm", "llamacpp", "lmray")
-"""The `owned_by` of the servers that take `top_k` and `min_p`, and have defaults for them that are not neutral."""
+if TYPE_CHECKING:
+    from lmray.engines._remote.engine import RemoteEngine
+    from lmray.engines._remote.start import OpenaiLaunch
 
 
 class Openai(EngineConfig):
@@ -85,45 +78,36 @@ class Openai(EngineConfig):
         return self.tokens == "ids"
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+        from lmray.engines._remote.adapters import check_applied
+        from lmray.models.loading.adapter_folder import check_adapter_folder, describe_base
+
         check_length(model, self.max_length)
+        layout = describe_base(model)
         for folder in adapters.values():
-            adapter = read_adapter_folder(folder, model)
+            adapter = check_adapter_folder(folder, layout)
             if self.adapters is None:
-                check_applied(adapter, model)
+                check_applied(adapter, layout.parts)
 
     def start(
         self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
     ) -> RemoteEngine:
         """Connects to the server. Raises ConfigError if it lacks the model or the tokenizer does not suit
         `tokens: text`, and RemoteError if it does not respond."""
-        url = self.url.rstrip("/").removesuffix("/v1")
-        address = ServerAddress(url, read_api_key(self.api_key_file), self.connect_timeout_s, self.read_timeout_s)
-        if self.model not in (served := fetch_models(address)):
-            hint = did_you_mean(self.model, served)
-            raise ConfigError("engine.model", f"{url} has no `{self.model}`", allowed=", ".join(served), hint=hint)
-        if self.tokens == "text" and (tokenizer is None or not supports_piecewise_tokenization(tokenizer)):
-            problem = "the model's tokenizer changes text that is tokenized piece by piece"
-            raise ConfigError("engine.tokens", problem, allowed="ids")
-        card = served[self.model]
-        base_card = served.get(str(card.get("parent")), card)  # at lmray, a fine-tuned model is owned by its team
-        is_extended = base_card.get("owned_by") in _EXTENDED_SERVERS
-        by_id = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
-        by_text = partial(TextCodec, tokenizer=tokenizer, sends_neutral=is_extended)
-        codec = by_id if self.tokens == "ids" else by_text
-        # This only warns, since the server's release and arguments are not known.
-        check_targets = Support(model.config, None).check_targets if base_card.get("owned_by") == "vllm" else None
-        remote = RemoteSettings(
-            self.name,
-            model,
-            self.model,
-            codec,
-            self.adapters,
-            stop_token_ids=stop_token_ids,
-            check_targets=check_targets,
-        )
-        return RemoteEngine(ServerClient(address), remote, self.capabilities(model))
+        return self.prepare_launch(Placement(), model, stop_token_ids=stop_token_ids, threads=threads).start(tokenizer)
+
+    def prepare_launch(
+        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int
+    ) -> OpenaiLaunch:
+        from lmray.engines._remote.engine import describe_model
+        from lmray.engines._remote.start import OpenaiLaunch
+        from lmray.engines._vllm.support import TargetSupport
+
+        support = TargetSupport(model.config, None)
+        return OpenaiLaunch(self, describe_model(model), support, self.capabilities(model), stop_token_ids)
 
     def capabilities(self, model: Any) -> Capabilities:
+        from lmray.engines._images import ImageTokens
+
         vocab_size = int(model.get_input_embeddings().weight.shape[0])
         sizes = self.max_batch_size, self.max_adapters, self.max_length, vocab_size
         return Capabilities(
@@ -135,6 +119,8 @@ class Openai(EngineConfig):
 
     def fingerprint(self) -> str:
         """Digest of the API key, if its file is also on this machine."""
+        from lmray.engines._remote.server import read_api_key
+
         with suppress(ConfigError):
             return hashlib.sha256((read_api_key(self.api_key_file) or "").encode()).hexdigest()
         return ""

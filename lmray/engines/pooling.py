@@ -23,7 +23,7 @@ class Pooling(EngineConfig):
         return require_pooling_task(folder, source)
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
-        from lmray.models.pooling.pooler import check_sentence_transformers  # noqa: PLC0415
+        from lmray.models.pooling.pooler import check_sentence_transformers
 
         if (task := get_pooling_task(model.config)) is None:
             raise ConfigError("engine.name", "`pooling` generates no text", hint="use `native` or `vllm`")
@@ -31,6 +31,6 @@ class Pooling(EngineConfig):
         check_length(model, self.max_length)
 
     def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
-        from lmray.engines._pooling import PoolingEngine  # noqa: PLC0415
+        from lmray.engines._pooling import PoolingEngine
 
         return PoolingEngine(self, model, tokenizer, threads=threads)

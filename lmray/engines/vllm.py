@@ -24,6 +24,7 @@ from lmray.models.pooling.spec import PoolingTask, find_pooling_task, get_poolin
 
 if TYPE_CHECKING:
     from lmray.engines._remote.process import ServerProcess
+    from lmray.engines._vllm.start import VllmLaunch
 
 _RESERVED_ARGUMENTS = (
     "--model", "--host", "--port", "--uds", "--api-key", "--served-model-name", "--max-num-seqs", "--max-model-len",
@@ -117,13 +118,13 @@ class Vllm(EngineConfig):
             return None
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
-        from lmray.engines._vllm import launch  # noqa: PLC0415
+        from lmray.engines._vllm import launch
 
         launch.check(self, model, adapters, self._find_checked_installation())
 
     def check_targets(self, model: Any, modules: Collection[str]) -> None:
         """Raises ConfigError unless vLLM applies an adapter that is yet to be trained on `modules`."""
-        from lmray.engines._vllm.support import Support  # noqa: PLC0415
+        from lmray.engines._vllm.support import Support
 
         support = Support(model.config, self._find_checked_installation(), self.arguments)
         try:
@@ -139,12 +140,15 @@ class Vllm(EngineConfig):
     def start_on(
         self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
     ) -> Engine:
-        from lmray.engines._vllm import launch  # noqa: PLC0415
+        return self.prepare_launch(placement, model, stop_token_ids=stop_token_ids, threads=threads).start()
 
-        return launch.start(self, model, placement, stop_token_ids=stop_token_ids, threads=threads)
+    def prepare_launch(
+        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int
+    ) -> VllmLaunch:
+        from lmray.engines._vllm import launch
+
+        return launch.prepare(self, model, placement, stop_token_ids=stop_token_ids, threads=threads)
 
     def start_headless(self, placement: Placement, model: Any, *, threads: int) -> ServerProcess:
         """Starts the workers of a node other than the first, which join that one's server."""
-        from lmray.engines._vllm import launch  # noqa: PLC0415
-
-        return launch.start_server(self, model, placement, threads=threads)
+        return self.prepare_launch(placement, model, stop_token_ids=(), threads=threads).start_server()

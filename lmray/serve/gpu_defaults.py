@@ -104,9 +104,9 @@ def _find_own_gpu(job: SingleModelJob, nodes: Sequence[NodeSpec] | None) -> Gpu 
 
 
 def _find_local_gpu() -> Gpu | None:
-    import torch  # noqa: PLC0415
+    import torch
 
-    from lmray.resources.hardware import get_local_machine  # noqa: PLC0415
+    from lmray.resources.hardware import get_local_machine
 
     machine = get_local_machine()
     if not machine.gpu_memory_bytes:

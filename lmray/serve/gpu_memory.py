@@ -40,8 +40,8 @@ _UTILIZATION = "--gpu-memory-utilization"
 def fit_to_gpu(job: SingleModelJob, model: PreTrainedModel, gpu: Gpu | None) -> GpuDefaults | None:
     """The sizes with which the KV cache of `native` fits on `gpu`; None if it fits as it is, and for other engines.
     `model` has no weights. Raises CapacityError if the weights do not fit, or leave no room for a sequence."""
-    from lmray.engines._footprint import count_cache_bytes  # noqa: PLC0415
-    from lmray.engines._native.memory import count_sequences  # noqa: PLC0415
+    from lmray.engines._footprint import count_cache_bytes
+    from lmray.engines._native.memory import count_sequences
 
     engine = job.engine.fit_to(model)
     if gpu is None or not isinstance(engine, Native | Pooling | Vllm):
@@ -104,8 +104,8 @@ def _find_utilization(engine: Vllm, gpu_fraction: float) -> float:
 
 
 def _count_weights_bytes(job: SingleModelJob, model: PreTrainedModel, item_bytes: int) -> int:
-    from lmray.engines._footprint import count_stored_bytes  # noqa: PLC0415
-    from lmray.models.shape import read_shape  # noqa: PLC0415
+    from lmray.engines._footprint import count_stored_bytes
+    from lmray.models.shape import read_shape
 
     folder = Path(str(model.name_or_path))
     if job.model.quantization:

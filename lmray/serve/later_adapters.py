@@ -32,7 +32,7 @@ logger = get_logger(__name__)
 def sample_later_adapters(plan: ServePlan, model: PreTrainedModel, store: Store) -> dict[str, Path]:
     """The folders of the current matches and canaries, by `NAME@VERSION`. A pattern may match thousands, so one stands
     for all that have its config."""
-    from lmray.models.loading.adapter_folder import read_adapter_folder  # noqa: PLC0415
+    from lmray.models.loading.adapter_folder import read_adapter_folder
 
     stored = StoredAdapters(store, plan.adapter_requirements)
     folders = {}
@@ -77,7 +77,7 @@ def _read_config(artifact: Artifact, store: Store) -> str:
 def list_template_targets(job: SingleModelJob, plan: ServePlan, folder: Path) -> dict[str, list[str]]:
     """By method, the modules that fine-tuning jobs adapt in the model in `folder`. Of the methods with the same
     adapter, only the first is listed. Raises ConfigError for an invalid template."""
-    from lmray.models.shape import read_shape  # noqa: PLC0415
+    from lmray.models.shape import read_shape
 
     if job.fine_tuning is None or plan.pooling or not takes_fine_tuned_models(job, plan.model_name):
         return {}

@@ -6,9 +6,10 @@ local node and rejects a mismatch.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.config.endpoint import GenerationConfigUse, HttpLimits
@@ -105,6 +106,8 @@ class ServePlan:
     """The stage that the job's `artifact:NAME@STAGE` named when `source` was pinned."""
     gpu_defaults: GpuDefaults | None = None
     """The values of the engine's fields that the job leaves to the GPU; `resolve_job` puts them into the job."""
+    image_backend: Literal["numpy", "torch"] | None = field(default=None, repr=False)
+    """What the model's image processor needs; None if it has none."""
     # These are not in the repr, from which the replicas' version is computed: replicas do not use them.
     generation_config: GenerationConfigUse = field(default="auto", repr=False)
     model_sampling: SamplingDefaults | None = field(default=None, repr=False)
@@ -144,6 +147,12 @@ class ServePlan:
         """The requirements on a merged adapter, which is not held in the adapter cache."""
         max_bytes = self.cache.max_adapter_bytes
         return replace(self.adapter_requirements, max_adapter_bytes=max_bytes, chat=None, max_lora_rank=None)
+
+
+def should_hide_torch(plans: Sequence[ServePlan]) -> bool:
+    """Whether a gateway of `plans` calls `hide_torch_from_transformers`. A plug-in's filter may run a model."""
+    has_plugins = any(not type(one).__module__.startswith("lmray.") for plan in plans for one in plan.filters)
+    return {plan.image_backend for plan in plans} - {None} == {"numpy"} and not has_plugins
 
 
 def get_artifact_ref(source: str) -> str | None:

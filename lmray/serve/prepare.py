@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
@@ -343,6 +343,7 @@ def _prepare_model(
         quantization=job.model.quantization,
         draft=None if draft is None else PlannedDraft(_pin_source(draft), draft.digest),
         tokenizer_class=get_tokenizer_class_name(tokenizer),
+        image_backend=_find_image_backend(base),
         pooling=pooling,
         stage="" if followed is None else str(followed.at),
         nodes=nodes,
@@ -350,6 +351,16 @@ def _prepare_model(
     )
     plan.resolve_sampling_defaults()  # refuses here what the gateway would refuse
     return _plan_engine(job, plan, model, base, draft)
+
+
+def _find_image_backend(model: ResolvedModel) -> Literal["numpy", "torch"] | None:
+    processor = model.find_image_processor()
+    if processor is None:
+        return None
+    try:
+        return "torch" if processor.needs_torch else "numpy"
+    except ArtifactError:  # the gateway reports it to requests with images; its node may also have more packages
+        return "torch"
 
 
 def _plan_engine(
@@ -534,10 +545,12 @@ def plan_merged_model(served: ServedAdapter, plan: ServePlan) -> ServePlan:
 
 
 def _plan_merged_source(source: str, stage: str, plan: ServePlan) -> ServePlan:
+    from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
+
     model = find_model(source, storage=plan.store)
     overrides: dict[str, Any] = {"served": (), "adapters": {}, "merged": {}, "chat": model.chat}
     overrides["rope_scaling"] = None  # in the weights' config
-    overrides["tokenizer_class"] = None  # it has the adapter's tokenizer
+    overrides["tokenizer_class"] = get_tokenizer_class_name(load_tokenizer(model.folder, chat=False))  # the adapter's
     overrides["gpu_defaults"] = plan.gpu_defaults and plan.gpu_defaults.for_merged
     return replace(plan, source=model.source, revision=None, digest=model.digest, stage=stage, **overrides)
 

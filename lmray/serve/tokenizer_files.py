@@ -10,11 +10,13 @@ from pathlib import Path
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
+from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.chat import DECISION_FILE
 from lmray.models.loading.chat_folder import build_chat_folder
 from lmray.models.loading.source import find_merge_base
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.processor import ImageProcessor, get_image_processor
+from lmray.resources.torch_process import open_torch_process
 from lmray.serve.plan import ServePlan, check_out, get_artifact_ref
 from lmray.storage.files import build_once, sha256_file
 from lmray.storage.store import open_store
@@ -25,6 +27,24 @@ VERSION = "tokenizer-1"
 
 def check_out_tokenizer(plan: ServePlan) -> Path:
     """A local folder with the tokenizer and the image processor of `check_out(plan)`. Raises ArtifactError."""
+    if not _may_need_torch(plan):
+        return _check_out_files(plan)
+    with open_torch_process() as call:
+        return call(_check_out_files, plan.for_engines)
+
+
+def _may_need_torch(plan: ServePlan) -> bool:
+    """Whether the files may have to be made on this node: from a GGUF file, an adapter or other chat settings."""
+    if plan.chat:
+        return True
+    ref = get_artifact_ref(plan.source)
+    if ref is None:
+        return plan.source in BUILTIN_MODELS or plan.source.startswith("pypi:") or plan.source.endswith(".gguf")
+    artifact = Artifacts(open_store(plan.store)).find(ref)
+    return artifact.kind != "model" or artifact.gguf_file is not None
+
+
+def _check_out_files(plan: ServePlan) -> Path:
     ref = get_artifact_ref(plan.source)
     changes_embeddings = bool(plan.chat.tokens) or plan.chat.vocabulary is not None
     if ref is None or changes_embeddings:

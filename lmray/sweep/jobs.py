@@ -16,9 +16,6 @@ from lmray.resources.spec import ONE_WORKER
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.storage import make_run_storage
 from lmray.storage.store import open_store
-from lmray.sweep.comparability import check_comparable
-from lmray.sweep.feasibility import check_feasible
-from lmray.sweep.inputs import InputGuard, check_same_inputs, select_planned
 from lmray.sweep.record import RESULT_FILE, Trial, read_trials
 from lmray.sweep.trial_jobs import apply_values, get_train_job, make_trial_job, produces_any
 from lmray.sweep.trials import TrialStore
@@ -35,6 +32,10 @@ MUTABLE_FIELDS = ("space", "search", "scheduler", "constraints", "pick", "confir
 def check_sweep(sweep: SweepJob, folder: Path) -> None:
     """Raises ConfigError if the job has no held-out data or rejects a point of the search space, if the trials would
     not be comparable, or if `folder` holds a different sweep with the same name, or one of another model or data."""
+    from lmray.sweep.comparability import check_comparable
+    from lmray.sweep.feasibility import check_feasible
+    from lmray.sweep.inputs import InputGuard
+
     if sweep.job.data.eval is None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
     check_space(sweep.job, sweep.space)
@@ -91,6 +92,8 @@ def _asks_the_same(stored: SweepJob, sweep: SweepJob) -> bool:
 
 
 def _check_inputs(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> None:
+    from lmray.sweep.inputs import check_same_inputs, select_planned
+
     for trial in select_planned(sweep, folder, _omit_pruned(sweep, trials)):
         check_same_inputs(sweep, make_trial_job(sweep, trial.values, trial.id), folder / "trials" / trial.id)
 

@@ -9,7 +9,6 @@ from lmray.config.search import SchedulerConfig
 from lmray.errors import LmrayError
 from lmray.job import TrainJob
 from lmray.job.space import value_of, with_values
-from lmray.train.planning.schedule import count_steps
 
 
 def get_next_rung(scheduler: SchedulerConfig, step: int) -> int:
@@ -25,6 +24,8 @@ def is_rung(scheduler: SchedulerConfig, step: int) -> bool:
 
 def count_steps_to_size(job: TrainJob, values: Mapping[str, Any]) -> int:
     """The steps after which the trial with `values` has its final size. Before, its loss is a larger model's."""
+    from lmray.train.planning.schedule import count_steps
+
     if not job.method.prunes and value_of(job, "method.name", values) == job.method.name:
         return 0
     try:

@@ -7,17 +7,18 @@ import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.caching.digests import hash_splits, serialize_content
 from lmray.data.chat.contents import get_digest
-from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.storage.files import sha256_json
-from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import VALIDATION
+
+if TYPE_CHECKING:
+    from lmray.train.planning.prepare import PreparedTraining
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,8 @@ class ValidationDigests:
 
 
 def hash_validation(prepared: PreparedTraining) -> ValidationDigests:
+    from lmray.data.tokenization.cache import hash_tokenizer  # imports torch, unlike a gateway that reads digests
+
     # The loss mask belongs to the tokens: it does not change what a task scores.
     unmasked = (replace(example, assistant_only_loss=True) for example in prepared.examples.eval)
     rows = hash_splits([unmasked])

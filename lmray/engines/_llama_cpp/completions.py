@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from lmray.engines._llama_cpp.model_file import get_character
+from lmray.engines._llama_cpp.vocabulary import get_character
 from lmray.engines._native.grammar import GrammarMatcher
 from lmray.engines._remote.completions import MIN_LOGPROB
 from lmray.engines.base import FinishReason, Request, SamplingParams, TokenEvent, TokenLogprob

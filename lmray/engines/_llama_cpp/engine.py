@@ -24,7 +24,7 @@ from lmray.engines._remote.slots import Slot, SlotScheduler
 from lmray.engines._remote.streaming import Emit, StreamingEngine
 from lmray.engines.base import Capabilities, Request, TokenEvent
 from lmray.errors import LmrayError, RemoteError
-from lmray.models.exporting.gguf_adapter import write_gguf_adapter
+from lmray.models.exporting.gguf_adapter import GgufBase, write_gguf_adapter
 from lmray.storage.files import make_temporary_path, remove_abandoned
 
 EXIT_WAIT_S = 1.0
@@ -49,8 +49,8 @@ class LlamaServer:
 
 @dataclass(frozen=True)
 class LlamaSettings:
-    model: Any
-    """The model without weights, for converting adapters."""
+    model: GgufBase
+    """For converting adapters."""
     gguf_type: str
     stop_token_ids: tuple[int, ...]
     grammars: GrammarBackend | None

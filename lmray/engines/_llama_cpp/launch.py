@@ -1,25 +1,19 @@
-"""Checks a model against the engine `llama_cpp`, and starts its servers."""
+"""Checks a model against the engine `llama_cpp`, and prepares its servers."""
 
 from __future__ import annotations
 
-import os
-import secrets
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from lmray.engines._llama_cpp.engine import LlamaCppEngine, LlamaServer, LlamaSettings
 from lmray.engines._llama_cpp.model_file import build_model_file
-from lmray.engines._native.grammar import GrammarBackend
-from lmray.engines._remote.process import ServerProcess, find_free_port
-from lmray.engines._remote.server import ServerAddress, ServerClient
+from lmray.engines._llama_cpp.start import LlamaLaunch
 from lmray.engines.base import Capabilities, check_length
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.architectures import get_architecture, list_model_types
-from lmray.models.exporting.gguf_adapter import convert_adapter
+from lmray.models.exporting.gguf_adapter import convert_adapter, describe_gguf_base
 from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_rope, find_shape_problem, get_context_length
 from lmray.models.exporting.llama_cpp import QUANTIZE, SERVER, find_program
 
@@ -45,16 +39,23 @@ def check_model(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
         convert_adapter(folder, model)
 
 
-def start(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any) -> LlamaCppEngine:
-    """`EngineConfig.start` for the `LlamaCpp` config `engine`."""
+def prepare(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads: int) -> LlamaLaunch:
+    """`EngineConfig.prepare_launch` for the `LlamaCpp` config `engine`."""
     check(engine, model, {})
     file = build_model_file(Path(model.name_or_path), engine.gguf_type, programs=engine.programs)
     vocab_size = int(model.get_input_embeddings().weight.shape[0])
-    grammars = GrammarBackend.create(tokenizer, vocab_size, stop_token_ids)
-    sizes = engine.max_batch_size, engine.max_adapters, engine.max_length, vocab_size
-    start_server = partial(_start_server, engine, file, threads)
-    settings = LlamaSettings(model, engine.gguf_type, stop_token_ids, grammars, start_server)
-    return LlamaCppEngine(settings, Capabilities(*sizes, supports_structured_output=grammars is not None))
+    return LlamaLaunch(
+        program=_find_program(engine, SERVER),
+        file=file,
+        options=tuple(_list_options(engine, threads)),
+        threads=threads,
+        model=describe_gguf_base(model),
+        gguf_type=engine.gguf_type,
+        stop_token_ids=stop_token_ids,
+        capabilities=Capabilities(engine.max_batch_size, engine.max_adapters, engine.max_length, vocab_size),
+        start_timeout_s=engine.start_timeout_s,
+        read_timeout_s=engine.read_timeout_s,
+    )
 
 
 def _check_convertible(model: Any) -> None:
@@ -77,20 +78,6 @@ def _find_program(engine: Any, name: str) -> str:
     return find_program(name, folder=engine.programs, where="engine.programs")
 
 
-def _start_server(engine: Any, file: Path, threads: int, adapters: tuple[Path, ...]) -> LlamaServer:
-    key = secrets.token_urlsafe(32)
-    port = find_free_port()
-    url = f"http://127.0.0.1:{port}"
-    command = [_find_program(engine, SERVER), "--model", str(file), "--host", "127.0.0.1", "--port", str(port)]
-    if adapters:  # one line of CSV
-        command += ["--lora", ",".join('"' + str(path).replace('"', '""') + '"' for path in adapters)]
-    command += _list_options(engine, threads)
-    process = ServerProcess(command, _make_environment(key, threads), name="engine `llama_cpp`")
-    process.wait_until_healthy(f"{url}/health", engine.start_timeout_s)
-    address = ServerAddress(url, key, read_timeout_s=engine.read_timeout_s, is_subprocess=True, keep_alive=False)
-    return LlamaServer(process, ServerClient(address), adapters)
-
-
 def _list_options(engine: Any, threads: int) -> list[str]:
     """The server's command-line options. Of repeated ones it takes the last, so `engine.arguments` override these."""
     options = ["--threads", str(threads), "--parallel", str(engine.max_batch_size), "--kv-unified"]
@@ -103,10 +90,3 @@ def _list_options(engine: Any, threads: int) -> list[str]:
     if not torch.cuda.device_count():
         options += ["--device", "none", "--fit", "off"]  # Vulkan would find GPUs that Ray gave to others
     return [*options, *engine.arguments]
-
-
-def _make_environment(key: str, threads: int) -> dict[str, str]:
-    """The server's environment, without variables that stand for its arguments. It carries the API key, which would be
-    visible on a command line."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("LLAMA_")}
-    return {**inherited, "OMP_NUM_THREADS": str(threads), "MKL_NUM_THREADS": str(threads), "LLAMA_API_KEY": key}

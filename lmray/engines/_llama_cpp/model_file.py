@@ -13,6 +13,7 @@ from pathlib import Path
 from gguf import GGUFWriter
 
 from lmray.config.places import cache_root
+from lmray.engines._llama_cpp.vocabulary import get_character
 from lmray.logs import get_logger
 from lmray.models.exporting.gguf_writer import write_weights
 from lmray.models.loading.hub_models import fetch_weights
@@ -22,14 +23,7 @@ from lmray.storage.files import build_once, sha256_file, sha256_json
 CACHE_FOLDER = "gguf-1"
 """Bump the number when the conversion changes."""
 FILE_NAME = "model.gguf"
-FIRST_CHARACTER = 0x10000
-"""Token 0. A million code points follow it, without surrogates or characters that a grammar must escape."""
 logger = get_logger(__name__)
-
-
-def get_character(token_id: int) -> str:
-    """The token's text on the server."""
-    return chr(FIRST_CHARACTER + token_id)
 
 
 def build_model_file(folder: Path, type: str, *, programs: str | None = None) -> Path:

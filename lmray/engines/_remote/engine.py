@@ -22,7 +22,7 @@ from lmray.engines._remote.streaming import DRAIN_TIMEOUT_S, Emit, StreamingEngi
 from lmray.engines._remote.timing import MAX_TOKEN_S, PrefillClock, TokenPace
 from lmray.engines.base import Capabilities, Request, SamplingParams, TokenEvent, check_lora_rank
 from lmray.errors import ArtifactError, DataError
-from lmray.models.loading.adapter_folder import AdapterFolder, read_adapter_folder
+from lmray.models.loading.adapter_folder import BaseLayout, CheckedAdapter, check_adapter_folder, describe_base
 from lmray.storage.files import folder_digests, sha256_json
 
 NUM_DIGEST_DIGITS = 12
@@ -46,13 +46,25 @@ _SAMPLE = re.compile(rf"\n({'|'.join(METRICS)})(?:\{{.*\}})? +(\S+)")
 
 
 @dataclass(frozen=True)
+class RemoteModel:
+    """What a remote engine needs to know of its model, to validate adapters and images without torch."""
+
+    layout: BaseLayout
+    image_tokens: ImageTokens
+
+
+def describe_model(model: Any) -> RemoteModel:
+    """`model` needs no weights."""
+    return RemoteModel(describe_base(model), ImageTokens(model))
+
+
+@dataclass(frozen=True)
 class RemoteSettings:
     """The settings of a remote engine."""
 
     name: str
     """The engine's name, for messages."""
-    model: Any
-    """The model without weights, for validating adapters."""
+    model: RemoteModel
     base: str
     """The base model's name on the server."""
     make_codec: Callable[[Request], CompletionCodec]
@@ -117,7 +129,7 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
         super().__init__(remote.name, capabilities)
         self._server = server
         self._remote = remote
-        self._image_tokens = ImageTokens(remote.model)
+        self._image_tokens = remote.model.image_tokens
         self._batch_slots = asyncio.Semaphore(capabilities.max_batch_size)
         self._progress_s = time.monotonic()
         """When the server last sent a token, or got a request while it was idle."""
@@ -239,16 +251,17 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
                     previous_s = now_s
 
     async def _load_adapter(self, handle: str, folder: Path) -> _ServerAdapter:
-        adapter = await asyncio.to_thread(read_adapter_folder, folder, self._remote.model)
+        layout = self._remote.model.layout
+        adapter = await asyncio.to_thread(check_adapter_folder, folder, layout)
         check_rank(adapter, self._remote.max_rank)
         if self._remote.check_targets is not None:
             self._remote.check_targets(str(adapter.path), list_adapted_modules(adapter))
         if (template := self._remote.adapter_name) is not None:
-            check_named(adapter, folder, self._remote.model)
+            await asyncio.to_thread(check_named, adapter, folder, layout.parts)
             return _ServerAdapter(await self._resolve_name(handle, template), None)
-        check_applied(adapter, self._remote.model)
+        await asyncio.to_thread(check_applied, adapter, layout.parts)
         name = f"{handle}-{(await asyncio.to_thread(_digest, adapter.path))[:NUM_DIGEST_DIGITS]}"
-        loaded = _ServerAdapter(name, adapter.path, bool(adapter.config.target_parameters))
+        loaded = _ServerAdapter(name, adapter.path, bool(adapter.config["target_parameters"]))
         await self._load(loaded)
         return loaded
 
@@ -337,9 +350,9 @@ def parse_metrics(page: str) -> dict[str, float]:
     return metrics
 
 
-def check_rank(adapter: AdapterFolder, max_rank: int | None) -> None:
+def check_rank(adapter: CheckedAdapter, max_rank: int | None) -> None:
     """Raise ArtifactError if the adapter's rank exceeds the server's maximum."""
-    check_lora_rank(str(adapter.path), adapter.config.to_dict(), max_rank)
+    check_lora_rank(str(adapter.path), adapter.config, max_rank)
 
 
 def _digest(folder: Path) -> str:

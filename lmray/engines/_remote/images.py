@@ -20,7 +20,7 @@ from lmray.engines._remote.completions import TokenIdCodec
 from lmray.engines._remote.server import GENERATE_PATH, SERVER
 from lmray.engines.base import Request, TokenEvent, TokenLogprob
 from lmray.errors import DataError, RemoteError
-from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.image import FORMATS, Image
 from lmray.models.vision.processor import ImageProcessor
 

@@ -132,7 +132,7 @@ class _CacheMemory:
     sequence of `max_length` fits."""
 
     def __init__(self, engine: Any, model: Any, gpu: Gpu, num_gpus: float, *, item_bytes: int):
-        from lmray.engines._footprint import count_stored_bytes  # noqa: PLC0415
+        from lmray.engines._footprint import count_stored_bytes
 
         self._config = model.config.get_text_config()
         self._item_bytes = item_bytes
@@ -151,7 +151,7 @@ class _CacheMemory:
         self._free_bytes = max(0, int(limit - overhead - weights / parallelism.num_shards - adapters))
 
     def count_bytes(self, num_tokens: int) -> int:
-        from lmray.engines._footprint import count_cache_bytes  # noqa: PLC0415
+        from lmray.engines._footprint import count_cache_bytes
 
         whole = count_cache_bytes(self._config, num_tokens, self._item_bytes, step_tokens=MAX_STEP_TOKENS)
         return math.ceil(whole / self._num_shards)

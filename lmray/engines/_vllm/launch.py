@@ -1,13 +1,11 @@
-"""Checks a model against the engine `vllm`, and starts its server. `engine` is the `Vllm` config throughout."""
+"""Checks a model against the engine `vllm`, and prepares its server. `engine` is the `Vllm` config throughout."""
 
 from __future__ import annotations
 
 import json
 import math
 import os
-import re
 import shutil
-import tempfile
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -19,9 +17,7 @@ import torch
 from lmray.engines._images import ImageTokens
 from lmray.engines._remote.adapters import check_applied, list_adapted_modules
 from lmray.engines._remote.completions import TokenIdCodec
-from lmray.engines._remote.engine import RemoteSettings, check_rank
-from lmray.engines._remote.process import ServerProcess
-from lmray.engines._remote.server import ServerAddress, ServerClient
+from lmray.engines._remote.engine import RemoteSettings, check_rank, describe_model
 from lmray.engines._vllm.arguments import (
     Parallelism,
     check_heads,
@@ -34,13 +30,13 @@ from lmray.engines._vllm.compile_cache import prepare_compile_cache
 from lmray.engines._vllm.engine import CpuEngine, CpuLoraEngine, VllmEngine, VllmPoolingEngine
 from lmray.engines._vllm.installation import Installation, find_installation
 from lmray.engines._vllm.memory import list_memory_options
-from lmray.engines._vllm.support import Support
+from lmray.engines._vllm.start import VllmLaunch
+from lmray.engines._vllm.support import Support, TargetSupport
 from lmray.engines.base import LOOPBACK, Capabilities, Placement, check_length
 from lmray.errors import ConfigError
-from lmray.logs import get_logger
 from lmray.models.experts import find_expert_layers
 from lmray.models.hetero import HeteroConfig
-from lmray.models.loading.adapter_folder import read_adapter_folder
+from lmray.models.loading.adapter_folder import check_adapter_folder, describe_base
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.pooling.layout import MODULES, list_modules
@@ -48,9 +44,6 @@ from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_poolin
 
 BASE_NAME = "lmray-base"
 """The base model's name on the server."""
-SOCKET = "http.sock"
-MAX_TEMPORARY_PATH = 48
-"""A socket's path has at most 107 bytes, and vLLM names its own with a UUID."""
 _IMAGE_OPTIONS = {
     "--enable-scale-out": (),  # the route that takes token ids with images
     "--limit-mm-per-prompt": ('{"video": 0, "audio": 0}',),  # it would reserve memory for them
@@ -60,8 +53,6 @@ _STACKED_EXPERTS = ("gpt_oss", "qwen3_5_moe", "qwen3_vl_moe", "gemma4")
 """Model types for which vLLM reads PEFT's LoRA on stacked experts without `--enable-mixed-moe-lora-format`."""
 _POOLING_TYPES: dict[tuple[str, ...], str] = {("cls",): "CLS", ("mean",): "MEAN", ("lasttoken",): "LAST"}
 """vLLM's name for each pooling that it has. For any other it would silently take one of these."""
-_MISSING_KERNELS = re.compile(rb"WARNING.*?\] (.*download-kernels.*)")
-logger = get_logger(__name__)
 
 
 def check(engine: Any, model: Any, adapters: Mapping[str, Path], installation: Installation | None = None) -> None:
@@ -75,10 +66,14 @@ def check(engine: Any, model: Any, adapters: Mapping[str, Path], installation: I
 
     support = Support(model.config, installation, engine.arguments)
     support.check_model(with_lora=engine.max_adapters > 0)
+    if not adapters:
+        return
+
+    layout = describe_base(model)
     for folder in adapters.values():
-        adapter = read_adapter_folder(folder, model)
+        adapter = check_adapter_folder(folder, layout)
         check_rank(adapter, engine.max_lora_rank)
-        check_applied(adapter, model)
+        check_applied(adapter, layout.parts)
         support.check_targets(str(adapter.path), list_adapted_modules(adapter))
 
 
@@ -98,28 +93,37 @@ def _check_pooling(folder: Path, task: PoolingTask) -> None:
         raise ConfigError("engine.name", f"the reranker has `{setting}`, which vLLM does not apply", hint=hint)
 
 
-def start(
+def prepare(
     engine: Any, model: Any, placement: Placement, *, stop_token_ids: tuple[int, ...], threads: int
-) -> VllmEngine:
+) -> VllmLaunch:
+    """Fetches the weights, and works out the command of this node's server."""
     installation = find_installation(engine.python)
-    process = start_server(engine, model, placement, threads=threads, installation=installation)
-    assert process.folder is not None
-    address = ServerAddress(
-        "http://vllm", read_timeout_s=engine.read_timeout_s, is_subprocess=True, socket=str(process.folder / SOCKET)
-    )
-    process.wait_until_healthy(f"{address.url}/health", engine.start_timeout_s, socket=address.socket)
-    if warning := process.search_log(_MISSING_KERNELS):
-        logger.warning(f"vLLM: {warning}")
+    Support(model.config, installation, engine.arguments).check_model(with_lora=engine.max_adapters > 0)
+    arguments = list_arguments(engine, model, placement)
+    fetch_weights(Path(model.name_or_path))
+    environment = make_environment(engine, installation, placement, threads)
+    environment |= prepare_compile_cache(str(model.name_or_path), placement.device)
+
+    described = describe_model(model)
     vocab_size = int(model.get_input_embeddings().weight.shape[0])
-    has_images = ImageTokens(model).processor is not None
+    has_images = described.image_tokens.processor is not None
     sizes = engine.max_batch_size, engine.max_adapters, engine.max_length, vocab_size
     capabilities = Capabilities(*sizes, supports_structured_output=True, supports_images=has_images)
     codec = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
-    support = Support(model.config, installation, engine.arguments)
+    support = TargetSupport(model.config, installation, engine.arguments)
     remote = RemoteSettings(
-        engine.name, model, BASE_NAME, codec, None, engine.max_lora_rank, stop_token_ids, support.check_targets
+        engine.name, described, BASE_NAME, codec, None, engine.max_lora_rank, stop_token_ids, support.check_targets
     )
-    return _choose_engine_class(engine, model)(ServerClient(address), remote, capabilities, process)
+    return VllmLaunch(
+        command=(*installation.command, *arguments),
+        environment=environment,
+        is_headless=placement.node_rank > 0,
+        engine_class=_choose_engine_class(engine, model),
+        remote=remote,
+        capabilities=capabilities,
+        start_timeout_s=engine.start_timeout_s,
+        read_timeout_s=engine.read_timeout_s,
+    )
 
 
 def _choose_engine_class(engine: Any, model: Any) -> type[VllmEngine]:
@@ -128,23 +132,6 @@ def _choose_engine_class(engine: Any, model: Any) -> type[VllmEngine]:
     if torch.cuda.device_count():
         return VllmEngine
     return CpuLoraEngine if engine.max_adapters else CpuEngine
-
-
-def start_server(
-    engine: Any, model: Any, placement: Placement, *, threads: int, installation: Installation | None = None
-) -> ServerProcess:
-    """Starts this node's server, with its sockets in a folder that only this user can enter, and does not wait."""
-    installation = installation or find_installation(engine.python)
-    Support(model.config, installation, engine.arguments).check_model(with_lora=engine.max_adapters > 0)
-    arguments = list_arguments(engine, model, placement)
-    fetch_weights(Path(model.name_or_path))
-    is_short = len(os.fsencode(tempfile.gettempdir())) <= MAX_TEMPORARY_PATH
-    folder = Path(tempfile.mkdtemp(prefix="lmray-vllm-", dir=None if is_short else "/tmp"))
-    listen = ["--headless"] if placement.node_rank else ["--uds", str(folder / SOCKET)]
-    environment = make_environment(engine, installation, placement, threads) | {"VLLM_RPC_BASE_PATH": str(folder)}
-    environment |= prepare_compile_cache(str(model.name_or_path), placement.device)
-    command = [*installation.command, *arguments, *listen]
-    return ServerProcess(command, environment, name="engine `vllm`", folder=folder)
 
 
 def list_arguments(engine: Any, model: Any, placement: Placement) -> list[str]:

@@ -17,8 +17,10 @@ from lmray.engines.base import Placement
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.on_ray.gpus import hide_unassigned_gpus
+from lmray.resources.torch_process import open_torch_process
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import ServePlan
+from lmray.serve.replica.start import prepare_launch
 from lmray.storage.store import open_store
 
 POLL_S = 0.5
@@ -33,22 +35,22 @@ class Follower:
 
     async def run(self, config: Any, placement: Placement, *, dtype: str, num_cpus: int) -> str:
         """Starts the node's workers, and returns the reason once they exit."""
-        from lmray.serve.replica.start import load_replica_model
-
         placement = replace(placement, host_ip=ray.util.get_node_ip_address())
-        self._model = load_replica_model(self._plan, config, dtype=dtype, num_gpus=placement.num_gpus)
-        process = config.start_headless(placement, self._model, threads=num_cpus)
+        with open_torch_process() as call:
+            launch = call(prepare_launch, self._plan, config, placement, dtype, num_cpus)
+        self._layout = launch.remote.model.layout
+        process = launch.start_server()
         while (failure := process.failure()) is None:
             await asyncio.sleep(POLL_S)
         return f"on {placement.host_ip} {failure}"
 
     async def fetch_adapter(self, handle: str) -> Path:
         """Copies the adapter to this node, converted as on the first."""
-        from lmray.models.loading.adapter_folder import read_adapter_folder
+        from lmray.models.loading.adapter_folder import check_adapter_folder
 
         adapters = StoredAdapters(open_store(self._plan.store, retry=None), self._plan.adapter_requirements)
         folder = (await asyncio.to_thread(adapters.find, handle)).folder
-        await asyncio.to_thread(read_adapter_folder, folder, self._model)
+        await asyncio.to_thread(check_adapter_folder, folder, self._layout)
         return folder.resolve()
 
 

@@ -23,13 +23,14 @@ from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.phases import publish_file
 from lmray.on_ray.serve_state import ENGINE, GATEWAY, GATEWAY_FILE
+from lmray.resources.torch_process import hide_torch_from_transformers
 from lmray.scheduling.autoscaling import START_TIMEOUT_S
 from lmray.scheduling.gateways import CORES_METRIC, CpuMeter
 from lmray.serve.fleet.request_queue import MIN_WAIT_S
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.keys import FileKeys
-from lmray.serve.plan import ServePlan, get_artifact_ref
+from lmray.serve.plan import ServePlan, get_artifact_ref, should_hide_torch
 
 SCRAPE_TIMEOUT_S = 5.0
 """Timeout for the other gateways' metrics; Prometheus waits 10 s for a scrape."""
@@ -64,6 +65,8 @@ class Gateway(AppBuilder):
             _check_keys_files(self._models[0].plan)
         _route_request_logs()
         with pause_gc():
+            if should_hide_torch([model.plan for model in self._models]):
+                hide_torch_from_transformers()
             from lmray.serve.http.build import ModelReplicas
             from lmray.teams.app import build_endpoint_app
 

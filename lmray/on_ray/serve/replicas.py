@@ -4,10 +4,12 @@ gateway. It imports its half when it starts, so that the driver loads no torch."
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import ray
@@ -26,6 +28,7 @@ from lmray.on_ray.serve_state import ENGINE_LOG_FILE
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.coalesce import coalesce_events
 from lmray.serve.replica.live import LiveEngine
+from lmray.serve.replica.start import needs_torch, start_replica
 
 SERVER_LOG_VARIABLE = "LMRAY_SERVER_LOG"
 """Names the file for the output of a server that an engine starts."""
@@ -63,23 +66,25 @@ class EngineReplica:
         followers = None
         if config.num_nodes > 1:
             followers = Followers(plan, config, Placement(num_gpus), dtype=dtype, num_cpus=num_cpus)
-        with pause_gc():
-            from lmray.serve.replica.start import download_model, start_engine
+        if needs_torch(config):
+            with pause_gc():
+                import_module("lmray.engines._native.loading")
 
-        report_phase("downloading")
-        await asyncio.to_thread(download_model, plan, config)
-
-        report_phase("loading")
-        start = partial(start_engine, plan, config, dtype=dtype, num_cpus=num_cpus, num_gpus=num_gpus)
+        placement = Placement(num_gpus) if followers is None else followers.placement
+        start = partial(
+            start_replica, plan, config, placement, dtype=dtype, num_cpus=num_cpus, report_phase=report_phase
+        )
         if followers is None:
             self._live = LiveEngine(await asyncio.to_thread(start), plan)  # Ray Serve may share this event loop
         else:
             self._follower_failure = asyncio.create_task(followers.wait_for_failure())
-            starting = asyncio.create_task(asyncio.to_thread(start, placement=followers.placement))
+            starting = asyncio.create_task(asyncio.to_thread(start))
             await asyncio.wait({starting, self._follower_failure}, return_when=asyncio.FIRST_COMPLETED)
             if not starting.done():  # it would wait for that node until its timeout
                 raise self._follower_failure.result()
             self._live = LiveEngine(starting.result(), plan, share_adapter=followers.share_adapter)
+        if not needs_torch(config):
+            gc.freeze()  # as after the imports above: a full collection would stall every stream
         await self._live.start()
         inputs = plan.pooling and PoolingInputs(((8, 8),), (("a", "a"),) if plan.pooling.task == "rerank" else ())
         warm_up = Request("warm-up", (0,) * (8 if inputs else 1), SamplingParams(max_tokens=1), pooling=inputs)

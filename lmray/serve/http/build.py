@@ -148,7 +148,7 @@ def _load_tokenizers(
     if plan.pooling is not None:
         return ModelTokenizers(tokenizer, {})
 
-    merged = {name: load_tokenizer(check_out_tokenizer(merged_plan)) for name, merged_plan in plan.merged.items()}
+    merged = {name: _load_tokenizer(merged_plan) for name, merged_plan in plan.merged.items()}
     observer = monitoring.watch(fleet.replicas, plan, tokenizer)
     if observer is not None:
         fleet.observe = observer
@@ -157,13 +157,17 @@ def _load_tokenizers(
     return ModelTokenizers(tokenizer, by_adapter, TrainedQuestions(store))
 
 
+def _load_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:
+    return load_tokenizer(check_out_tokenizer(plan), chat=plan.pooling is None, class_name=plan.tokenizer_class)
+
+
 def _load_base_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:
-    tokenizer = load_tokenizer(check_out_tokenizer(plan), chat=plan.pooling is None, class_name=plan.tokenizer_class)
+    tokenizer = _load_tokenizer(plan)
     if not plan.supports_images:
         return tokenizer
 
     processor = get_image_processor(tokenizer)
     if processor is not None:
         with suppress(ArtifactError):  # reported to requests with images
-            _ = processor.placeholder  # loads it, and torch, before the first request
+            _ = processor.placeholder  # loads it before the first request
     return tokenizer

@@ -1,24 +1,75 @@
-"""Loads a replica's model and starts its engine. Runs in the replica."""
+"""Loads a replica's model and starts its engine. Runs in the replica.
+
+Imports of model code are local: a replica whose engine is another process leaves them to a child that ends.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
-from lmray.engines._native.loading import load_model_for_engine
-from lmray.engines.base import Engine, EngineConfig, Placement
+from lmray.engines.base import Engine, EngineConfig, EngineLaunch, Placement
 from lmray.models.loading.hub_models import fetch_weights
-from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
-from lmray.models.precision import resolve_dtype
-from lmray.resources.cuda import select_device
+from lmray.resources.torch_process import hide_torch_from_transformers, open_torch_process
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
 
 
-def download_model(plan: ServePlan, config: EngineConfig) -> None:
-    """Brings the files that `start_engine` loads to this node. Raises as `check_out` and `fetch_weights`."""
+def needs_torch(config: EngineConfig) -> bool:
+    """Whether the replica itself imports torch. A plug-in's `start` takes a model, even if it needs no weights."""
+    return config.needs_weights or not type(config).__module__.startswith("lmray.engines.")
+
+
+def start_replica(
+    plan: ServePlan,
+    config: EngineConfig,
+    placement: Placement,
+    *,
+    dtype: str,
+    num_cpus: int,
+    report_phase: Callable[[str], None],
+) -> Engine:
+    """Downloads the model of `plan` and starts `config` on it. Raises as `download_model` and `start_engine`."""
+    report_phase("downloading")
+    if needs_torch(config):
+        download_model(plan, config)
+        report_phase("loading")
+        num_gpus = placement.num_gpus
+        return start_engine(plan, config, dtype=dtype, num_cpus=num_cpus, num_gpus=num_gpus, placement=placement)
+
+    if plan.image_backend == "numpy":
+        hide_torch_from_transformers()
+    with open_torch_process() as call:
+        folder = call(download_model, plan, config)
+        report_phase("loading")
+        launch = call(prepare_launch, plan, config, placement, dtype, num_cpus)
+    if not launch.needs_tokenizer:
+        return launch.start()
+
+    from lmray.models.loading.tokenizer import load_tokenizer
+
+    return launch.start(load_tokenizer(folder, chat=plan.pooling is None, class_name=plan.tokenizer_class))
+
+
+def prepare_launch(
+    plan: ServePlan, config: EngineConfig, placement: Placement, dtype: str, num_cpus: int
+) -> EngineLaunch:
+    """The part of `start_engine` that needs torch, for an engine in another process."""
+    from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
+
+    model = load_replica_model(plan, config, dtype=dtype, num_gpus=placement.num_gpus)
+    stop_token_ids = get_stop_token_ids(model, load_tokenizer(check_out(plan), chat=plan.pooling is None))
+    return config.fit_to(model).prepare_launch(placement, model, stop_token_ids=stop_token_ids, threads=num_cpus)
+
+
+def download_model(plan: ServePlan, config: EngineConfig) -> Path:
+    """Brings the files that `start_engine` loads to this node, and returns the model's folder. Raises as `check_out`
+    and `fetch_weights`."""
     folder = check_out(plan)
     if config.loads_job_model:
         fetch_weights(folder)
     check_out_engine(plan, config)
+    return folder
 
 
 def start_engine(
@@ -31,6 +82,8 @@ def start_engine(
     placement: Placement | None = None,
 ) -> Engine:
     """Starts `config` on the model of `plan`, without adapters. Raises as `load_replica_model`."""
+    from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
+
     model = load_replica_model(plan, config, dtype=dtype, num_gpus=num_gpus)
     tokenizer = load_tokenizer(check_out(plan), chat=plan.pooling is None)
     options = {"stop_token_ids": get_stop_token_ids(model, tokenizer), "threads": num_cpus, "tokenizer": tokenizer}
@@ -39,6 +92,10 @@ def start_engine(
 
 def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num_gpus: float) -> Any:
     """The model of `plan` as `config` takes it. Raises as `check_out` and `load_model`."""
+    from lmray.engines._native.loading import load_model_for_engine
+    from lmray.models.precision import resolve_dtype
+    from lmray.resources.cuda import select_device
+
     folder = check_out(plan)
     device = select_device(num_gpus)
     dtype, _ = resolve_dtype(dtype, device)  # type: ignore[arg-type]

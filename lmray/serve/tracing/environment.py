@@ -72,7 +72,7 @@ def start_tracing(endpoint: str, role: Literal["gateway", "replica"]) -> Tracer 
     try:
         if not check_tracing():
             return None
-        from lmray.serve.tracing.spans import Tracer  # noqa: PLC0415
+        from lmray.serve.tracing.spans import Tracer
 
         return Tracer(endpoint, role)
     except (ImportError, ValueError) as error:  # the SDK raises ValueError for a limit out of range

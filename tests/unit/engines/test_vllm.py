@@ -29,7 +29,6 @@ from lmray.config.places import cache_root
 from lmray.engines._remote import process as watchdog_process
 from lmray.engines._remote.process import ServerProcess
 from lmray.engines._vllm import engine as vllm_engine
-from lmray.engines._vllm import launch
 from lmray.engines.base import Request, SamplingParams
 from lmray.engines.vllm import Vllm
 from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
@@ -142,7 +141,7 @@ def test_interpreter_runs_any_distribution_but_not_a_jobs_own_vllm(
 ):
     monkeypatch.setenv("FAKE_VLLM_UPSTREAM", server)
     monkeypatch.setenv("FAKE_VLLM_SAYS", "WARNING 12-20 [f.py:1] FlashInfer is disabled: run `vllm download-kernels`.")
-    monkeypatch.setattr(launch.logger, "warning", (warnings := []).append)
+    monkeypatch.setattr("lmray.engines._vllm.start.logger.warning", (warnings := []).append)
     monkeypatch.chdir(tmp_path)
     Path("vllm.py").write_text("raise SystemExit('a script of the user')")
     python = vllm_command.install(tmp_path / "environment", distribution)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 from fastapi import FastAPI
 from transformers import BertTokenizer
 
-from lmray.engines._remote.engine import RemoteSettings
+from lmray.engines._remote.engine import RemoteSettings, describe_model
 from lmray.engines._remote.server import ServerAddress, ServerClient
 from lmray.engines._vllm.engine import VllmPoolingEngine
 from lmray.engines.base import Capabilities, PoolingInputs, Request, SamplingParams
@@ -30,7 +30,7 @@ def test_empty_document_is_scored_as_a_pair(empty):
         return {"results": [{"index": 0, "relevance_score": 0.5}]}
 
     async def score(url: str) -> None:
-        remote = RemoteSettings("vllm", empty, "base", Mock(), None)
+        remote = RemoteSettings("vllm", describe_model(empty), "base", Mock(), None)
         engine = VllmPoolingEngine(
             ServerClient(ServerAddress(url)), remote, Capabilities(4, 0, 64, len(tokens)), Mock()
         )

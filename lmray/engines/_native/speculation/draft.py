@@ -6,19 +6,17 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence as Sequence_
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-import torch
-from transformers import PreTrainedModel
-
-from lmray.engines._native.batch import ModelRunner, SequenceInput
-from lmray.engines._native.decoder import PagedDecoder, find_unsupported_reason
-from lmray.engines._native.scheduler import SchedulerConfig, Sequence
 from lmray.engines._native.speculation.base import Proposer, SpeculationConfig
 from lmray.errors import ConfigError
-from lmray.models.loading.load import load_config, load_model, load_tokenizer, make_model
-from lmray.models.loading.quantization import check_not_prequantized
 from lmray.models.spec import MODEL_PATH
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+    from lmray.engines._native.batch import SequenceInput
+    from lmray.engines._native.scheduler import SchedulerConfig, Sequence
 
 _WHERE = "engine.speculation.model"
 _MAX_CATCH_UP_TOKENS = 32
@@ -40,6 +38,8 @@ class Draft(SpeculationConfig):
         return self.model_copy(update={"model": str(folder)})
 
     def check(self, model: Any) -> None:
+        from lmray.engines._native.decoder import find_unsupported_reason
+
         draft = self._make_meta_model()
         hint = "use a smaller model of the same family"
         if (reason := find_unsupported_reason(draft)) is not None:
@@ -52,12 +52,19 @@ class Draft(SpeculationConfig):
             raise ConfigError(_WHERE, f"`{self.model}` has a different tokenizer than the target model", hint=hint)
 
     def start(self, model: Any, limits: SchedulerConfig) -> Proposer:
+        from lmray.models.loading.load import load_model
+
         self.check(model)
         weight = model.get_input_embeddings().weight
         draft: Any = load_model(Path(self.model), str(weight.dtype).removeprefix("torch."))
         return _DraftModelProposer(draft.to(weight.device).requires_grad_(False), limits)
 
     def _make_meta_model(self) -> Any:
+        import torch
+
+        from lmray.models.loading.load import load_config, make_model
+        from lmray.models.loading.quantization import check_not_prequantized
+
         if not Path(self.model).is_dir():
             hint = "remove `speculation`, or set it to `prompt_lookup`"
             raise ConfigError(_WHERE, f"`{self.model}` was not resolved: draft models only run in endpoints", hint=hint)
@@ -72,6 +79,8 @@ class Draft(SpeculationConfig):
 
 
 def _load_vocabulary(folder: Path) -> dict[str, int]:
+    from lmray.models.loading.load import load_tokenizer
+
     return load_tokenizer(folder, chat=False).get_vocab()
 
 
@@ -80,6 +89,9 @@ class _DraftModelProposer:
     together. Tokens that it has not computed yet are prefilled at the next proposal."""
 
     def __init__(self, model: PreTrainedModel, limits: SchedulerConfig):
+        from lmray.engines._native.batch import ModelRunner
+        from lmray.engines._native.decoder import PagedDecoder
+
         self._runner = ModelRunner(PagedDecoder(model), limits)
         self._limits = limits
         self._filled = [0] * limits.num_blocks
@@ -102,6 +114,8 @@ class _DraftModelProposer:
 
     def _catch_up(self, sequences: Sequence_[Sequence]) -> dict[int, SequenceInput]:
         """The uncomputed tokens of each sequence, by index. A long backlog yields a prefill chunk without logits."""
+        from lmray.engines._native.batch import SequenceInput
+
         budget = self._limits.max_prefill_tokens
         inputs = {}
         for index, sequence in enumerate(sequences):
@@ -141,4 +155,6 @@ class _DraftModelProposer:
 
 def _next_input(sequence: Sequence, proposals: list[int]) -> SequenceInput:
     """The input that decodes the last draft token."""
+    from lmray.engines._native.batch import SequenceInput
+
     return SequenceInput(proposals[-1:], len(sequence.token_ids) + len(proposals) - 1, sequence.block_table, 1)
