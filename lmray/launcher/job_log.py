@@ -6,42 +6,23 @@ import os
 import re
 import threading
 import time
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from lmray.metrics.progress_state import ProgressState
+from lmray.redaction import SECRET_VARIABLE, names_file, redact
 
 HEAD_BYTES = 64 * 2**10
 """What is kept of a long log's beginning, which has the plan."""
 TAIL_BYTES = 448 * 2**10
 GAP = b"[... lines are left out here ...]\n"
 PROGRESS_INTERVAL_S = 10.0
-REDACTED = "[redacted]"
-MIN_SECRET_CHARS = 8
-"""A shorter value, such as `1` or `token`, is a setting."""
-MAX_SECRET_FILE_BYTES = 4096
-SECRET_VARIABLE = re.compile(
-    r"SECRET|PASSW(OR)?D|PASSPHRASE|CREDENTIAL|AUTHORIZATION|COOKIE|WEBHOOK|CONN(ECTION)?_?STR"
-    r"|(KEY|TOKEN)($|_)|(^|_)(PASS|PAT|DSN|SAS|HEADERS)($|_)|_PWD$|(^|_)AUTH$",
-    re.IGNORECASE,
-)
 HARMLESS_VARIABLE = re.compile(
     r"(LMRAY|RAY|NCCL|GLOO|CUDA|TORCH|PYTORCH|OMP|MKL|HF|TRANSFORMERS|TOKENIZERS|VLLM|WANDB|MLFLOW|LC)_\w+"
     r"|PYTHON\w+|PATH|LANG|TZ|AWS_(DEFAULT_REGION|REGION|PROFILE|ENDPOINT_URL)|\w+_(PATH|FILE|DIR)"
 )
 """The variables that are settings, unless their name or their value says otherwise."""
 HARMLESS_VALUE = re.compile(r"\d{0,3}|true|false|yes|no|on|off", re.IGNORECASE)
-SECRET_PATTERNS = (
-    re.compile(r"(https?://)(?!\$\{\w+\}@)[^\s/@?#\"']+(?=@)"),  # a URL's user may be a token; pip expands `${NAME}`
-    re.compile(r"(://[^\s/:@]{0,200}:)[^\s/@]+(?=@)"),  # the password of a URL
-    re.compile(r"([?&][\w-]{0,40}(?:token|key|signature|sig|secret|password|credential)=)[^\s&\"']+", re.IGNORECASE),
-    re.compile(r"((?:AccountKey|SharedAccessKey|password|api-key)=)[^\s;,&\"']+", re.IGNORECASE),
-    re.compile(r"\b()(?:gh[pousr]_|github_pat_|glpat-)[\w-]{20,}"),
-    re.compile(r"(\bBearer\s+)[\w.~+/=-]{8,}"),
-    re.compile(r"\b()(?:hf_[A-Za-z0-9]{30,}|lmray_[0-9a-f]{32,}|sk-[\w-]{20,})"),
-)
-"""Each matches a secret, behind a first group that stays."""
 
 
 class JobLog:
@@ -112,36 +93,9 @@ def _join_ends(head: bytes, tail: bytes) -> str:
     return (whole_head + GAP + whole_tail).decode(errors="replace")
 
 
-def redact(text: str, variables: Mapping[str, str] = os.environ) -> str:
-    """`text` without the secrets among the environment's `variables`, and without what looks like a credential."""
-    for secret in sorted(_list_secrets(variables), key=len, reverse=True):
-        text = text.replace(secret, REDACTED)
-    for pattern in SECRET_PATTERNS:
-        text = pattern.sub(rf"\1{REDACTED}", text)
-    return text
-
-
 def is_harmless_variable(name: str, value: str) -> bool:
     """Whether an environment variable is known to hold no secret. It may name a secret's file."""
-    is_named_secret = SECRET_VARIABLE.search(name) is not None and not _names_file(name)
+    is_named_secret = SECRET_VARIABLE.search(name) is not None and not names_file(name)
     if is_named_secret or redact(value, {}) != value:
         return False
     return bool(HARMLESS_VARIABLE.fullmatch(name) or HARMLESS_VALUE.fullmatch(value))
-
-
-def _names_file(name: str) -> bool:
-    return name.endswith(("_PATH", "_FILE"))
-
-
-def _list_secrets(variables: Mapping[str, str]) -> list[str]:
-    secrets = []
-    for name, value in list(variables.items()):
-        if SECRET_VARIABLE.search(name) is None:
-            continue
-        if not _names_file(name):
-            # Of a list such as `a=1;b=2`, a log may have a single value.
-            secrets += [value, *(part.partition("=")[2] for part in re.split(r"[;,]", value))]
-        elif os.path.isfile(value):
-            with suppress(OSError), open(value, "rb") as file:
-                secrets.append(file.read(MAX_SECRET_FILE_BYTES).decode(errors="replace").strip())
-    return [secret for secret in secrets if len(secret) >= MIN_SECRET_CHARS]

@@ -17,12 +17,12 @@ from fastapi import FastAPI
 
 from lmray.errors import DataError, LmrayError
 from lmray.launcher import job_files
-from lmray.launcher.job_log import redact
 from lmray.launcher.listing import is_control_job, is_same_job
 from lmray.launcher.records import FOLDER, read_records
 from lmray.launcher.state import JobRecord
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.serve_state import SERVE_PATH, list_endpoints
+from lmray.redaction import redact
 from lmray.serve.http.audit import add_audit
 from lmray.storage.store import Store
 from lmray.teams.console.job_rows import RecordFollower, make_rows

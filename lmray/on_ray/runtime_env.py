@@ -21,8 +21,8 @@ from typing import Any
 import yaml
 
 from lmray.errors import ConfigError, did_you_mean
-from lmray.launcher.job_log import redact
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
+from lmray.redaction import redact
 from lmray.units import human_bytes
 
 RuntimeEnv = dict[str, Any]

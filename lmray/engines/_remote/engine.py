@@ -23,6 +23,7 @@ from lmray.engines._remote.timing import MAX_TOKEN_S, PrefillClock, TokenPace
 from lmray.engines.base import Capabilities, Request, SamplingParams, TokenEvent, check_lora_rank
 from lmray.errors import ArtifactError, DataError
 from lmray.models.loading.adapter_folder import BaseLayout, CheckedAdapter, check_adapter_folder, describe_base
+from lmray.redaction import redact_urls
 from lmray.storage.files import folder_digests, sha256_json
 
 NUM_DIGEST_DIGITS = 12
@@ -275,7 +276,7 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
         self._stats_read_s = time.monotonic()
         self._refresh_metrics()
         stats = super().stats()
-        stats["forward"] = f"{self._remote.name}: {self._remote.base} at {self._url}"
+        stats["forward"] = f"{self._remote.name}: {self._remote.base} at {redact_urls(self._url)}"
         if self._metrics:
             stats["server"] = self._metrics
         if "kv_cache_fraction" in self._metrics:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ConfigError
-from lmray.launcher.job_log import is_harmless_variable, redact
+from lmray.launcher.job_log import is_harmless_variable
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.signals import find_session_starter, watch_sigterm
 from lmray.launcher.spawn import call_in_subprocess
@@ -23,6 +23,7 @@ from lmray.launcher.tracker import JobTracker, report_job
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import Submission
 from lmray.on_ray.runtime_env import read_own_runtime_env, select_inherited, strip_node_variables
+from lmray.redaction import redact
 from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.storage.files import is_process_running
 
