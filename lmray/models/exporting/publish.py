@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import tempfile
+from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Any
 
 from huggingface_hub import HfApi, constants, get_token
+from huggingface_hub.errors import RepositoryNotFoundError
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError
@@ -48,7 +50,8 @@ def publish(
     """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), creating it if needed, and returns its URL.
 
     The other arguments are those of `export`; by default an adapter is not merged. Raises what `export` raises,
-    ArtifactError if the Hub rejects a request, and RemoteError if it is unreachable.
+    ArtifactError if the Hub rejects a request or a `private` push meets a public repository, and RemoteError if the Hub
+    is unreachable.
     """
     location = HubLocation.parse(target)
     if not target.startswith(HUB_PREFIX) or location.folder or location.revision:
@@ -64,6 +67,9 @@ def publish(
     with translate_hub_errors(location):
         if get_token() is None:
             raise ArtifactError(str(location), "cannot be written without a token", hint=LOGIN_HINT)
+        if private:  # before the export, which takes long for a large model
+            with suppress(RepositoryNotFoundError):
+                _check_private(location)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, "files")
         fidelity = export(
@@ -84,6 +90,8 @@ def publish(
         (folder / "README.md").write_text(card.render(), encoding="utf-8")
         with translate_hub_errors(location):
             HfApi().create_repo(location.repo, private=private or None, exist_ok=True)
+            if private:  # `create_repo` leaves a repository as it is, also one that was made during the export
+                _check_private(location)
         with translate_hub_errors(location, hint=XET_HINT):
             HfApi().upload_folder(
                 repo_id=location.repo,
@@ -92,6 +100,18 @@ def publish(
                 delete_patterns=list(MANAGED_FILES),
             )
     return f"{constants.ENDPOINT}/{location.repo}"
+
+
+def _check_private(location: HubLocation) -> None:
+    """Raises ArtifactError unless the Hub says that the repository is private."""
+    if not HfApi().model_info(location.repo).private:
+        settings = f"{constants.ENDPOINT}/{location.repo}/settings"
+        raise ArtifactError(
+            str(location),
+            "is not private, so nothing was uploaded",
+            allowed="with `--private`, a new repository or a private one",
+            hint=f"push to another name, or make it private at {settings}",
+        )
 
 
 def _remove_local_paths(folder: Path, base: str | None) -> None:

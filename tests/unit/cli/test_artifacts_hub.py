@@ -10,6 +10,7 @@ import yaml
 from huggingface_hub import constants
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.models.exporting.export import export
 from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
@@ -48,6 +49,33 @@ def test_pushed_adapter_is_imported_with_equal_weights(cli, hub, artifact, tiny_
     again = Artifacts(open_store()).find(json.loads(result.out)["artifact"])
     assert again.files[WEIGHTS] == artifact.files[WEIGHTS] and set(again.files) == set(artifact.files)
     assert again.origin == {"source": f"hf:someone/kept@{repo.sha}"}
+
+
+@pytest.mark.parametrize("exists_before", [True, False])
+def test_private_push_to_a_public_repository_uploads_nothing(cli, hub, artifact, monkeypatch, exists_before):
+    exported = []
+
+    def export_while_it_is_created(*arguments, **options):
+        hub.put("someone/kept", {})
+        exported.append(export(*arguments, **options))
+
+    monkeypatch.setattr("lmray.models.exporting.publish.export", export_while_it_is_created)
+    if exists_before:
+        hub.put("someone/kept", {})
+
+    result = cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--private")
+
+    assert result.code == 2
+    assert "someone/kept/settings" in result.err
+    assert (hub.repos["someone/kept"].commits, hub.large) == ([{}], {})
+    assert len(exported) == (0 if exists_before else 1)
+    assert json.loads(cli("audit", "--action", "export", "--json").out)["entries"] == []
+
+
+def test_private_push_updates_a_private_repository(cli, hub, artifact):
+    hub.put("someone/kept", {}, private=True)
+    assert cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--private").code == 0
+    assert WEIGHTS in hub.repos["someone/kept"].files
 
 
 def test_model_card_describes_training_without_local_paths(cli, hub, tmp_path, tiny_model):
