@@ -11,9 +11,34 @@ from lmray.federate.flower import allowlist
 from lmray.federate.flower.allowlist import Consent, Implementations, OnlyIfListed, Replaced, Rule, Simple
 from lmray.federate.flower.error_codes import PolicyError
 from lmray.federate.messages import PLANNED_KEYS
+from lmray.redaction import redact_urls
 
 WORD = re.compile(r"[\w-]{0,32}")
 MAX_QUOTED_CHARS = 80
+
+
+def redact_for_sites(tree: dict[str, Any]) -> dict[str, Any]:
+    """The job as the server sends it: without credentials in the fields that `filter_job` drops or replaces, such as
+    the coordinator's validation data. A source that the sites read keeps them."""
+    redacted = _redact_unused(allowlist.FEDERATION, tree)
+    if _is_evaluated_centrally(tree):
+        redacted["job"]["evaluate"] = redact_urls(tree["job"]["evaluate"])
+    return redacted
+
+
+def _redact_unused(rule: Rule | None, value: Any) -> Any:
+    if rule is Simple.UNUSED or isinstance(rule, Replaced):
+        return redact_urls(value)
+    if isinstance(value, list):
+        return [_redact_unused(rule, item) for item in value]
+    if isinstance(rule, Mapping) and isinstance(value, dict):
+        return {key: _redact_unused(rule.get(key), item) for key, item in value.items()}
+    return value
+
+
+def _is_evaluated_centrally(tree: dict[str, Any]) -> bool:
+    """Whether the coordinator evaluates on its own data, rather than each site on a split."""
+    return get_value(tree, ("job", "data", "eval", "split")) is None
 
 
 class InboundFilter:
@@ -33,8 +58,7 @@ class InboundFilter:
             raise self._refuse("", "is not a job")
 
         evaluate = get_value(tree, ("job", "evaluate"))
-        has_own_split = get_value(tree, ("job", "data", "eval", "split")) is not None
-        if isinstance(evaluate, dict) and not has_own_split:  # the coordinator evaluates, on its own data
+        if isinstance(evaluate, dict) and _is_evaluated_centrally(tree):
             kept = {key: value for key, value in evaluate.items() if key not in ("tasks", "engine")}
             tree = {**tree, "job": {**tree["job"], "evaluate": kept}}
 

@@ -19,6 +19,7 @@ from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError, RemoteError
 from lmray.federate.aggregation import make_aggregation_mode
 from lmray.federate.flower.error_codes import decode_error
+from lmray.federate.flower.inbound import redact_for_sites
 from lmray.federate.flower.library import import_flower
 from lmray.federate.flower.masks import SecureSum
 from lmray.federate.flower.wire import from_record, to_record
@@ -56,7 +57,7 @@ class Nodes:
         self._lock = threading.RLock()
         self._sites: dict[str, int] = {}
         self._nodes: dict[int, str] = {}
-        self._job_tree = dump(job)
+        self._job_tree = redact_for_sites(dump(job))
         self._names = {site.name for site in job.sites}
 
     def train(self, site: Site, request: TrainRequest) -> TrainResult:

@@ -16,6 +16,7 @@ from lmray.errors import ConfigError
 from lmray.federate.flower import allowlist
 from lmray.federate.flower.allowlist import Implementations, OnlyIfListed, Simple
 from lmray.federate.flower.error_codes import PolicyError, encode_error
+from lmray.federate.flower.inbound import redact_for_sites
 from lmray.federate.flower.policy import read_policy
 from lmray.job import FederateJob, decode_job
 from tests.unit.federate.marked import (
@@ -40,6 +41,20 @@ def policy(tmp_path):
 
 def with_training(**fields):
     return merge(make_tree(MODEL), {"job": fields})
+
+
+def test_sites_get_only_the_credentials_of_sources_that_they_read(policy):
+    shared = "http://127.0.0.1/replay.jsonl?sig=for-all-sites"
+    own = {"source": "http://127.0.0.1/own.jsonl?sig=hunter2"}
+    tree = with_training(evaluate={"tasks": [{"name": "retention", **own}]})
+    tree["job"]["data"] = {"train": [own], "eval": {"sources": [own]}, "replay": {"source": shared}}
+    tree["sites"][0]["data"] = [own]
+    site = policy(sources=[shared]).inbound_filter
+
+    sent = redact_for_sites(tree)
+
+    assert "hunter2" not in json.dumps(sent)
+    assert site.filter_job(sent) == site.filter_job(tree)
 
 
 def list_gaps(cls, rules, place=""):
