@@ -10,6 +10,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 
+from lmray.redaction import redact_urls
+
 
 class LmrayError(Exception):
     """Base of everything lmray raises on purpose.
@@ -26,11 +28,12 @@ class LmrayError(Exception):
         cls.final = cls.final or cls.exit_code == 2
 
     def __init__(self, where: str, found: str, *, allowed: str | None = None, hint: str | None = None):
-        super().__init__(where, found)
-        self.where = where
-        self.found = found
-        self.allowed = allowed
-        self.hint = hint
+        # Errors end up in records, reports and an endpoint's responses, often shortened, so they are redacted first.
+        self.where = redact_urls(where)
+        self.found = redact_urls(found)
+        self.allowed = redact_urls(allowed)
+        self.hint = redact_urls(hint)
+        super().__init__(self.where, self.found)
 
     def __reduce__(self):
         return _rebuild, (type(self), self.__dict__)

@@ -7,6 +7,9 @@ from __future__ import annotations
 
 import logging
 import sys
+from contextlib import suppress
+
+from lmray.redaction import redact_urls
 
 ROOT = "lmray"
 
@@ -32,8 +35,20 @@ def is_routed() -> bool:
 
 
 def get_logger(name: str) -> logging.Logger:
-    """The logger of the module `name`."""
-    return logging.getLogger(name)
+    """The logger of the module `name`. Its messages reach every handler without the credentials of URLs."""
+    logger = logging.getLogger(name)
+    logger.addFilter(_redact_message)
+    return logger
+
+
+def _redact_message(record: logging.LogRecord) -> bool:
+    with suppress(TypeError, ValueError, KeyError):  # the handler reports arguments that do not fit their format
+        message = record.getMessage()
+        redacted = redact_urls(message)
+        if redacted != message:
+            record.msg = redacted
+            record.args = ()
+    return True
 
 
 logging.getLogger(ROOT).addHandler(_DefaultHandler())

@@ -20,6 +20,7 @@ from typing import Any
 
 from lmray.errors import ConfigError, LmrayError
 from lmray.logs import get_logger
+from lmray.redaction import redact_urls
 from lmray.storage.store import Store, read_all
 
 LOG = "audit/log"
@@ -64,7 +65,7 @@ class Entry:
     """SHA-256 of the object of the entry before."""
 
     def encode(self) -> bytes:
-        return (json.dumps(asdict(self), default=str) + "\n").encode()
+        return (json.dumps(redact_urls(asdict(self)), default=str) + "\n").encode()
 
     @classmethod
     def decode(cls, content: bytes) -> Entry | None:

@@ -19,6 +19,7 @@ from typing import Annotated, Any
 import typer
 
 from lmray.errors import ConfigError, LmrayError
+from lmray.redaction import redact_urls
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object on stdout.")]
 Address = Annotated[
@@ -148,5 +149,5 @@ def _is_debugging() -> bool:
 
 def _get_last_line(error: BaseException) -> str:
     """The last line of an error's message: Ray prepends a traceback."""
-    lines = [line for line in str(error).splitlines() if line.strip()]
+    lines = [line for line in redact_urls(str(error)).splitlines() if line.strip()]
     return (lines[-1] if lines else "no message")[:500]

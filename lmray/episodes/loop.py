@@ -22,6 +22,7 @@ from lmray.episodes.episode import Episode, StopReason
 from lmray.episodes.session import BrokenEnvironmentError, Session
 from lmray.episodes.tools import describe_tools, import_callable
 from lmray.protocol.failures import RequestError
+from lmray.redaction import redact_urls
 
 EPISODES_PER_SLOT = 2
 """Open episodes per slot of the engine's batch: while one waits for a tool, the other is sampled."""
@@ -115,7 +116,7 @@ class EpisodeRunner:
             await self._score(request.example, episode, session)
         except BrokenEnvironmentError as error:
             episode.stop_reason = error.stop_reason
-            episode.failure = f"{request.example.where}: {error}"
+            episode.failure = redact_urls(f"{request.example.where}: {error}")
         finally:
             await session.close()
         return episode

@@ -61,6 +61,7 @@ from lmray.federate.weights import (
     weight_products,
 )
 from lmray.job import FederateJob, Site
+from lmray.redaction import redact_urls
 from lmray.runs.storage import open_run_storage
 from lmray.schedules.base import compute_learning_rate
 from lmray.storage.files import read_json, write_atomic, write_json
@@ -307,7 +308,7 @@ class Coordinator:
         for name in [site for site in self.sites_by_name if site in replies]:  # a fixed order, whoever replied first
             request, result = replies[name]
             if isinstance(result, Exception):
-                outcomes[name] = SiteOutcome("failed", str(result))
+                outcomes[name] = SiteOutcome("failed", redact_urls(str(result)))
                 self.setup.log(f"round {number}: site `{name}` failed: {result}")
                 continue
             shapes = self.setup.layers if self.setup.aggregate_securely is None else None

@@ -13,6 +13,7 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.job import SynthesizeJob
 from lmray.recipes.base import find_user_text
+from lmray.redaction import redact_urls
 from lmray.rewards.base import RewardInput
 from lmray.storage.store import run_folder
 from lmray.tasks._judge.plan import find_judges, name_judge
@@ -44,7 +45,7 @@ def apply_filters(
     for row in _list_kept(rows):
         if match := index.find(find_user_text(row.example.prompt), job.filters.max_similarity):
             row.reason = "near a held-out row"
-            row.detail = f"ROUGE-L {match[1]:.2f} with {match[0]}"
+            row.detail = f"ROUGE-L {match[1]:.2f} with {redact_urls(match[0])}"
     _apply_rewards(_list_kept(rows), job, tokenizer)
     seen = {
         _normalize_prompt(example): example.where for example in train if example.text is None and not example.images
@@ -52,7 +53,7 @@ def apply_filters(
     for row in _list_kept(rows):
         if (key := _normalize_prompt(row.example)) in seen:
             row.reason = "duplicate"
-            row.detail = f"the prompt of {seen[key]}"
+            row.detail = f"the prompt of {redact_urls(seen[key])}"
         else:
             seen[key] = f"a new row from {row.example.where}"
 

@@ -27,6 +27,7 @@ from lmray.metrics.page import (
     render_table,
 )
 from lmray.recipes.base import TeacherRequest, TeacherSample, find_user_text
+from lmray.redaction import redact_urls
 from lmray.storage.files import sha256_file, write_atomic
 from lmray.storage.store import run_folder
 
@@ -102,7 +103,7 @@ def _read_samples(output: OutputRow, count: int) -> list[TeacherSample]:
 def _make_rows(
     job: SynthesizeJob, plan: GeneratePlan, request: TeacherRequest, samples: Sequence[TeacherSample]
 ) -> Iterator[NewRow]:
-    where = request.prompt.where
+    where = redact_urls(request.prompt.where)
     inherited = request.seed.columns if request.seed is not None else {}
     facts = {"source": where, "recipe": job.recipe.name, "teacher": _name_teacher(job, plan), "run": job.name}
     passage = {} if request.passage is None else {"passage": request.passage}
@@ -154,9 +155,11 @@ def render_report(
     for reason, group in dropped:
         body += [render_heading(f"Dropped: {reason}"), _render_rows(group, NUM_DROPPED_SHOWN, "detail")]
     for reason, places in skipped.items():
-        listed = "\n".join(places[:MAX_SKIPPED_SHOWN]) + ("\n..." if len(places) > MAX_SKIPPED_SHOWN else "")
+        listed = redact_urls("\n".join(places[:MAX_SKIPPED_SHOWN]))
+        if len(places) > MAX_SKIPPED_SHOWN:
+            listed += "\n..."
         body += [render_heading(f"Not sent to the teacher: {len(places)}, {reason}"), render_preformatted(listed)]
-    body += [render_heading("Plan"), render_preformatted("\n".join(plan.lines()))]
+    body += [render_heading("Plan"), render_preformatted(redact_urls("\n".join(plan.lines())))]
     return render_page(plan.name, body, style=STYLE)
 
 

@@ -23,6 +23,7 @@ from lmray.job import SynthesizeJob
 from lmray.models.precision import resolve_dtype
 from lmray.recipes._pairs import PairRecipe
 from lmray.recipes.base import RecipeInput
+from lmray.redaction import redact_urls
 from lmray.storage.files import sha256_file, sha256_json
 from lmray.tasks._judge.plan import find_judges, hash_judge, hide_credentials, plan_judge
 
@@ -65,7 +66,7 @@ class TeacherPrompts(LazySequence[PromptRow]):
 
     def item(self, index: int) -> PromptRow:
         request = self.requests[index]
-        return PromptRow(request.prompt, id=request.prompt.where)
+        return PromptRow(request.prompt, id=redact_urls(request.prompt.where))
 
     def summarize(self, job: SynthesizeJob) -> dict[str, Any]:
         """The plan's facts. `selection` is a digest of all that turns the stored completions into the kept rows."""

@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any
 from lmray.errors import LmrayError
 from lmray.launcher.failures import describe_failure
 from lmray.launcher.job_files import save_job_files, save_log
-from lmray.launcher.job_log import JobLog, find_log_file, read_log_file, redact
+from lmray.launcher.job_log import JobLog, find_log_file, read_log_file
 from lmray.launcher.records import HEARTBEAT_S, make_record, open_record_store, save_record
 from lmray.launcher.state import (
     Described,
     Ended,
     Event,
+    Exited,
     JobFiles,
     JobFileSaved,
     JobRecord,
@@ -29,11 +30,13 @@ from lmray.launcher.state import (
     Resolved,
     Returned,
     StopRequested,
+    Waiting,
     transition,
 )
 from lmray.logs import ROOT, get_logger
 from lmray.metrics.polling import polling
 from lmray.metrics.progress_state import PROGRESS_LISTENER, ProgressState
+from lmray.redaction import redact, redact_urls
 from lmray.storage.retry import StoreUnavailableError
 
 if TYPE_CHECKING:
@@ -75,6 +78,7 @@ class JobTracker:
         self._files_writer = ExitStack()
 
     def apply(self, event: Event) -> None:
+        event = _redact_event(event)
         with self._lock:
             self.record = transition(self.record, event, time.time())
             if isinstance(event, Described):
@@ -146,6 +150,18 @@ class JobTracker:
 
     def _save(self, record: JobRecord) -> bool:
         return bool(self._storage) and save_record(record, self._storage, creates_store=self._is_submitted)
+
+
+def _redact_event(event: Event) -> Event:
+    """`event` without credentials in the text that it adds to a record. The job's files keep theirs, to resume it."""
+    match event:
+        case Returned():
+            return replace(event, outcome=redact_urls(event.outcome))
+        case Exited():
+            return replace(event, cause=redact_urls(event.cause))
+        case Waiting():
+            return replace(event, reason=redact_urls(event.reason))
+    return event
 
 
 class _FilesWriter:
@@ -325,4 +341,4 @@ def report_error(error: BaseException, report: Reporter) -> None:
         report(StopRequested())
     elif isinstance(error, Exception):
         text = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {describe_failure(error)}"
-        report(Returned({"status": "failed", "run": "", "error": text}))
+        report(Returned({"status": "failed", "run": "", "error": redact(text)}))

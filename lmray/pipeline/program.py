@@ -37,6 +37,7 @@ from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecor
 from lmray.pipeline.resolve import compute_step_key, download_named_folders, resolve_references, step_job
 from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
 from lmray.programs import JobRunner
+from lmray.redaction import redact_urls
 from lmray.storage.files import write_atomic, write_json
 from lmray.units import human_seconds
 
@@ -126,7 +127,7 @@ class _Pipeline:
                     self._finish(name, cached)
                     progressed = True
                 elif self._has_capacity(step):
-                    started = StepRecord(RUNNING, step.key, time.time(), job=dump(step.config))
+                    started = StepRecord(RUNNING, step.key, time.time(), job=redact_urls(dump(step.config)))
                     self._records[name] = started
                     self._save(name, started)
                     self._executor.log(f"{name}: starting")
@@ -169,7 +170,7 @@ class _Pipeline:
         except KeyboardInterrupt:
             return started.finish(STOPPED)
         except Exception as error:
-            return started.finish(FAILED, error=f"{error}" or type(error).__name__)
+            return started.finish(FAILED, error=redact_urls(str(error)) or type(error).__name__)
 
     def _finish(self, name: str, record: StepRecord) -> None:
         """Saves and logs the outcome of a step."""

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from pydantic_core import from_json
 
+from lmray.redaction import redact_urls
 from lmray.runs.event_segments import EVENTS, combine_stamps, read_event_log
 from lmray.runs.listing import RUNS_FOLDER, SUMMARY_FILES, is_run_name, is_running, parse_file, parse_last_event
 from lmray.storage.listings import PacedListing
@@ -141,7 +142,7 @@ class RunIndex:
         event = {} if result else parse_last_event(read(EVENTS))
         metrics = select_finite(result.get("metrics") or {key: value for key, value in event.items() if "." in key})
         step = metrics.get("train.steps", event.get("step"))
-        settings = dict(flatten(job))
+        settings = redact_urls(dict(flatten(job)))  # here, so that a search cannot find a credential either
         return IndexedRun(
             name=path,
             kind=job.get("kind", ""),

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from lmray.job import SweepJob
+from lmray.redaction import redact_urls
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
 from lmray.sweep.record import Trial
 
@@ -41,4 +42,4 @@ def format_value(value: Any) -> str:
         return f"{value:,.0f}" if value.is_integer() and abs(value) >= 1000 else f"{value:.4g}"
     if isinstance(value, int):
         return f"{value:,}"
-    return "-" if value is None else str(value)
+    return "-" if value is None else str(redact_urls(value))

@@ -21,6 +21,7 @@ from lmray.errors import LmrayError
 from lmray.job import SweepJob
 from lmray.logs import get_logger
 from lmray.metrics.plots import set_fonts
+from lmray.redaction import redact_urls
 from lmray.storage.files import write_atomic, write_json
 from lmray.storage.sheets import escape_formula
 from lmray.sweep.baseline import find_baseline
@@ -64,7 +65,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
         "worker_seconds": round(sum(trial.seconds for trial in trials) * job.job.resources.workers.max, 3),
         "trials": [asdict(trial) | {"objective": trial.metrics.get(metric)} for trial in trials],
     }
-    write_json(folder / "sweep.json", content)
+    write_json(folder / "sweep.json", redact_urls(content))
     write_atomic(folder / "trials.csv", format_csv(job, trials))
     plot_sweep(folder / "sweep.png", job, trials)
     write_report(folder / "report.html", job, trials)
@@ -97,6 +98,7 @@ def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
 def _to_cell(value: Any) -> Any:
     if isinstance(value, int | float) or value is None:
         return "" if value is None else value
+    value = redact_urls(value)
     return escape_formula(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
 
 

@@ -31,6 +31,7 @@ from lmray.job import EvaluateJob, SweepJob
 from lmray.logs import get_logger
 from lmray.metrics.display import display_polled
 from lmray.metrics.progress_state import EtaEstimator, ProgressState
+from lmray.redaction import redact_urls
 from lmray.runs.storage import open_run_storage
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.retry import Retry
@@ -299,7 +300,7 @@ def _summarize_result(
     if baseline is not None:
         baseline_metrics = {name: baseline.metrics[name] for name in names if name in baseline.metrics}
         details["baseline"] = {"trial": baseline.id, "metrics": baseline_metrics}
-    return metrics, details
+    return metrics, redact_urls(details)
 
 
 def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float) -> Result:

@@ -16,6 +16,7 @@ from typing import Any, Literal
 from lmray.context import Result
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.metrics.events import read_events
+from lmray.redaction import redact_urls
 from lmray.storage.files import write_json
 
 TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
@@ -91,7 +92,7 @@ def mark_stopped(folder: Path, step: int) -> None:
 
 def mark_failed(folder: Path, error: str, *, state: TrialStatus = "failed", is_final: bool = True) -> None:
     """Records the error that ended the trial in `folder`. `is_final`: a retry would fail again."""
-    write_json(folder / ERROR_FILE, {"error": error, "state": state, "final": is_final})
+    write_json(folder / ERROR_FILE, {"error": redact_urls(error), "state": state, "final": is_final})
 
 
 def read_trials(folder: Path) -> tuple[Trial, ...]:

@@ -16,6 +16,7 @@ from lmray.context import RunContext
 from lmray.data.batching.batch import PackedSequence
 from lmray.errors import DivergenceError
 from lmray.job import TrainArgs
+from lmray.redaction import redact_urls
 from lmray.storage.files import write_json
 from lmray.train.record import DIVERGED
 
@@ -100,7 +101,7 @@ def raise_divergence(
     locations = list(dict.fromkeys(example.where for row in rows for example in row))
     if ctx.rank == 0:
         as_text = {name: repr(value) for name, value in (metrics or {}).items()}  # JSON has no NaN
-        write_json(path, {"step": step, "found": problem, "metrics": as_text, "rows": locations})
+        write_json(path, {"step": step, "found": problem, "metrics": as_text, "rows": redact_urls(locations)})
     listed = ", ".join(locations[:3]) + (f" and {len(locations) - 3} more" if len(locations) > 3 else "")
     hint = "inspect these rows, or lower `train.learning_rate` under another `name`"
     raise DivergenceError(f"run `{run_name}`, step {step}", f"{problem}; rows {listed}: see {path}", hint=hint)

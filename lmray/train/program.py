@@ -29,6 +29,7 @@ from lmray.methods._pooling import PoolingMethod
 from lmray.methods.base import get_data_kind
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
+from lmray.redaction import redact_urls
 from lmray.resources.hardware import Machine, limit_onednn_cache
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
@@ -365,7 +366,8 @@ def _make_built_in_callbacks(
         callbacks.append(EarlyStoppingCallback(job.train.early_stopping_patience))
 
     if ctx.rank == 0:  # trackers are fed from the event log, which only rank 0 writes
-        run = TrackedRun(job.name, ctx.folder, open_store(job.storage).root, plan.fields, _to_yaml(job))
+        store = open_store(job.storage)
+        run = TrackedRun(job.name, ctx.folder, store.root, redact_urls(plan.fields), redact_urls(_to_yaml(job)))
         callbacks.append(TrackingCallback(job.report_to, run))
     return callbacks
 
@@ -492,7 +494,7 @@ def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
     archive_stack_dumps(folder)
 
     write_json(folder / PLAN, plan.to_json())
-    write_json(folder / DATA, compute_statistics(prepared))
+    write_json(folder / DATA, redact_urls(compute_statistics(prepared)))
     if prepared.eval_sequences:
         write_json(folder / VALIDATION, hash_validation(prepared).to_json())
     write_atomic(folder / JOB, _to_yaml(job))

@@ -6,14 +6,17 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.context import Result
 from lmray.errors import ArtifactError
-from lmray.evaluate.completions import CompletionRecord, read_completions
 from lmray.metrics.events import Attempt, extract_metrics, read_attempts, read_events
+from lmray.redaction import redact_urls
 from lmray.storage.files import write_atomic
-from lmray.train.planning.plan import TrainPlan
+
+if TYPE_CHECKING:
+    from lmray.evaluate.completions import CompletionRecord
+    from lmray.train.planning.plan import TrainPlan
 
 RESULT = "result.json"
 RESULT_DIGESTS = "result_digests.json"
@@ -34,7 +37,7 @@ ROUNDS = "rounds"
 
 @dataclass(frozen=True)
 class RunRecord:
-    """The stored state of one training run, finished or not."""
+    """The stored state of one training run, finished or not, as reports show it: its URLs have no credentials."""
 
     folder: Path
     plan: TrainPlan
@@ -86,19 +89,23 @@ class RunRecord:
 
 def read_record(folder: Path) -> RunRecord:
     """Reads the run in `folder`. Raises ArtifactError if there is none, or its format is incompatible."""
+    # These load torch, which a gateway that only needs the names of the files does without.
+    from lmray.evaluate.completions import read_completions
+    from lmray.train.planning.plan import TrainPlan
+
     try:
-        plan = TrainPlan(**json.loads((folder / PLAN).read_text(encoding="utf-8")))
+        plan = TrainPlan(**redact_urls(json.loads((folder / PLAN).read_text(encoding="utf-8"))))
         result = _read_optional_json(folder / RESULT)
         return RunRecord(
             folder=folder,
             plan=plan,
-            job=(folder / JOB).read_text(encoding="utf-8"),
+            job=redact_urls((folder / JOB).read_text(encoding="utf-8")),
             events=read_events(folder / "events.jsonl"),
             attempts=read_attempts(folder),
             result=Result(**result) if result else None,
             completions=read_completions(folder),
-            data=_read_optional_json(folder / DATA) or {},
-            diverged=_read_optional_json(folder / DIVERGED),
+            data=redact_urls(_read_optional_json(folder / DATA)) or {},
+            diverged=redact_urls(_read_optional_json(folder / DIVERGED)),
             memory=_read_optional_json(folder / MEMORY),
             rollouts=_read_last_rollouts(folder / ROUNDS),
         )

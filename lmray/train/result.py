@@ -20,6 +20,7 @@ from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED_FIELDS
+from lmray.redaction import redact_urls
 from lmray.storage.files import MANIFEST, folder_digests, write_json
 from lmray.storage.store import open_store
 from lmray.train.final_evaluation import (
@@ -218,7 +219,7 @@ def _collect_details(
     if job.quantize:
         details["quantize"] = job.quantization_settings
     if trainer.warnings:
-        details["warnings"] = list(trainer.warnings)
+        details["warnings"] = redact_urls(list(trainer.warnings))
 
     origin = {
         "datasets": trainer.prepared.examples.findings.get("commits"),

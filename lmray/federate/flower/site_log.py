@@ -11,6 +11,7 @@ from typing import Any
 
 from lmray.federate.flower.policy import SitePolicy
 from lmray.federate.flower.wire import HEAD
+from lmray.redaction import redact_urls
 from lmray.storage.store import open_store
 
 
@@ -24,7 +25,7 @@ class SiteLog:
         self._stem = f"{self._time:%Y%m%dT%H%M%S.%fZ}-{secrets.token_hex(2)}"
 
     def write_error(self, error: Exception) -> None:
-        text = "".join(traceback.format_exception(error))
+        text = redact_urls("".join(traceback.format_exception(error)))
         self._store.put(f"{self._prefix}/errors/{self._stem}.txt", text.encode(errors="backslashreplace"))
 
     def write_reply(self, request: Any, reply: Any) -> None:

@@ -26,6 +26,7 @@ from lmray.models.loading.hub import HUB_PREFIX, HubLocation, parse_cached_repo_
 from lmray.models.loading.load import load_config
 from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED, find_base
 from lmray.models.vision.processor import ImageProcessor
+from lmray.redaction import redact_urls
 from lmray.units import human_count
 
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf", "gguf-lora": "gguf"}
@@ -181,7 +182,7 @@ class ModelCard:
 def format_data_name(source: str) -> str:
     """The public name of a data source, or else its file name without the path."""
     if _PUBLIC_DATA.fullmatch(source):
-        return source
+        return redact_urls(source)
     return re.split(r"[?#]", source)[0].replace("\\", "/").rstrip("/").rpartition("/")[2]
 
 

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from fastapi import FastAPI, HTTPException, Request
-from fastapi.responses import RedirectResponse, Response
+from fastapi.responses import JSONResponse, RedirectResponse, Response
 
+from lmray.redaction import redact_urls
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.extension import GatewayParts
 from lmray.serve.http.middleware import add_error_handling
@@ -33,6 +34,15 @@ FRAME = "frame.html"
 STANDALONE_ENDPOINT = "console"
 """The endpoint that a console without a gateway stands for: that of `lmray ui`."""
 POLICY = STRICT_POLICY | dict.fromkeys(("script-src", "style-src", "frame-src"), "'self'")
+SHOWS_ROWS = ("/preview", "/preflight", "/held-out", "/report", "/prompts", "/answers", "/jobs/{id}/yaml")
+"""The ends of the paths whose responses have users' own text. These routes redact the rest themselves."""
+
+
+class _RedactedResponse(JSONResponse):
+    """JSON without the credentials of URLs, which job files and the records of earlier releases have."""
+
+    def render(self, content: object) -> bytes:
+        return super().render(redact_urls(content))
 
 
 def add_console(
@@ -131,7 +141,8 @@ def add_cluster_routes(app: FastAPI, cluster: ClusterRoutes) -> None:
 def _add_routes(app: FastAPI, routes: Sequence[tuple[str, str, Callable[..., Any]]]) -> None:
     """`routes`: the method, the path below `API` and the handler of each."""
     for method, path, route in routes:
-        app.add_api_route(API + path, route, methods=[method], include_in_schema=False)
+        response_class = JSONResponse if path.endswith(SHOWS_ROWS) else _RedactedResponse
+        app.add_api_route(API + path, route, methods=[method], include_in_schema=False, response_class=response_class)
 
 
 def add_assets(app: FastAPI) -> None:

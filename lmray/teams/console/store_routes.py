@@ -15,6 +15,7 @@ from fastapi import Query, Request
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.protocol.failures import HttpError, RequestError, error_body
+from lmray.redaction import redact_job_urls
 from lmray.runs.index import IndexedRun, RunIndex, select_finite, sort_runs
 from lmray.runs.listing import RUNS_FOLDER, is_run_name
 from lmray.serve.http.auth import get_auth
@@ -31,7 +32,11 @@ T = TypeVar("T")
 
 def read_report(store: Store, run: str) -> str | None:
     """The HTML report of `run`; None if it has none."""
-    return next(filter(None, (_read_text(store, run, name) for name in REPORTS)), None)
+    page = next(filter(None, (_read_text(store, run, name) for name in REPORTS)), None)
+    if page is None:
+        return None
+    # Earlier releases wrote the job's credentials into its report.
+    return redact_job_urls(page, _read_text(store, run, "job.yaml") or "")
 
 
 def _read_text(store: Store, run: str, name: str) -> str | None:

@@ -24,6 +24,7 @@ from lmray.data.spec import READER_FIELDS
 from lmray.job import ModelSpec
 from lmray.metrics.page import render_heading
 from lmray.protocol.failures import RequestError
+from lmray.redaction import redact_urls
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.http.audit import get_actor
 from lmray.serve.http.auth import get_auth
@@ -233,7 +234,8 @@ def format_job_file(job: Mapping[str, Any], *, name: str, filenames: Sequence[st
     tree = {"kind": "train", "name": name, "model": model, "data": data}
     hidden = ("storage", *(("report_to",) if base is not None else ()))
     tree |= {key: value for key, value in job.items() if key not in (*tree, *hidden)} | {"output": {"artifact": name}}
-    return "\n".join(["# Keep the data in the same folder as this file.", *_format_lines(to_yaml_names(tree)), ""])
+    lines = _format_lines(to_yaml_names(redact_urls(tree)))
+    return "\n".join(["# Keep the data in the same folder as this file.", *lines, ""])
 
 
 def _format_lines(tree: Mapping[str, Any]) -> Iterator[str]:

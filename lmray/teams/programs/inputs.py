@@ -7,6 +7,7 @@ from pathlib import Path
 
 from lmray.config.places import cache_root
 from lmray.data.bad_rows import SKIP_OPTION
+from lmray.redaction import redact_urls
 from lmray.storage.store import Store
 from lmray.teams.files import Files
 from lmray.teams.fine_tuning.record import FineTuningRecord
@@ -44,8 +45,8 @@ class JobInputs:
         self._pattern = re.compile("|".join(map(re.escape, sorted(self._names, key=len, reverse=True))))
 
     def redact(self, text: str) -> str:
-        """`text` with the names that the client knows in place of the server's paths."""
-        return self._pattern.sub(lambda match: self._names[match[0]], text)
+        """`text` with the names that the client knows in place of the server's paths, and without credentials."""
+        return self._pattern.sub(lambda match: self._names[match[0]], redact_urls(text))
 
     def find_param(self, message: str) -> str | None:
         """The request's field whose file `message` mentions first."""

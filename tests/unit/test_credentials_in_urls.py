@@ -1,0 +1,265 @@
+"""Jobs of every kind get URLs with a marker as their credential. Everything that they write is searched for it."""
+
+from __future__ import annotations
+
+import html
+import os
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from fastapi import HTTPException, Request
+from fastapi.responses import FileResponse
+from fastapi.testclient import TestClient
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.config import Document, dump
+from lmray.errors import DataError, DivergenceError, RemoteError
+from lmray.job import decode_job
+from lmray.launcher.state import Returned
+from lmray.launcher.tracker import report_job, track_unless_supervised
+from lmray.models.exporting.publish import publish
+from lmray.pipeline.program import StepExecutor, pipeline
+from lmray.programs import open_local_context, run_in_process
+from lmray.storage.store import open_store, run_folder
+from lmray.teams.console.routes import API, make_store_app
+from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, tiny_rows, write_jsonl
+from lmray.testing.listening import listening
+from lmray.train.reporting.report import write_report
+from tests.support.sweeps import SerialEngine
+from tests.unit.federate.conftest import run as federate  # noqa: F401  a fixture
+from tests.unit.generate.teacher import Teacher, make_job, read_rows
+from tests.unit.models.hub import standing_in
+
+MARKER = "made0up0marker"
+NEEDED_TO_RESUME = (
+    "job-files/*/job.yaml",
+    "runs/**/job.yaml",
+    "runs/**/plan.json",
+    "runs/*/best.yaml",
+    "runs/*/trials/*/trial.json",
+)
+"""The only files that may have a credential. SECURITY.md lists them for users."""
+USERS_URL = "http://a/?key=own"
+"""Is in every row, where it must stay."""
+
+
+@dataclass
+class Server:
+    """Has the data, a reward and a model."""
+
+    url: str
+    model: Teacher
+
+    def sign(self, path: str) -> str:
+        return f"{self.url}/{path}?X-Amz-Signature={MARKER}&X-Goog-Signature={MARKER}&sig=a/{MARKER}"
+
+    def make_engine(self):
+        return {"name": "openai", "url": self.url, "model": "big", "tokens": "text", "max_length": 1024}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    rows = [row | {"completion": USERS_URL} for row in tiny_rows(12)]
+    folder = tmp_path_factory.mktemp("served")
+    write_jsonl(folder / "rows.jsonl", rows)
+    write_jsonl(folder / "validation.jsonl", tiny_rows(16)[12:])
+    model = Teacher()
+    app = model.app()
+
+    def authenticate(request: Request) -> None:
+        if request.query_params["sig"] != f"a/{MARKER}":
+            raise HTTPException(403)
+
+    @app.api_route("/rows.jsonl", methods=["GET", "HEAD"])
+    @app.api_route("/validation.jsonl", methods=["GET", "HEAD"])
+    async def send_rows(request: Request):
+        authenticate(request)
+        return FileResponse(folder / request.url.path.lstrip("/"))
+
+    @app.post("/score")
+    async def score(request: Request):
+        authenticate(request)
+        return {"rewards": list(range(len((await request.json())["answers"])))}
+
+    with listening(app) as url:
+        yield Server(url.replace("://", f"://me:{MARKER}@"), model)
+
+
+@pytest.fixture
+def training(tiny_model, tmp_path, server):
+    def make(path="rows.jsonl", **changes):
+        data = {"train": [{"source": server.sign(path)}], "eval": {"split": 0.25, "by": "topic"}, "max_length": 256}
+        job = tiny_job(tiny_model, Path("unused.jsonl"), tmp_path / "store", train__max_steps=2)
+        return job.changed({"data": data} | {key.replace("__", "."): value for key, value in changes.items()})
+
+    return make
+
+
+@pytest.fixture
+def find_leaks(tmp_path, capsys):
+    """Lists the files, the console's routes and the output that have the marker."""
+
+    def find():
+        store = open_store()
+        files = [path for path in tmp_path.rglob("*") if not path.is_relative_to(os.environ["LMRAY_CACHE"])]
+        marked = {path for path in files if path.is_file() and MARKER.encode() in path.read_bytes()}
+        assert marked & set(store.root.glob("job-files/*/job.yaml")), "the job could not be resumed"
+        needed = {path for pattern in NEEDED_TO_RESUME for path in store.root.glob(pattern)}
+        leaks = sorted(str(path.relative_to(tmp_path)) for path in marked - needed)
+
+        console = TestClient(make_store_app(store), base_url="http://127.0.0.1")
+        routes = ["/runs?sort=data.train", "/registry", "/history"]
+        for run in console.get(f"{API}/runs").json()["data"]:
+            name = run["name"]
+            routes += [f"/runs/{name}", f"/runs/{name}/yaml", f"/runs/{name}/report", f"/curves?run={name}"]
+        leaks += [route for route in routes if MARKER in console.get(API + route).raise_for_status().text]
+        leaks += console.get(f"{API}/runs?search={MARKER}").json()["data"]
+        return leaks + [line for line in "".join(capsys.readouterr()).splitlines() if MARKER in line]
+
+    return find
+
+
+@contextmanager
+def tracking(job):
+    """Keeps the job's record, files and log, as `lmray.run` does."""
+    open_store().root.mkdir(exist_ok=True)
+    with track_unless_supervised() as report:
+        report_job(job, report)
+        yield report
+
+
+def run_tracked(job, launch=run_in_process):
+    with tracking(job) as report:
+        result = launch(job)
+        report(Returned(result.to_json()))
+    return result
+
+
+def decode_kind(kind, **fields):
+    return decode_job(Document("job", {"kind": kind, "name": kind, "storage": open_store().location, **fields}))
+
+
+def test_training_that_is_resumed_tracked_and_published(training, server, find_leaks, tmp_path, monkeypatch):
+    reward = {"name": "endpoint", "url": server.sign("score")}
+    job = training(
+        method={"name": "grpo", "rewards": [reward], "num_generations": 2, "max_completion_length": 2},
+        evaluate={"tasks": ["exact_match"], "max_new_tokens": 2},
+        report_to=[{"name": "tensorboard", "group": "all"}],
+        output={"artifact": "tuned"},
+    )
+    assert run_here(job, tmp_path / "scratch", stop_at=1).status == "stopped"
+    assert find_marked_checkpoints(job) == []
+    assert run_tracked(job).status == "succeeded"
+    artifacts = Artifacts(open_store())
+    with standing_in(monkeypatch, tmp_path / "hub") as hub:
+        publish(artifacts, artifacts.find("tuned"), "hf:someone/tuned")
+
+    assert find_leaks() == []
+    assert MARKER not in str(hub.repos)
+    assert USERS_URL in (run_folder(job) / "report.html").read_text()
+
+    # An earlier release has left a report with the whole job.
+    page = html.escape(f"{server.sign('rows.jsonl')} {USERS_URL}")
+    (run_folder(job) / "report.html").write_text(page)
+    assert find_leaks() == ["store/runs/tiny/report.html"]
+
+
+def find_marked_checkpoints(job):
+    files = [path for path in run_folder(job).glob("checkpoint*/**/*") if path.is_file()]
+    assert files
+    return [path for path in files if MARKER.encode() in path.read_bytes()]
+
+
+def test_training_without_its_data(training, find_leaks):
+    with pytest.raises(DataError, match=r"missing\.jsonl"):
+        run_tracked(training("missing.jsonl"))
+    assert find_leaks() == []
+
+
+def test_endpoint_that_fails_in_a_library(tiny_model, server, find_leaks):
+    job = decode_kind("serve", model={"source": str(tiny_model)}, engine=server.make_engine())
+    with pytest.raises(OSError, match="refused"), tracking(job):
+        raise OSError(f"{server.url} refused")
+    assert find_leaks() == []
+
+
+@pytest.mark.slow
+def test_training_that_diverges_or_loses_its_reward(training, server, find_leaks):
+    job = training(train__learning_rate=1e30, train__max_steps=12)
+    with pytest.raises(DivergenceError):
+        run_tracked(job)
+    write_report(run_folder(job))
+
+    reward = {"name": "endpoint", "url": server.sign("missing")}
+    with pytest.raises(RemoteError):
+        run_tracked(training(name="online", method={"name": "grpo", "rewards": [reward], "max_completion_length": 2}))
+    assert find_leaks() == []
+
+
+@pytest.mark.parametrize("kind", ["evaluate", pytest.param("train", marks=pytest.mark.slow)])
+def test_evaluation_with_a_judge(training, tiny_model, server, find_leaks, kind):
+    replies = iter(["no verdict"])
+    server.model.reply = lambda prompt: next(replies, "Score: 4")
+    judge = {"name": "judge", "model": str(tiny_model), "engine": server.make_engine(), "max_unparsed": 0.9}
+    job = training(evaluate={"tasks": [judge], "max_new_tokens": 2})
+    if kind == "evaluate":
+        sections = {name: dump(job)[name] for name in ("model", "data", "evaluate")}
+        job = decode_kind("evaluate", targets=[{"label": "base"}], **sections)
+
+    assert run_tracked(job).status == "succeeded"
+    assert find_leaks() == []
+
+
+def test_synthesis(tiny_model, tmp_path, server, find_leaks):
+    replies = iter(["a new question", "say red", "say green say green", "say blue say blue say blue"])
+    server.model.reply = lambda prompt: next(replies, "another question")
+    sections = {
+        "data": {"train": [{"source": server.sign("rows.jsonl")}], "eval": {"split": 0.25, "by": "topic"}},
+        "recipe": {"name": "paraphrase", "max_prompts": 6},
+        "filters": {"rewards": [{"name": "endpoint", "url": server.sign("score")}], "min_reward": 0},
+    }
+    result = run_tracked(make_job(tiny_model, tmp_path / "store", server.url, sections))
+
+    assert find_leaks() == []
+    assert {row["messages"][-1]["content"] for row in read_rows(result)} == {USERS_URL}
+
+
+def test_pipeline_with_batch_inference_and_a_failed_step(training, tiny_model, tmp_path, server, find_leaks):
+    server.model.reply = lambda prompt: USERS_URL
+    batch = dump(tiny_generate_job(tiny_model, Path("unused.jsonl"), tmp_path / "store", sampling__max_tokens=64))
+    batch |= {"engine": server.make_engine(), "data": {"sources": [{"source": server.sign("rows.jsonl")}]}}
+    steps = {"ask": {"job": batch}, "train": {"job": dump(training("missing.jsonl")), "after": ["ask"]}}
+
+    def launch(job):
+        with open_local_context(job) as context:
+            return pipeline(job, context, StepExecutor(run_in_process))
+
+    outcomes = run_tracked(decode_kind("pipeline", steps=steps), launch).details["steps"]
+
+    assert [step["state"] for step in outcomes.values()] == ["succeeded", "failed"]
+    assert find_leaks() == []
+    assert USERS_URL in Path(outcomes["ask"]["answers"], "part-000000.jsonl").read_text()
+
+
+@pytest.mark.slow
+def test_sweep_over_urls(training, server, find_leaks):
+    validation = {"split": None, "by": None, "sources": [{"source": server.sign("validation.jsonl")}]}
+    job = training(data__eval=validation, output={"artifact": "best"})
+    sources = [server.sign("rows.jsonl"), server.sign("rows.jsonl") + "&version=2"]
+    space = {"data.train.0.source": {"choice": sources}}
+    sweep = decode_kind("sweep", job=dump(job), space=space, objectives={"eval.loss": "min"})
+
+    assert run_tracked(sweep, lambda job: SerialEngine(job).run()).artifact
+    assert find_leaks() == []
+
+
+@pytest.mark.slow
+def test_federation(training, server, find_leaks, federate):  # noqa: F811
+    sites = [{"name": name, "data": [{"source": server.sign("rows.jsonl")}]} for name in ("east", "west")]
+    trained = dump(training(output={"artifact": "shared"}))
+    job = decode_kind("federate", job=trained, sites=sites, rounds=1, local_steps=2, plan=None)
+
+    assert run_tracked(job, lambda job: federate(job)[0]).artifact
+    assert find_leaks() == []
