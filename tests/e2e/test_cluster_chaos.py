@@ -30,7 +30,7 @@ from tests.on_ray.local import BESIDE_OTHER_TESTS
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
 
 STEPS = 240
-KILLS = 3
+SAVE_STEPS = 20
 SEED = 0
 NODE = {"num_cpus": 1, "object_store_memory": 80 * 2**20}
 DRAIN_S = 5.0
@@ -52,7 +52,7 @@ COUNTED = ("train.tokens", "train.supervised_tokens", "train.epoch", "train.samp
 
 
 @pytest.fixture(scope="module")
-def ray_cluster(tmp_path_factory) -> Iterator[Cluster]:
+def ray_cluster(tmp_path_factory, module_forks) -> Iterator[Cluster]:
     """A head without cores, to which nodes are added."""
     root = tmp_path_factory.mktemp("cluster")
     with pytest.MonkeyPatch.context() as patch:
@@ -91,7 +91,7 @@ def job(tiny_model, tmp_path_factory):
 
     def make(name: str, workers: Any = 2, **changes: Any) -> TrainJob:
         steps = {"train__max_steps": STEPS, "train__learning_rate": 1e-3, "train__lr_scheduler_type": "constant"}
-        steps |= {"train__gradient_accumulation_steps": 2, "train__save_steps": 20, "sharding": "ddp"}
+        steps |= {"train__gradient_accumulation_steps": 2, "train__save_steps": SAVE_STEPS, "sharding": "ddp"}
         resources = {"workers": workers, "cpus_per_worker": 1, "max_failures": 50}
         return tiny_job(tiny_model, data, root / "store", name=name, **steps | {"resources": resources} | changes)
 
@@ -127,6 +127,11 @@ class Running:
 
     def at_step(self, step: int) -> bool:
         return last_step(self.folder) >= step
+
+    def advance(self, num_steps: int) -> None:
+        """Waits for so many steps beyond the event log's last. After a restart, only new workers can add them."""
+        goal = last_step(self.folder) + num_steps
+        self.until(lambda: self.at_step(goal), f"step {goal}")
 
     def succeeded(self) -> bool:
         self._thread.join(timeout=240)
@@ -166,38 +171,21 @@ def assert_matches_uninterrupted(one: TrainJob, uninterrupted: TrainJob) -> None
     assert not list(run_folder(one).glob(".*.tmp"))
 
 
-def test_workers_killed_at_any_step(nodes, job, uninterrupted):
-    chance, old = random.Random(SEED), {}
-    nodes(2)
-    run = Running(one := job("killed"))
-    for kill in range(KILLS):
-        target = (kill + 1) * STEPS // (KILLS + 2) + chance.randrange(STEPS // (KILLS + 2))
-        run.until(lambda at=target, old=old: run.at_step(at) and len(since(old)) == 2, f"two workers at step {target}")
-        os.kill(chance.choice(sorted(since(old))), signal.SIGKILL)
-        old = old | workers()
-    assert run.succeeded()
-    assert_matches_uninterrupted(one, uninterrupted)
-
-
-def test_run_survives_a_lost_node(ray_cluster, nodes, job, uninterrupted):
-    nodes(3)
-    run = Running(one := job("lost"))
-    run.until(lambda: run.at_step(50), "step 50")
+def kill_worker(run: Running, chance: random.Random) -> None:
+    """Kills either worker at a random step, and waits for two new ones."""
+    run.advance(chance.randint(1, SAVE_STEPS))
     before = workers()
-    lost = sorted(before.values())[0]
-    lose(ray_cluster, lost)
+    assert len(before) == 2
+    os.kill(chance.choice(sorted(before)), signal.SIGKILL)
     run.until(lambda: len(since(before)) == 2, "two new workers")
-    assert lost not in since(before).values()
-    assert run.succeeded()
-    assert_matches_uninterrupted(one, uninterrupted)
 
 
-def test_run_saves_before_a_node_is_drained(ray_cluster, nodes, job, uninterrupted, capfd):
-    """Only the steps after the notice are lost, and preemption does not count toward `max_failures`."""
-    nodes(3)
-    resources = {"workers": 2, "cpus_per_worker": 1, "max_failures": 0}
+def test_run_survives_a_drained_node_a_killed_worker_and_a_lost_node(ray_cluster, nodes, job, uninterrupted, capfd):
+    """The run saves on the drain notice. `max_failures` allows only the other two faults: preemption must not count."""
+    nodes(4)
+    resources = {"workers": 2, "cpus_per_worker": 1, "max_failures": 2}
     run = Running(one := job("drained", resources=resources, train__save_steps=STEPS))
-    run.until(lambda: run.at_step(20), "step 20")
+    run.advance(20)
     before = workers()
     drained = sorted(before.values())[0]
     accepted, why = GcsClient(address=ray_cluster.gcs_address).drain_node(
@@ -209,17 +197,32 @@ def test_run_saves_before_a_node_is_drained(ray_cluster, nodes, job, uninterrupt
     run.until(lambda: len(since(before)) == 2, "two new workers")
     assert drained not in since(before).values()
     lose(ray_cluster, drained)
+
+    kill_worker(run, random.Random(SEED))
+
+    run.advance(1)
+    before = workers()
+    lost = sorted(before.values())[0]
+    lose(ray_cluster, lost)
+    run.until(lambda: len(since(before)) == 2, "two new workers")
+    assert lost not in since(before).values()
+
     assert run.succeeded()
     assert [path.name for path in list_committed(run.folder)] == [just_in_time.name, checkpoint_name(STEPS)]
     assert capfd.readouterr().err.count("notice: the node of worker") == 1
     assert_matches_uninterrupted(one, uninterrupted)
 
 
-def test_elastic_run_shrinks_and_grows(ray_cluster, nodes, job, uninterrupted):
+def test_elastic_run_survives_killed_workers_then_shrinks_and_grows(ray_cluster, nodes, job, uninterrupted):
     nodes(2)
     elastic = {"min": 1, "max": 2, "resize_interval_s": 0.5}
     run = Running(one := job("elastic", elastic, sharding="fsdp2"))
-    run.until(lambda: run.at_step(30), "step 30")
+    run.advance(SAVE_STEPS)
+    chance = random.Random(SEED)
+    kill_worker(run, chance)
+    kill_worker(run, chance)
+
+    run.advance(1)
     both = workers()
     assert len(both) == 2
     lose(ray_cluster, sorted(both.values())[0])
