@@ -32,6 +32,8 @@ from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import get_engine_handle, kill_replica
 
+pytestmark = pytest.mark.usefixtures("module_forks")
+
 MESSAGES = [{"role": "user", "content": "日本語で答えてください 🙂"}]
 MAX_TOKENS, MAX_LENGTH = 24, 8192
 STOP = "2"
