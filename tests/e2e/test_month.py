@@ -312,7 +312,8 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
 
         before = laptop.json("jobs", "list")["jobs"]
         laptop.lmray("gc", "--older-than", "0", "--yes")
-        assert {job["name"] for job in laptop.json("jobs", "list")["jobs"]} == {"helpdesk", "large"}
+        # The sweep made the version that a rollback would restore, so it keeps its uploaded data.
+        assert {job["name"] for job in laptop.json("jobs", "list")["jobs"]} == {"helpdesk", "large", "search"}
         app.wait_for(first)
 
     # The large job's turn comes when the endpoint ends, and it still has its data.

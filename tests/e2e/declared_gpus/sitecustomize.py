@@ -14,12 +14,12 @@ from pathlib import Path
 
 
 def patch_probe(module):
-    inspect = module._inspect_machine
+    inspect = module.inspect_machine
 
     def inspect_h100(speed_in, on_gpu):
         return replace(inspect(speed_in and "float32", False), gpu_memory_bytes=80 * 2**30, torch_gpus=True)
 
-    module._inspect_machine = inspect_h100
+    module.inspect_machine = inspect_h100
 
 
 def patch_training(module):
@@ -41,7 +41,7 @@ def patch_training(module):
 
 
 PATCHES = {
-    "lmray.on_ray.resources": patch_probe,
+    "lmray.on_ray.node_probe": patch_probe,
     "lmray.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
     "lmray.train.program": patch_training,
     "torch": lambda module: setattr(module, "set_num_threads", lambda count: None),  # the cores are declared too
