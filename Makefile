@@ -199,6 +199,7 @@ $(VLLM)/.ready: tests/vllm/requirements.txt | $(READY)
 # is not connected to a local cluster with another.
 test-newest: install-newest  ## the quick tests, sharding and Ray on the newest releases, as a plain `pip install` gets them
 	@$(NEWEST)/python $(QUICK) --ignore tests/architecture/test_types.py
+	@$(NEWEST)/python -m pytest -m "not gpu and not slow" tests/e2e/test_workflow.py
 	@$(NEWEST)/python -m pytest -m "not gpu" $(addprefix tests/distributed/test_,ddp.py fsdp2.py deepspeed.py \
 	  equivalences.py loading.py sharded_io.py)
 	@$(NEWEST)/python -m pytest -m "not gpu and not slow" tests/on_ray/jobs/test_submission.py
@@ -215,9 +216,10 @@ install-newest: | $(READY)
 
 test-oldest: $(OLDEST)/.ready  ## the quick tests on the lowest versions that pyproject.toml allows
 	@$(OLDEST)/python $(QUICK) --ignore tests/architecture/test_types.py
+	@$(OLDEST)/python -m pytest -m "not gpu and not slow" tests/e2e/test_workflow.py
 	@PYTHONPATH=$(CURDIR)/.venv/oldest/training $(OLDEST)/python -m pytest tests/e2e/test_other_rays.py -k "not edited"
 
-# The quick tests start an endpoint, so they get the oldest Ray that can. The oldest that can train lies beside it.
+# The workflow starts an endpoint, so the tests get the oldest Ray that can. The oldest that can train lies beside it.
 $(OLDEST)/.ready: pyproject.toml | $(READY)
 	@$(BIN)/python -m venv --clear .venv/oldest
 	@$(OLDEST)/python -m pip --disable-pip-version-check install --quiet uv

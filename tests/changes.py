@@ -35,7 +35,7 @@ RELATED = {
     ("lmray/sweep/", "lmray/on_ray/tune/"): ("on_ray/tune/*", "*sweep*.py"),
     ("lmray/federate/", "lmray/aggregators/"): ("federated/*",),
     ("lmray/storage/",): ("contracts/test_stores.py", "*bucket*.py", "cluster/test_seaweedfs.py"),
-    ("lmray/artifacts/",): ("contracts/test_removal*.py", "contracts/test_stages.py"),
+    ("lmray/artifacts/", "lmray/removal/"): ("contracts/test_removal*.py", "contracts/test_stages.py"),
     ("lmray/launcher/", "lmray/runner/", "lmray/on_ray/jobs/", "jobs/"): ("unit/launcher/*", "on_ray/jobs/*"),
     ("lmray/on_ray/",): ("on_ray/test_*.py", "e2e/test_other_rays.py"),
     ("lmray/cli/", "lmray/__", "lmray/preflight.py"): ("unit/cli/*", "e2e/*"),
@@ -47,6 +47,7 @@ RELATED = {
     ("dashboards/",): ("unit/test_dashboards.py", "cluster/test_alerts.py"),
     ("benchmarks/",): ("unit/bench/*",),
     ("README.md", "docs/tutorials/"): ("e2e/test_tutorials.py", "e2e/test_gpu_day.py"),
+    ("tests/support/fork",): ("on_ray/test_forks.py", "e2e/test_short_run.py"),
     (".ci/uv.py",): ("unit/test_uv.py",),
 }
 """Prefixes of changed paths -> patterns of test files below `tests/`. Every row that matches counts."""
