@@ -103,7 +103,9 @@ class Openai(EngineConfig):
         from lmray.engines._vllm.support import TargetSupport
 
         support = TargetSupport(model.config, None)
-        return OpenaiLaunch(self, describe_model(model), support, self.capabilities(model), stop_token_ids)
+        return OpenaiLaunch(
+            self, describe_model(model), support.check_targets, self.capabilities(model), stop_token_ids
+        )
 
     def capabilities(self, model: Any) -> Capabilities:
         from lmray.engines._images import ImageTokens

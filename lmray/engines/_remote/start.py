@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -9,7 +10,6 @@ from typing import Any
 from lmray.engines._remote.completions import TextCodec, TokenIdCodec, supports_piecewise_tokenization
 from lmray.engines._remote.engine import RemoteEngine, RemoteModel, RemoteSettings
 from lmray.engines._remote.server import ServerAddress, ServerClient, fetch_models, read_api_key
-from lmray.engines._vllm.support import TargetSupport
 from lmray.engines.base import Capabilities
 from lmray.errors import ConfigError, did_you_mean
 
@@ -24,7 +24,7 @@ class OpenaiLaunch:
     engine: Any
     """The `Openai` config."""
     model: RemoteModel
-    support: TargetSupport
+    check_vllm_targets: Callable[[str, set[str]], None]
     capabilities: Capabilities
     stop_token_ids: tuple[int, ...]
 
@@ -50,7 +50,7 @@ class OpenaiLaunch:
         by_text = partial(TextCodec, tokenizer=tokenizer, sends_neutral=is_extended)
         codec = by_id if engine.tokens == "ids" else by_text
         # This only warns, since the server's release and arguments are not known.
-        check_targets = self.support.check_targets if base_card.get("owned_by") == "vllm" else None
+        check_targets = self.check_vllm_targets if base_card.get("owned_by") == "vllm" else None
         remote = RemoteSettings(
             engine.name,
             self.model,
