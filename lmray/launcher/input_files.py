@@ -22,6 +22,7 @@ from lmray.config.plugins import REFERENCE, Plugin, check_source
 from lmray.config.uploaded import find_uploaded_root
 from lmray.job import Job
 from lmray.launcher.state import JobFiles
+from lmray.storage.files import raise_unless_missing
 
 SECRET_FIELDS = ("api_key_file", "api_keys_file", "admin_keys_file", "private_key")
 """Fields that name a file with a secret, which is never copied."""
@@ -150,7 +151,7 @@ def _list_entry_files(path: Path, name: str | None) -> list[Path]:
 
 def _list_folder(folder: Path) -> list[Path]:
     files = []
-    for parent, folders, names in os.walk(folder):
+    for parent, folders, names in os.walk(folder, onerror=raise_unless_missing):
         folders[:] = [name for name in folders if not _is_skipped(name)]
         files += [Path(parent, name) for name in names if not _is_skipped(name)]
     return sorted(file for file in files if file.is_file())
