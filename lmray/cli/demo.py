@@ -23,12 +23,17 @@ from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, ServeJob, TrainJob, load
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.metrics.display import display_progress
+from lmray.metrics.events import read_events
 from lmray.runner.run import run
 from lmray.serve.client import stream_chat
 from lmray.storage.store import open_store, run_folder
 from lmray.units import human_seconds
 
-COLUMNS = (("json_match", "JSON match"), ("json_name_match", "name match"), ("loss", "held-out loss"))
+COLUMNS = (("json_match", "JSON match"), ("json_name_match", "name match"))
+RUN_NAME = "function-calls-demo"
+TRAIN_OVERRIDES = (f"name={RUN_NAME}", "evaluate.base=false")
+"""The baseline is three-shot prompting, since the zero-shot base model gets no call right. Without it the job differs
+from the one in its file, and so needs a name of its own."""
 UNSEEN_EXAMPLE = (
     '{"name": "book_table", "description": "Books a table in a restaurant.", "parameters": {"restaurant": "string: '
     'Name of the restaurant.", "people": "integer: Number of guests.", "time": "string: Time as HH:MM."}}',
@@ -40,18 +45,19 @@ UNSEEN_EXAMPLE = (
 def main() -> None:
     """Runs the demo; stops at the first error."""
     started = time.monotonic()
-    tree = read_document(shipped_jobs() / "train" / "demo.yaml").tree
+    tree = read_document(shipped_jobs() / "train" / "demo.yaml").tree | {"name": RUN_NAME}
     run_supervised(_run_steps, (started,), tree, as_json=False, is_one_job=False)
 
 
 def _run_steps(started: float) -> None:
-    jobs: dict[str, Any] = {kind: load(shipped_jobs() / kind / "demo.yaml") for kind in ("train", "evaluate", "serve")}
-    _print_heading(1, "train: LoRA on function calls, evaluated on held-out examples before and after")
+    jobs: dict[str, Any] = {kind: load(shipped_jobs() / kind / "demo.yaml") for kind in ("evaluate", "serve")}
+    jobs["train"] = load(shipped_jobs() / "train" / "demo.yaml", *TRAIN_OVERRIDES)
+    _print_heading(1, "train: LoRA on function calls, evaluated on held-out examples")
     trained = _run_job(jobs["train"])
     _print_heading(2, "compare: the base model with three-shot prompting")
     three_shot = _run_job(jobs["evaluate"])
     print_stderr(format_scores(trained, three_shot))
-    print_stderr(format_sample_completions(Path(trained.run)))
+    print_stderr(format_sample_completions(Path(trained.run), Path(three_shot.run)))
     _print_heading(3, "register: promote the adapter and export the merged model")
     merged = _promote_and_export(trained)
     _print_heading(4, "serve and query: base model and adapter behind one OpenAI-compatible endpoint")
@@ -81,31 +87,32 @@ def _print_heading(number: int, text: str) -> None:
 
 
 def format_scores(trained: Result, three_shot: Result) -> str:
-    """Table of the scores of the zero-shot base, three-shot base and fine-tuned models."""
-    base = {name: trained.metrics[f"base.{name}"] for name, _ in COLUMNS}
-    shots = {name: three_shot.metrics.get(f"eval.{name}") for name, _ in COLUMNS}
-    tuned = {name: trained.metrics[f"eval.{name}"] for name, _ in COLUMNS}
-    rows = [("base, zero-shot", base), ("base, three-shot", shots), ("tuned, zero-shot", tuned)]
-    cells = [[label, *(_format_cell(name, metrics[name]) for name, _ in COLUMNS)] for label, metrics in rows]
-    gain = 100 * (tuned["json_match"] - max(base["json_match"], shots["json_match"] or 0.0))
+    """Table of the scores of the three-shot base and the fine-tuned model, and the losses that training computed."""
+    rows = [("base, three-shot", three_shot.metrics), ("tuned, zero-shot", trained.metrics)]
+    cells = [[label, *(f"{metrics[f'eval.{name}']:.1%}" for name, _ in COLUMNS)] for label, metrics in rows]
     compared = format_table(["", *(title for _, title in COLUMNS)], cells)
-    return f"\n{compared}\n{gain:+.1f} points of JSON match over the better baseline\n"
+    gain = 100 * (trained.metrics["eval.json_match"] - three_shot.metrics["eval.json_match"])
+
+    # A new LoRA adapter changes no output, so the first step's loss is the base model's.
+    events = read_events(Path(trained.run) / "events.jsonl")
+    base_loss = next(event["train.loss"] for event in events if "train.loss" in event)
+    return f"""
+{compared}
+{gain:+.1f} points of JSON match over three-shot prompting
+loss: {base_loss:.3f} for the base on the first batch, {trained.metrics["eval.loss"]:.3f} tuned on the held-out examples
+"""
 
 
-def _format_cell(name: str, value: float | None) -> str:
-    if value is None:
-        return "-"
-    return f"{value:.3f}" if name == "loss" else f"{value:.1%}"
-
-
-def format_sample_completions(folder: Path) -> str:
-    """Completions before and after training for three held-out prompts, preferring those the tuned model gets right."""
+def format_sample_completions(folder: Path, three_shot: Path | None = None) -> str:
+    """Completions before and after the training run in `folder` for three held-out prompts, preferring those that it
+    put right. Those before are from the evaluation in `three_shot`, or else from the run's own base model."""
     from lmray.evaluate.completions import read_completions
 
     completions = read_completions(folder)
-    before = completions["base"]
+    before = read_completions(three_shot)["three-shot"] if three_shot else completions["base"]
     after = completions["tuned"]
-    order = sorted(range(len(after)), key=lambda index: (-after[index].scores["json_match"], index))[:3]
+    gains = [tuned.scores["json_match"] - base.scores["json_match"] for base, tuned in zip(before, after, strict=True)]
+    order = sorted(range(len(after)), key=lambda index: -gains[index])[:3]
     blocks = []
     for base, tuned in ((before[index], after[index]) for index in order):
         texts = {"prompt": base.prompt, "before": base.answer, "after": tuned.answer}
@@ -147,7 +154,7 @@ def _query(url: str, model: str) -> str:
 
     function, request = UNSEEN_EXAMPLE
     messages = [{"role": "system", "content": SYSTEM + function}, {"role": "user", "content": request}]
-    return _shorten("".join(stream_chat(url, model, messages, max_tokens=96)))
+    return _shorten("".join(stream_chat(url, model, messages, max_tokens=64)))
 
 
 def _format_summary(trained: Result, merged: Path, seconds: float) -> str:
