@@ -230,7 +230,7 @@ def test_a_serving_config_fits_its_hardware_and_no_small_one(load, name, num_gpu
 
 
 def test_the_evaluation_of_70b_fits_four_gpus_with_vllm_only(load, tmp_path, monkeypatch):
-    rows = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": f"{n}" * 3900, "completion": "{}"} for n in range(10)])
+    rows = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": f"{n}" * 3900, "completion": "x" * 64} for n in range(10)])
     data = f"data={{train: [{{source: {rows}}}], eval: {{split: 0.2, by: null}}, max_length: 4096}}"
     tasks = "evaluate.tasks=[loss, exact_match]"
     job = lmray.load(CONFIGS / "evaluate/vllm-70b.yaml", data, tasks, "targets=[{label: base}]")
