@@ -20,6 +20,8 @@ from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, kill_replica, replica_actors
 from tests.unit.serve.stored_jobs import ADMIN_KEY, keep_version, make_job
 
+pytestmark = pytest.mark.usefixtures("module_forks")
+
 NAMES = tuple(f"adapter-{number}" for number in range(4))
 MAX_TOKENS, REST_S = 32, 0.3
 
@@ -36,7 +38,7 @@ def job(ray_cluster, root) -> ServeJob:
 
 
 @pytest.mark.slow  # test_endpoint has a quick twin
-def test_faults_under_load_lose_no_request_before_its_first_token(job, root, capfd):
+def test_faults_and_updates_under_load_lose_no_request_before_its_first_token(job, root, capfd):
     with serve(job) as service:
         wait_until(lambda: len(held(service.url)) == 2, "both replicas, where requests start")
         answers = ask(service.url, NAMES, max_tokens=MAX_TOKENS)
@@ -60,25 +62,22 @@ def test_faults_under_load_lose_no_request_before_its_first_token(job, root, cap
         allowed[NAMES[0]] |= set(ask(service.url, NAMES[:1], max_tokens=MAX_TOKENS).values())
         assert len(allowed[NAMES[0]]) == 2, "the promoted version is what answers now"
         assert httpx.post(f"{service.url}/v1/completions", content=b" " * 3000, timeout=60).status_code == 413
-    check_answers(load, allowed, num_dead=1)
-    assert "graceful_shutdown failed" not in capfd.readouterr().out
+        check_answers(load, allowed, num_dead=1)
 
-
-@pytest.mark.slow  # over two minutes: three replica starts in sequence
-def test_engine_failure_and_rolling_update_lose_no_request_before_its_first_token(job):
-    job = job.changed({"http.port": free_port()})
-    with serve(job) as service:
+        # The same endpoint now meets a failing engine and a rolling update.
+        wait_until(lambda: len(held(service.url)) == 2, "both replicas, where requests start")
         allowed = {name: {text} for name, text in ask(service.url, NAMES, max_tokens=MAX_TOKENS).items()}
         with Load(service.url, NAMES, at_once=4, max_tokens=MAX_TOKENS, rest_s=REST_S) as load:
             load.wait_for(10)
             break_engine(job)
             load.wait_for(10)
             replicas = replica_ids(service.url)
-            service.update(job.changed({"engine.max_batch_size": 3}))
+            service.update(job.changed({"http.limits.max_body_bytes": 2000, "engine.max_batch_size": 3}))
             wait_until(lambda: replica_ids(service.url), "replicas where requests start")
             assert not replica_ids(service.url) & replicas, "engines need to know that"
             load.wait_for(10)
     check_answers(load, allowed, num_dead=1)
+    assert "graceful_shutdown failed" not in capfd.readouterr().out
 
 
 def check_answers(load: Load, allowed: dict[str, set[str]], *, num_dead: int) -> None:
