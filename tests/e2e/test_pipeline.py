@@ -35,6 +35,7 @@ def pipeline_file(shell: Shell, train_file):
 
 
 @pytest.mark.slow  # two minutes
+@pytest.mark.usefixtures("forks")
 def test_killed_pipeline_gives_the_same_artifact_and_a_failed_gate_changes_nothing(shell, pipeline_file, tmp_path):
     whole = shell.lmray("run", pipeline_file.name, "name=whole", "--json")
     assert whole.returncode == 0, whole.stderr

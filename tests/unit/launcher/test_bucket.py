@@ -61,6 +61,7 @@ def test_killed_run_resumes_from_the_bucket_despite_an_outage(
     assert json.loads(stdout)["status"] == "already-done", read_log("three")
 
 
+@pytest.mark.usefixtures("forks")
 def test_generate_output_in_a_bucket_is_done_for_another_machine(tiny_model, tiny_data, bucket, tmp_path, monkeypatch):
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     job = tiny_generate_job(tiny_model, tiny_data, bucket)
