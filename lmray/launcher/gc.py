@@ -17,6 +17,7 @@ from lmray.storage.store import Store, read_all
 KEYS_PER_REMOVAL = 500
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _INPUT_KEY = re.compile(rf"{job_files.INPUTS_FOLDER}/[0-9a-f]{{2}}/[0-9a-f]{{64}}")
+_JOB_FOLDER = re.compile(rf"{job_files.FOLDER}/\d{{8}}T\d{{12}}-[^/]*")
 _JOB_FILES = (job_files.JOB_FILE, job_files.MANIFEST_FILE, job_files.LOG_FILE)
 
 
@@ -98,7 +99,8 @@ def plan_job_removal(
 
     folders = defaultdict[str, list[str]](list)
     for key in sizes:
-        if key.startswith(f"{job_files.FOLDER}/") and key.split("/", 2)[-1] in _JOB_FILES and key.count("/") == 2:
+        folder, _, file = key.rpartition("/")
+        if _JOB_FOLDER.fullmatch(folder) and file in _JOB_FILES:
             folders[key.split("/")[1]].append(key)
     recorded = {PurePosixPath(key).stem for key in record_keys}
     for name, keys in folders.items():

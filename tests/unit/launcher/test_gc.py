@@ -38,8 +38,9 @@ def test_old_jobs_go_with_their_files_and_with_the_inputs_of_no_other(store, tmp
     save_with_inputs(store, "done", 0, b"own", b"shared")
     lost = save_with_inputs(store, "lost", 100, b"shared", state="lost")
     waiting = save_with_inputs(store, "waiting", 200, state="waiting")
-    kept = {"jobs/corrupt.json", "job-files/corrupt/log.txt", "runs/done/result.json"}
-    for key in (*kept, "job-files/no-record/log.txt"):
+    corrupt = "20260101T000000000000-corrupt"
+    kept = {f"jobs/{corrupt}.json", f"job-files/{corrupt}/log.txt", "job-files/mine/job.yaml", "runs/done/result.json"}
+    for key in (*kept, "job-files/20260101T000000000000-no-record/log.txt"):
         store.put(key, b"{")
 
     removed = remove_jobs(store, plan(store))
