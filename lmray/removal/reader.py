@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -39,6 +40,8 @@ class StoreReader:
         with explain_read_errors(store):
             listing = store.snapshot(prefix)
             if isinstance(store, FileStore):
+                _check_links(store.root / prefix, is_wanted)
+
                 # One listing would not follow the link to a run or an artifact that was moved to another disk.
                 entries = store.scan(prefix)
                 keys = [f"{prefix}/{name}" for name in filter(is_wanted, entries.stamps)]
@@ -87,6 +90,15 @@ class StoreReader:
         else:
             hint += f"rename it to {hidden}"
         return ArtifactError(path, "is corrupt, so what it refers to is unknown and the removal stops", hint=hint)
+
+
+def _check_links(folder: Path, is_wanted: Callable[[str], bool]) -> None:
+    """Raises ArtifactError if `folder` or an entry of it is a broken link, which a listing would take for nothing."""
+    for path in (folder, *folder.glob("*")):
+        if is_wanted(path.name) and path.is_symlink() and not path.exists():
+            found = f"links to {path.readlink()}, which is missing, so the removal stops"
+            hint = f"mount that disk; or, if its files are gone for good: rm {shlex.quote(str(path))}"
+            raise ArtifactError(str(path), found, hint=hint)
 
 
 @contextmanager

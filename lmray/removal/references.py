@@ -78,13 +78,24 @@ class References:
         """Who needs something in `folder`, which is `runs/NAME` or lies in it. `files` are the keys below it."""
         users = self._folder_users
 
-        # Only a full model can be a base. Most runs have none, which spares reading every version and every plan.
-        if any(key.endswith(("/config.json", ".gguf")) for key in files):
+        if has_full_model(files):
             users = [*self._base_users, *self._list_archive_users(folder), *users]
 
         run = folder.split("/")[1]
         found = [reference for path, reference in users if _is_within(path, folder) or _is_within(folder, path)]
         return [reference for reference in found if (reference.kind, reference.holder) != ("run", run)]
+
+    def list_adapters_on(self, folder: str) -> list[Artifact]:
+        """The versions that cannot be loaded without a base model in `folder`."""
+
+        def needs_folder(version: Artifact) -> bool:
+            if version.kind != "adapter":
+                return False
+            if any(_is_within(path, folder) for path in self._find_base_paths(version)):
+                return True
+            return any(map(needs_folder, self._find_pinned(json.dumps(version.base))))
+
+        return list(filter(needs_folder, self.versions.values()))
 
     def list_needed_jobs(self) -> set[str]:
         """`TIME-ID` of the jobs whose records and uploads must stay: those that may yet run, and those that made a
@@ -127,8 +138,10 @@ class References:
                 unfinished.append(key)
 
         # These are read again, last: reading a large store takes so long that their heartbeats could seem to be over.
-        jobs += records.read_records(self._store, unfinished)
-        return sorted(jobs, key=records.get_record_name)
+        current = records.read_records(self._store, unfinished)
+        if left_out := set(unfinished).difference(map(records.get_record_key, current)):
+            raise self._reader.make_damage_error(min(left_out))
+        return sorted([*jobs, *current], key=records.get_record_name)
 
     @cached_property
     def staged(self) -> dict[str, list[Reference]]:
@@ -230,12 +243,11 @@ class References:
     def _version_users(self) -> dict[str, list[Reference]]:
         """The references of jobs, runs and artifacts, by the `ref` of the version."""
         users = defaultdict[str, list[Reference]](list)
-        newest = {version.name: version for version in self.versions.values()}
         for reference, document in self._open_work:
             for field, text in _list_strings(document):
                 for version in self._find_pinned(text):
                     users[version.ref].append(reference)
-                if version := newest.get(_parse_artifact_name(field, text)):
+                if version := self._newest.get(_parse_artifact_name(field, text)):
                     users[version.ref].append(reference)
 
         for run, version in self._find_versions_of_runs():
@@ -278,6 +290,10 @@ class References:
             yield from ((run, self.versions[ref]) for ref in refs)
 
     @cached_property
+    def _newest(self) -> dict[str, Artifact]:
+        return {version.name: version for version in self.versions.values()}
+
+    @cached_property
     def _versions_by_pin(self) -> dict[str, list[Artifact]]:
         index = defaultdict[str, list[Artifact]](list)
         for version in self.versions.values():
@@ -294,7 +310,12 @@ class References:
                         yield version
 
     def _find_parents(self, version: Artifact) -> Iterator[Artifact]:
-        return self._find_pinned(json.dumps([version.parents, version.base]))
+        yield from self._find_pinned(json.dumps([version.parents, version.base]))
+
+        # A merge base is recorded as its job wrote it, which may be without a version.
+        merge_base = self._newest.get(_parse_artifact_name((), version.base.get("merge_base") or ""))
+        if merge_base is not None and version.kind == "adapter":
+            yield merge_base
 
     @cached_property
     def _folder_users(self) -> list[tuple[str, Reference]]:
@@ -393,6 +414,11 @@ def refuse_if_referenced(where: str, references: Sequence[Reference]) -> None:
     """Raises ArtifactError with the first of `references`, if there is one."""
     if references:
         raise ArtifactError(where, f"cannot be removed: {references[0].reason}", hint=references[0].hint)
+
+
+def has_full_model(files: Iterable[str]) -> bool:
+    """Only a full model can be a base. Most runs have none, which spares reading every version and every plan."""
+    return any(key.endswith(("/config.json", ".gguf")) for key in files)
 
 
 def _refer_from_run(run: str) -> Reference:

@@ -138,7 +138,7 @@ class FileStore:
     def remove(self, *keys: str) -> None:
         for key in keys:
             path = self.root / key
-            if not key.endswith("/"):
+            if not key.endswith("/") or path.is_symlink():  # what a link leads to lies outside the store
                 path.unlink(missing_ok=True)
                 continue
             trash = make_temporary_path(path)  # readers see the whole folder or none of it

@@ -32,6 +32,7 @@ from lmray.launcher.records import encode_record, get_record_key
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.file_store import FileStore
+from lmray.storage.listings import FolderEntries
 from lmray.storage.store import open_store
 from tests.support.job_records import save
 
@@ -271,6 +272,15 @@ class StoreHistory(RuleBasedStateMachine):
 def check_histories(tmp_path, monkeypatch):
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
+
+    # Only old files count as orphans, and the time of a bucket's object cannot be set.
+    scan = BucketStore.scan
+
+    def scan_as_old(store: BucketStore, prefix: str) -> FolderEntries:
+        entries = scan(store, prefix)
+        return FolderEntries({name: (0, *stamp[1:]) for name, stamp in entries.stamps.items()}, entries.folders)
+
+    monkeypatch.setattr(BucketStore, "scan", scan_as_old)
 
     def check(make_location: Callable[[], str], num_examples: int) -> None:
         # Shrinking a failure would take minutes, and its steps are printed in any case.

@@ -195,6 +195,38 @@ def test_orphans_go_only_without_a_name_and_foreign_files_never(registry, tmp_pa
         check_runs_unneeded(StoreReader(registry.store), ["tensorboard"])
 
 
+@pytest.mark.parametrize("folder", ["artifacts", "artifacts/moved"])
+def test_files_of_an_artifact_on_an_unmounted_disk_are_no_orphans(folder, registry, tmp_path):
+    version = register(registry, "moved")
+    link = registry.store.root / folder
+    link.rename(tmp_path / "unmounted")
+    link.symlink_to(tmp_path / "disk")
+    with pytest.raises(ArtifactError, match="mount that disk"):
+        plan_removal(registry, [])
+
+    (tmp_path / "unmounted").rename(tmp_path / "disk")
+    assert remove(registry, plan_removal(registry, ["moved"])).versions == (version,)
+    assert registry.store.list("objects") == []
+
+
+def test_adapter_keeps_a_merge_base_that_it_names_without_a_version(registry, tmp_path):
+    register(registry, "dense")
+    adapter = registry.register("faq", tmp_path / "adapter", base={"source": "tiny", "merge_base": "artifact:dense"})
+    with pytest.raises(ArtifactError, match=adapter.ref):
+        plan_removal(registry, ["dense"])
+
+
+def test_job_record_that_is_damaged_on_the_second_read_stops_a_removal(registry, monkeypatch):
+    register(registry, "faq")
+    add_job(registry, "next", {"model": {"source": "artifact:faq"}}, state="waiting")
+    get = registry.store.get
+    (record,) = registry.store.list("jobs")
+    contents = iter([get(record), b"{"])
+    monkeypatch.setattr(registry.store, "get", lambda key: next(contents) if key == record else get(key))
+    with pytest.raises(ArtifactError, match=record):
+        plan_removal(registry, ["faq"])
+
+
 def test_failed_read_neither_rejects_a_checkpoint_nor_shortens_a_manifest(tmp_path, monkeypatch):
     for name in ("checkpoint-1", "checkpoint-2"):
         write_json(tmp_path / name / "state.json", {})
