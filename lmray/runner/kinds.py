@@ -31,8 +31,11 @@ def open_data_pool(job: Any) -> AbstractContextManager[Any]:
 
 
 def _list_run_outputs(job: Any) -> list[Any]:
+    from lmray.removal.runs import check_archivable
     from lmray.runs.storage import open_run_storage
+    from lmray.storage.store import open_store
 
+    check_archivable(open_store(job.storage), job.name)
     return [open_run_storage(job)]
 
 
@@ -58,7 +61,8 @@ class JobKind(NamedTuple):
     load_local_launcher: Callable[[], Launcher] | None = None
     """None for a kind that cannot run in a single process."""
     list_outputs: Callable[[Any], list[Any]] = _list_run_outputs
-    """The run storages and folders that a job resumes from, which `--restart` archives."""
+    """The run storages and folders that a job resumes from, which `--restart` archives. Raises ArtifactError if a
+    staged or served model needs one of them where it is."""
     runs_jobs: bool = False
     """Whether the kind's launcher gets `lmray.run` as the argument `run`."""
 

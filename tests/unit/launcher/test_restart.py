@@ -7,13 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from lmray.artifacts.artifact import Artifacts
 from lmray.context import Result
-from lmray.errors import DataError
+from lmray.errors import ArtifactError, DataError
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.supervisor import Call, supervise
 from lmray.launcher.tracker import JobTracker, reporting_to
 from lmray.runner import run as runner
+from lmray.storage.store import open_store
 from tests.unit.launcher.test_job_files import make_job
+from tests.unit.removal.test_references import add_model_run, register
 
 
 @pytest.mark.parametrize(
@@ -36,6 +39,26 @@ def test_a_later_driver_archives_unless_one_has(tmp_path, monkeypatch, has_archi
         runner.run(make_job("hf:owner/rows", storage=str(tmp_path)), restart=True)
     assert [folder.name for folder in (tmp_path / "runs").iterdir() if folder.is_dir()] == runs
     assert tracker.record.has_archived == is_recorded
+
+
+def test_run_is_not_restarted_while_a_stage_needs_its_model(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "load_launcher", lambda job: lambda job, progress: Result("succeeded", ""))
+    job = make_job("hf:owner/rows", storage=str(tmp_path / "store"))
+    registry = Artifacts(open_store(job.storage))
+    model = add_model_run(registry, job.name)
+    direct = register(registry, "faq", model)
+    stacked = register(registry, "faq", f"artifact:{direct.ref}")
+
+    # After the last promotion, only a rollback to the stacked adapter needs the model.
+    for version in (direct, stacked, register(registry, "faq", "other")):
+        registry.promote(version.ref, "production")
+        with pytest.raises(ArtifactError, match="faq@production"):
+            runner.run(job, restart=True)
+        assert model.is_dir()
+
+    registry.promote(register(registry, "faq", "third").ref, "production")
+    runner.run(job, restart=True)
+    assert not model.exists()
 
 
 DRIVER = """
