@@ -1,7 +1,7 @@
 """Which files have changed, and which test files belong to them.
 
-A file of `lmray/PACKAGE` has the tests in `tests/unit/PACKAGE`, the test files that are named after one of its folders,
-and those of the table `RELATED`. A module of the tests has the test files that import it.
+A file of `lmray/PACKAGE` has the tests in `tests/unit/PACKAGE`, the test files that are named after it or one of its
+folders, and those of the table `RELATED`. A module of the tests has the test files that import it.
 """
 
 from __future__ import annotations
@@ -25,6 +25,10 @@ RELATED = {
     ("pyproject.toml", "constraints.txt"): ("*",),
     ("lmray/train/", "lmray/methods/", "lmray/adapters/", "lmray/sharding/", "lmray/models/", "lmray/ops/"): TRAINING,
     ("lmray/train/", "lmray/on_ray/train/", "lmray/scheduling/"): CHAOS,
+    ("lmray/train/", "lmray/methods/"): ("contracts/test_method*.py", "unit/methods/*"),
+    ("lmray/models/",): ("unit/adapters/*",),
+    ("lmray/config/", "lmray/job/"): ("unit/config/*", "unit/job/*", "plugins/*"),
+    ("lmray/tasks/", "lmray/evaluate/"): ("unit/tasks/*", "unit/evaluate/*"),
     ("lmray/optim/",): ("*/test_optimizers.py",),
     ("lmray/pruning/",): ("distributed/test_prune.py", "distributed/test_atp.py"),
     ("lmray/data/",): ("contracts/test_templates.py", "numerics/test_packing.py"),
@@ -33,7 +37,7 @@ RELATED = {
     ("lmray/protocol/",): ("unit/serve/*", "e2e/test_client_libraries.py"),
     ("lmray/teams/", "lmray/api_jobs/"): ("e2e/test_fine_tuning_api.py",),
     ("lmray/sweep/", "lmray/on_ray/tune/"): ("on_ray/tune/*", "*sweep*.py"),
-    ("lmray/federate/", "lmray/aggregators/"): ("federated/*",),
+    ("lmray/federate/", "lmray/aggregators/"): ("federated/*", "unit/federate/*"),
     ("lmray/storage/",): ("contracts/test_stores.py", "*bucket*.py", "cluster/test_seaweedfs.py"),
     ("lmray/artifacts/", "lmray/removal/"): ("contracts/test_removal*.py", "contracts/test_stages.py"),
     ("lmray/launcher/", "lmray/runner/", "lmray/on_ray/jobs/", "jobs/"): ("unit/launcher/*", "on_ray/jobs/*"),
@@ -79,8 +83,11 @@ def _split_paths(listing: str) -> list[str]:
     return sorted({path for path in listing.split("\0") if path})
 
 
-def find_test_files(paths: Iterable[str], root: Path = ROOT) -> list[str]:
+def find_test_files(paths: Iterable[str], root: Path = ROOT, *, specific_only: bool = False) -> list[str]:
+    """`specific_only` disregards that some paths, such as `pyproject.toml`, belong to every test."""
     patterns = {pattern for path in add_importers(paths, root) for pattern in list_patterns(path)}
+    if specific_only:
+        patterns.discard("*")
     files = list_test_files(root)
     return [file for file in files if any(fnmatchcase(file, f"tests/{pattern}") for pattern in patterns)]
 
@@ -95,7 +102,7 @@ def list_patterns(changed: str) -> list[str]:
     folders = path.parts[1:-1]
 
     if changed.startswith("lmray/"):
-        names = folders or (path.stem,)
+        names = (*folders, path.stem)
         patterns.append(f"unit/{names[0]}/*")
         patterns += [f"*/test_{name}.py" for name in names]
     elif changed.startswith("tests/"):

@@ -9,8 +9,6 @@ from pathlib import Path
 DURATIONS = Path(__file__).with_name("durations.json")
 DEFAULT_SLOW_S = 30.0
 """About the mean of the slow tests that have been measured."""
-DEFAULT_S = 0.1
-"""For a quick or integration test. The file needs only those that take a second or more."""
 
 
 def read_durations() -> dict[str, float]:

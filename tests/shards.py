@@ -64,8 +64,15 @@ def count_commits() -> int:
     return int(run_git("rev-list", "--count", "HEAD"))
 
 
-def choose_cheapest(durations: dict[str, float], files: Collection[str]) -> dict[str, float]:
-    """The tests of `files` that fit into `CHANGED_S`.
+def choose_for_paths(durations: dict[str, float], paths: list[str]) -> dict[str, float]:
+    """A path that belongs to every test gets the time that is left, or it would crowd out the other paths' tests."""
+    chosen = choose_cheapest(durations, find_test_files(paths, specific_only=True), CHANGED_S)
+    others = {node_id: seconds for node_id, seconds in durations.items() if node_id not in chosen}
+    return chosen | choose_cheapest(others, find_test_files(paths), CHANGED_S - sum(chosen.values()))
+
+
+def choose_cheapest(durations: dict[str, float], files: Collection[str], budget_s: float) -> dict[str, float]:
+    """The tests of `files` that fit into `budget_s`.
 
     Whole files are ranked, because a file's first test pays for the shared fixtures, and the others only look cheap.
     """
@@ -73,7 +80,7 @@ def choose_cheapest(durations: dict[str, float], files: Collection[str]) -> dict
     candidates.sort(key=lambda tests: sum(tests.values()))
 
     chosen: dict[str, float] = {}
-    remaining_s: float = CHANGED_S
+    remaining_s = budget_s
     for tests in candidates:
         for node_id, seconds in tests.items():
             if seconds > remaining_s:
@@ -164,7 +171,7 @@ def main() -> None:
 
     if args.shard is None:
         others = {node_id: seconds for node_id, seconds in durations.items() if node_id not in chosen}
-        changed = choose_cheapest(others, find_test_files(list_last_days_paths()))
+        changed = choose_for_paths(others, list_last_days_paths())
         print(f"shard: for the last day's commits: {describe(changed)}", flush=True)
         chosen = chosen | changed
 

@@ -109,8 +109,16 @@ def test_the_cheapest_files_of_a_change_fill_fifteen_minutes():
         "unrelated.py::test": 1,
         "short.py::test": 100,
     }
-    chosen = shards.choose_cheapest(durations, ["endpoint.py", "long.py", "short.py"])
+    chosen = shards.choose_cheapest(durations, ["endpoint.py", "long.py", "short.py"], shards.CHANGED_S)
     assert list(chosen) == ["short.py::test", "long.py::first"]
+
+
+def test_a_path_that_belongs_to_every_test_does_not_crowd_out_the_others():
+    own = {"tests/distributed/test_fsdp2.py::test": 700}
+    cheapest = {"tests/unit/test_logs.py::test": 150}
+    durations = own | cheapest | {"tests/unit/test_units.py::test": 160}
+    assert shards.choose_for_paths(durations, ["lmray/sharding/fsdp2.py"]) == own
+    assert shards.choose_for_paths(durations, ["lmray/sharding/fsdp2.py", "pyproject.toml"]) == own | cheapest
 
 
 def make_launch(folder, *options, source=TESTS):
