@@ -31,6 +31,8 @@ NUMPY_PROCESSORS = {
     ("Gemma4Processor", "Gemma4ImageProcessorPil"),
     ("Idefics3Processor", "Idefics3ImageProcessorPil"),
     ("LlavaProcessor", "CLIPImageProcessorPil"),
+    ("Qwen2VLProcessor", "Qwen2VLImageProcessorPil"),
+    ("Qwen2_5_VLProcessor", "Qwen2VLImageProcessorPil"),
     ("Qwen3VLProcessor", "Qwen2VLImageProcessorPil"),
 }
 """The processors, each with its part for images, that a test has seen to give the same tokens without torch."""

@@ -25,6 +25,7 @@ from lmray.serve.plan import should_hide_torch
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.start import prepare_launch
 from lmray.storage.cache_use import list_in_use, mark_in_use
+from lmray.storage.files import write_json
 from lmray.testing.families import PROCESSORS, make_image_bytes, tiny_family_folder
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
@@ -156,5 +157,10 @@ def test_gateways_of_image_models(tmp_path):
     body = HELLO | {"messages": [{"role": "user", "content": content}]}
 
     families = {processor.settings["processor_class"]: family for family, processor in reversed(PROCESSORS.items())}
-    folders = [tiny_family_folder(tmp_path / name, families[name]) for name, _ in sorted(NUMPY_PROCESSORS)]
-    compare_with_new_process(ask_gateways, [(plan_model(folder)[0], CHAT, body) for folder in folders])
+    cases = []
+    for name, _ in sorted(NUMPY_PROCESSORS):
+        family = families["Qwen3VLProcessor" if name.startswith("Qwen") else name]  # they have the same settings
+        folder = tiny_family_folder(tmp_path / name, family)
+        write_json(folder / "processor_config.json", {**PROCESSORS[family].settings, "processor_class": name})
+        cases.append((plan_model(folder)[0], CHAT, body))
+    compare_with_new_process(ask_gateways, cases)
