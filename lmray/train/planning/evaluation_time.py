@@ -28,9 +28,10 @@ def estimate_evaluation_seconds(
     if not speeds:
         return None
 
-    model = job.model
     get_shape = cache(
-        partial(read_shape, dtype=dtype, quantization=model.quantization, trust_remote_code=model.trust_remote_code)
+        partial(
+            read_shape, dtype=dtype, quantization=job.model.quantization, trust_remote_code=job.model.trust_remote_code
+        )
     )
     loss_tokens = 0
     if any(task.needs == "loss" for task in job.evaluate.tasks):
