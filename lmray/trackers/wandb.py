@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any, ClassVar, Literal
 
+from lmray.redaction import redact_urls
 from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
 
 
@@ -25,6 +27,8 @@ class Wandb(Tracker):
 
         # Metrics only: no console, no git state, no code leaves the machine.
         settings = wandb.Settings(console="off", silent=True, disable_git=True, disable_code=True)
+        if redact_urls(sys.argv) != sys.argv:  # the metadata that wandb collects has the command line
+            settings.x_disable_meta = True
         opened = wandb.init(
             project=self.project,
             entity=self.entity,

@@ -123,6 +123,13 @@ def test_trackers_receive_the_reported_metrics(job, tmp_path, capsys):
     assert "tracker" not in capsys.readouterr().err
 
 
+def test_trackers_get_no_credentials_from_the_command_line(job, store, tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["train.py", "--data", "https://host/rows.jsonl?sig=made0up0marker"])
+    one = job("signed")
+    assert_fully_tracked(one, run_here(one, tmp_path / "scratch"))
+    assert [path for path in store.rglob("*") if path.is_file() and b"made0up0marker" in path.read_bytes()] == []
+
+
 def test_each_step_is_logged_once_after_a_resume(job, tmp_path, capsys):
     one = job("stopped")
     assert run_here(one, tmp_path / "scratch", stop_at=2).status == "stopped"
