@@ -34,6 +34,8 @@ URL_PATTERNS = (
     re.compile(rf"(https?://)(?!\$\{{\w+\}}@)[^{_END_OF_URL}/?#]+(?=@)", re.IGNORECASE),
     # Of any other URL, only the password is secret: the user is `git`, or a container of Azure.
     re.compile(rf"(://[^{_END_OF_URL}/:]{{0,200}}:)[^{_END_OF_URL}/]+(?=@)"),
+    # A password in Base64, such as a secret key of AWS, is often pasted with its slashes. Digits alone are a port.
+    re.compile(r"(://[\w.%+-]{1,200}:)(?!\d*/)[\w%+/=-]+(?=@)"),
     # A query parameter, also in HTML. The row number of `URL:12` and a sentence's punctuation stay.
     re.compile(
         rf"((?:[?&]|&amp;)(?:{_SECRET_PARAMETER})=)[^{_END_OF_VALUE}]+?"

@@ -39,6 +39,12 @@ def test_a_credential_is_replaced_and_the_text_around_it_stays(url):
         assert secret not in redact(url.format(secret), {})
 
 
+def test_a_password_with_slashes_is_told_from_a_port_and_a_path():
+    assert redact_urls("s3://id:4a/b+c/d=@bucket/a@1") == "s3://id:[redacted]@bucket/a@1"
+    urls = ["https://host:8443/own@main", "https://host:${PORT}/own@main", "file://C:/a@1", "zip://a::s3://b/a@1"]
+    assert redact_urls(urls) == urls
+
+
 def test_names_and_other_urls_stay(monkeypatch):
     monkeypatch.setenv("DB_PASSWORD", "production")
     urls = ["http://host:80/v1?max_tokens=5", "abfss://container@account/a", "https://${LOGIN}@host", "s3://b/a@1"]
