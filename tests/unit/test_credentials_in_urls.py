@@ -15,6 +15,7 @@ from fastapi.testclient import TestClient
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, dump
+from lmray.data.readers.downloads import download
 from lmray.errors import DataError, DivergenceError, RemoteError
 from lmray.job import decode_job
 from lmray.launcher.state import Returned
@@ -22,6 +23,7 @@ from lmray.launcher.tracker import report_job, track_unless_supervised
 from lmray.models.exporting.publish import publish
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.programs import open_local_context, run_in_process
+from lmray.redaction import redact_urls
 from lmray.storage.store import open_store, run_folder
 from lmray.teams.console.routes import API, make_store_app
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, tiny_rows, write_jsonl
@@ -176,6 +178,13 @@ def test_training_without_its_data(training, find_leaks):
     with pytest.raises(DataError, match=r"missing\.jsonl"):
         run_tracked(training("missing.jsonl"))
     assert find_leaks() == []
+
+
+def test_a_source_copied_from_a_report_asks_for_its_credentials(server):
+    with pytest.raises(DataError, match=r"replace `\[redacted\]` in the job"):
+        download(redact_urls(server.sign("rows.jsonl")))
+    with pytest.raises(DataError, match="check the address"):
+        download(server.sign("missing.jsonl"))
 
 
 def test_endpoint_that_fails_in_a_library(tiny_model, server, find_leaks):

@@ -24,6 +24,7 @@ from lmray.data.readers.folders import Listing, find_glob_root, select_in_folder
 from lmray.data.readers.partitions import find_partitions
 from lmray.data.readers.table_formats import check_not_in_table
 from lmray.errors import ConfigError, DataError, LmrayError
+from lmray.redaction import REDACTED
 from lmray.storage.bucket_store import is_bucket_url, split_bucket_url
 from lmray.storage.cache_use import mark_in_use
 from lmray.storage.files import make_temporary_path
@@ -60,6 +61,8 @@ def download(url: str, split: Split | None = None) -> Listing:
     except Exception as error:  # every protocol has its own exception types
         reason = next(iter(str(error).splitlines()), "")
         hint = "check the address and the network, or use a local file"
+        if REDACTED in url:  # the error looks the same with real credentials
+            hint = f"replace `{REDACTED}` in the job with the URL's credentials, which reports and the console hide"
         raise DataError(where, f"could not be downloaded: {type(error).__name__}: {reason}", hint=hint) from None
 
 
