@@ -7,9 +7,13 @@ import gc
 import hashlib
 import json
 import statistics
+import subprocess
 import sys
 import time
 from collections.abc import AsyncGenerator, Iterator, Sequence
+from importlib import import_module
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
@@ -23,11 +27,11 @@ from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
 from lmray.serve.http.quotas import DAY_S, RateLimiters
 from lmray.serve.keys import ApiKey
+from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.shared import flush_documents
 from lmray.storage.store import open_store
 from lmray.teams.app import build_gateway_app
-from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 NUM_REQUESTS = 100_000
 NUM_REPORTS = 10
@@ -52,6 +56,8 @@ class InstantReplicas:
 
 def make_job(root: Path) -> ServeJob:
     """An endpoint over the tiny model that serves every `adapter-*` in production."""
+    from lmray.testing.tiny import tiny_model_folder  # noqa: PLC0415  # not in the gateway's process
+
     job = {"name": root.name, "model": {"source": str(tiny_model_folder(root / "tiny")), "dtype": "float32"}}
     job["adapters"] = [{"artifact": "adapter-*", "stage": "production"}]
     job["engine"] = {"name": "native", "max_batch_size": 4, "max_length": 256, "max_adapters": 16}
@@ -60,6 +66,8 @@ def make_job(root: Path) -> ServeJob:
 
 def _register_versions(root: Path, stages: Sequence[str]) -> None:
     """Registers a version of `adapter` for each of `stages`."""
+    from lmray.testing.tiny import tiny_adapter_folder  # noqa: PLC0415
+
     model = root / "tiny"
     artifacts = Artifacts(open_store(str(root / "store")))
     base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
@@ -69,15 +77,27 @@ def _register_versions(root: Path, stages: Sequence[str]) -> None:
 
 
 def measure_memory(root: Path) -> dict[str, float]:
-    """The growth of resident memory and of live allocations from the first tenth of the requests to the last."""
-    app = _build_app(root)
+    """Resident memory after the first tenth of the requests, and its growth and that of live allocations until the
+    last. The gateway has a process of its own, since this one has imported torch."""
+    link, child_end = Pipe()
+    command = [sys.executable, "-P", __file__, str(child_end.fileno())]
+    with subprocess.Popen(command, pass_fds=[child_end.fileno()]), link:
+        child_end.close()
+        link.send(_plan_gateway(root))
+        return link.recv()
+
+
+def _measure_gateway(plan: ServePlan) -> dict[str, float]:
+    import_module("lmray.on_ray.serve.gateways")  # a real gateway has Ray Serve's modules too
+    app = build_gateway_app(plan, InstantReplicas(), {}, max_length=512, max_concurrent=4)
     gc.collect()
     gc.freeze()  # as in an endpoint
     (first_mib, first_blocks), *_, (last_mib, last_blocks) = uvloop.run(_ask_many(app))
-    return {"growth_mib": last_mib - first_mib, "growth_blocks": last_blocks - first_blocks}
+    assert "torch" not in sys.modules
+    return {"resident_mib": first_mib, "growth_mib": last_mib - first_mib, "growth_blocks": last_blocks - first_blocks}
 
 
-def _build_app(root: Path) -> Any:
+def _plan_gateway(root: Path) -> ServePlan:
     """A gateway with rate limits, a canary and drift detection."""
     keys = [{"name": f"k{n}", "sha256": hashlib.sha256(b"%d" % n).hexdigest(), **LIMITS} for n in range(NUM_KEYS)]
     (root / "keys.yaml").write_text(yaml.safe_dump({"keys": keys}), encoding="utf-8")
@@ -89,7 +109,7 @@ def _build_app(root: Path) -> Any:
     }
     job = make_job(root).changed(changes)
     _register_versions(root, ("production", "staging"))
-    return build_gateway_app(prepare_endpoint(job), InstantReplicas(), {}, max_length=512, max_concurrent=4)
+    return prepare_endpoint(job)
 
 
 async def _ask_many(app: Any) -> list[tuple[float, int]]:
@@ -161,3 +181,8 @@ def measure_store(root: Path, *, storage: str | None = None) -> dict[str, float]
     num_bytes = sum(store.sizes(folder := f"endpoints/{root.parent.name}").values())
     store.remove(f"{folder}/")
     return {"sync_ms": 1000 * statistics.median(wall_s), "cpu_ms": 1000 * statistics.median(cpu_s), "bytes": num_bytes}
+
+
+if __name__ == "__main__":
+    with Connection(int(sys.argv[1])) as parent:
+        parent.send(_measure_gateway(parent.recv()))
