@@ -22,7 +22,7 @@ from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, kill_replica, replica_actors, resident_by_process, resident_bytes
 from tests.unit.serve.stored_jobs import keep_version, make_job
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(580), pytest.mark.usefixtures("forks")]
 
 NAMES = tuple(f"adapter-{number}" for number in range(20))
 MAX_TOKENS, AT_ONCE, ROWS = 32, 8, 4

@@ -104,6 +104,7 @@ def test_tune_reuses_workers_retries_dead_one_and_returns_result_grid(ray_cluste
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("forks")
 def test_trial_losses_match_standalone_run(ray_cluster, make, folder, tmp_path):
     result = sweep(make())
     written = outcome(folder)
@@ -118,6 +119,7 @@ def test_trial_losses_match_standalone_run(ray_cluster, make, folder, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("forks")
 def test_trial_with_several_workers(ray_cluster, make, folder):
     fields = {"space": {"train.learning_rate": {"choice": [0.01, 1e-5]}}, "scheduler": {"grace_steps": 4}}
     job = make(job={"resources__workers": 2, "sharding": "ddp"}, max_concurrent_trials=1, **fields)
@@ -129,6 +131,7 @@ def test_trial_with_several_workers(ray_cluster, make, folder):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("forks")
 def test_sweep_continues_after_trial_exhausts_retries(ray_cluster, make, folder):
     def die_or_train(job, ctx, **options):
         if job.name == "trial-001":
@@ -144,6 +147,7 @@ def test_sweep_continues_after_trial_exhausts_retries(ray_cluster, make, folder)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("forks")
 def test_speed_is_evaluated_after_trials_and_in_result_grid(ray_cluster, make):
     objectives = {"eval.loss": "min", "eval.decode_tokens_per_s": "max"}
     job = make(job={"evaluate__tasks": ["decode_speed"]}, search={"num_trials": 2}, objectives=objectives)
@@ -152,6 +156,7 @@ def test_speed_is_evaluated_after_trials_and_in_result_grid(ray_cluster, make):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("forks")
 def test_trials_are_grouped_in_trackers(ray_cluster, make, tmp_path):
     trackers = [
         {"name": "tensorboard", "logdir": str(tmp_path / "logs")},
