@@ -36,9 +36,9 @@ URL_PATTERNS = (
     re.compile(rf"(://[^{_END_OF_URL}/:]{{0,200}}:)[^{_END_OF_URL}/]+(?=@)"),
     # A password in Base64, such as a secret key of AWS, is often pasted with its slashes. Digits alone are a port.
     re.compile(r"(://[\w.%+-]{1,200}:)(?!\d*/)[\w%+/=-]+(?=@)"),
-    # A query parameter, also in HTML. The row number of `URL:12` and a sentence's punctuation stay.
+    # A query parameter, also as HTML and JSON escape it. The row number of `URL:12` and punctuation stay.
     re.compile(
-        rf"((?:[?&]|&amp;)(?:{_SECRET_PARAMETER})=)[^{_END_OF_VALUE}]+?"
+        rf"((?:[?&;]|&amp;|\\u0026)(?:{_SECRET_PARAMETER})=)[^{_END_OF_VALUE}]+?"
         rf"(?=(?::\d{{1,9}})?[:;,.)]{{0,2}}(?:[{_END_OF_VALUE}]|$))",
         re.IGNORECASE,
     ),

@@ -16,13 +16,15 @@ from lmray.storage.store import open_store
 
 URLS = (
     "https://{0}@host/a.jsonl",
-    "git+https://{0}@host/own.git@main",
+    "hg+https://{0}@host/own@main",
     "sftp://me@corp:{0}@host/a.jsonl",
     "https://host/a.jsonl?X-Amz-Credential={0}&X-Amz-Expires=60&X-Amz-Security-Token={0}&X-Amz-Signature={0}",
     "https://host/a.jsonl?AWSAccessKeyId={0}&Signature={0}&Expires=60",
     "https://host/a.jsonl?X-Goog-Credential={0}&x-goog-signature={0}",
     "https://host/a.jsonl?GoogleAccessId={0}&Signature={0}",
     "https://host/a.jsonl?sv=2024-11-04&se=2027-01-01T00:00:00Z&sig={0}",
+    "https://host/a.jsonl?sv=1\\u0026sig={0}",
+    "https://host/a.jsonl?sv=1;sig={0}",
     "https://host/score?code={0}&access_token={0}&api-key={0}&auth={0}&__token__={0}",
 )
 URL = "https://me:hunter2@host/a.jsonl?v=1&sig=hunter2"
@@ -41,7 +43,7 @@ def test_a_credential_is_replaced_and_the_text_around_it_stays(url):
 
 def test_a_password_with_slashes_is_told_from_a_port_and_a_path():
     assert redact_urls("s3://id:4a/b+c/d=@bucket/a@1") == "s3://id:[redacted]@bucket/a@1"
-    urls = ["https://host:8443/own@main", "https://host:${PORT}/own@main", "file://C:/a@1", "zip://a::s3://b/a@1"]
+    urls = ["https://host:8443/own@main", "https://host:${PORT}/own@main", "local://C:/a@1", "zip://a::s3://b/a@1"]
     assert redact_urls(urls) == urls
 
 
