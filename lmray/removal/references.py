@@ -38,6 +38,7 @@ _VERSION_KEY = re.compile(r"artifacts/[^/]+/versions/[0-9a-f]{64}\.json")
 _JOB_KEY = re.compile(rf"{records.FOLDER}/\d{{8}}T\d{{12}}-[^/]*\.json")
 _LEASE_KEY = re.compile(rf"{leases.FOLDER}/[^/]+/[^/]+\.json")
 _PIN = re.compile(r"@([0-9a-f]{8})")
+_CHECKOUT = re.compile(r"/artifacts/(?P<pin>[0-9a-f]{8})[0-9a-f]{56}$")
 _RUN_KEY = re.compile(r"[0-9a-f]{64}")
 _ARCHIVE = re.compile(r"(?P<name>.+)\.\d+")
 """What `--restart` renames a run to."""
@@ -311,6 +312,10 @@ class References:
 
     def _find_parents(self, version: Artifact) -> Iterator[Artifact]:
         yield from self._find_pinned(json.dumps([version.parents, version.base]))
+
+        # An imported adapter may name its base by the folder of that version in a cache.
+        if checkout := _CHECKOUT.search(version.base.get("source") or ""):
+            yield from self._versions_by_pin.get(checkout["pin"], ())
 
         # A merge base is recorded as its job wrote it, which may be without a version.
         merge_base = self._newest.get(_parse_artifact_name((), version.base.get("merge_base") or ""))

@@ -216,6 +216,12 @@ def test_adapter_keeps_a_merge_base_that_it_names_without_a_version(registry, tm
         plan_removal(registry, ["dense"])
 
 
+def test_adapter_keeps_a_base_that_it_names_by_its_checkout(registry):
+    adapter = register(registry, "faq", registry.checkout(register(registry, "dense")))
+    with pytest.raises(ArtifactError, match=adapter.ref):
+        plan_removal(registry, ["dense"])
+
+
 def test_job_record_that_is_damaged_on_the_second_read_stops_a_removal(registry, monkeypatch):
     register(registry, "faq")
     add_job(registry, "next", {"model": {"source": "artifact:faq"}}, state="waiting")
