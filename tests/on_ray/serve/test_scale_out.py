@@ -35,7 +35,7 @@ from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import MESSAGES, Load, ask, gateway_actors, replica_actors
 from tests.unit.serve.stored_jobs import make_job
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]  # test_updates has the quick twins
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster", "forks")]  # test_updates has the quick twins
 
 MAX_TOKENS, AT_ONCE = 16, 2
 OPTIONS: Any = {"at_once": AT_ONCE, "max_tokens": MAX_TOKENS, "rest_s": 0.3}
