@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from functools import partial
@@ -107,6 +108,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     values = find_largest_trial(job)
     largest_job = _drop_unused_generation(with_values(get_train_job(job), values), job, values)
     largest = check_train(largest_job, cluster=cluster, examples=examples, trial=True)
+    _prefix_limit_hint(largest, "job")
     trials = job.num_trials
     concurrent = min(job.max_concurrent_trials, job.num_trials)
     preflight = largest.value["preflight"]
@@ -155,6 +157,14 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     head |= {"expected_seconds": expected, "worker_hours": hours, "largest": values}
     head |= {"peak_disk_bytes": disk.peak_bytes, "final_disk_bytes": disk.final_bytes}
     return CheckReport({"sweep": head, **largest.value}, lines + largest.lines, largest.examples)
+
+
+def _prefix_limit_hint(report: CheckReport, path: str) -> None:
+    """Makes the `max_new_tokens` that `report` suggests an override of the outer job, which has its job at `path`."""
+    add_prefix = partial(re.sub, r"`(\S*evaluate\.max_new_tokens=)", rf"`{path}.\1")
+    report.lines = [add_prefix(line) for line in report.lines]
+    if "warnings" in report.value:
+        report.value["warnings"] = [add_prefix(warning) for warning in report.value["warnings"]]
 
 
 def _drop_unused_generation(job: TrainJob, sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
@@ -375,6 +385,7 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
             continue
         resolved = step_job(job, name)
         report = CHECKS[resolved.kind](resolved, cluster=cluster, examples=0)
+        _prefix_limit_hint(report, f"steps.{name}.job")
         values[name] = report.value
         lines += ["", f"{name}:", *(f"  {line}" for line in report.lines)]
     return CheckReport({"steps": values}, lines)

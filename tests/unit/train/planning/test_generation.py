@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.cli.preflight import check_evaluate, check_sweep
+from lmray.cli.preflight import check_evaluate, check_pipeline, check_sweep
 from lmray.config import Document, decode, dump
 from lmray.data.base import Example
 from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
-from lmray.job import EvaluateArgs, EvaluateJob, SweepJob
+from lmray.job import EvaluateArgs, EvaluateJob, PipelineJob, SweepJob
 from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
 from lmray.testing.jobs import tiny_job, write_jsonl
@@ -130,3 +130,20 @@ def test_a_sweep_counts_only_the_completions_of_its_trials(job, monkeypatch, obj
     tree = {"name": "sweep", "job": dump(job()), "space": {"adapter.r": {"choice": [2, 4]}}, "objectives": objectives}
     report = check_sweep(decode(SweepJob, Document("test", tree)), cluster=False, examples=0)
     assert len(report.value["data"].get("generation", ())) == num_targets
+
+
+def test_the_hints_of_a_pipeline_and_its_sweep_work_as_overrides(job, tmp_path, monkeypatch):
+    monkeypatch.setattr("lmray.preflight.find_local_machines", lambda **_: (MACHINE,))
+    train = dump(job()) | {"storage": None}
+    sweep = {"kind": "sweep", "job": train, "space": {"adapter.r": {"choice": [2, 4]}}}
+    steps = {"fit": {"job": train}, "search": {"job": sweep | {"objectives": {"eval.f1": "max"}}}}
+    pipeline = decode(PipelineJob, Document("test", {"name": "all", "storage": str(tmp_path), "steps": steps}))
+
+    def find_overrides(output) -> dict[str, int]:
+        return {key: int(value) for key, value in re.findall(r"`(\S+max_new_tokens)=(\d+)`", str(output))}
+
+    report = check_pipeline(pipeline, cluster=False, examples=0)
+    overrides = find_overrides(report.lines)
+    assert len(overrides) == 2
+    assert find_overrides(report.value) == overrides
+    assert not find_overrides(check_pipeline(pipeline.changed(overrides), cluster=False, examples=0).lines)
