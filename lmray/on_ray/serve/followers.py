@@ -12,7 +12,7 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from lmray.engines._remote.process import find_free_port
+from lmray.engines._remote.process import ServerProcess, find_free_port
 from lmray.engines.base import Placement
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.launcher.failures import describe_failure, find_lmray_error
@@ -20,7 +20,7 @@ from lmray.on_ray.gpus import hide_unassigned_gpus
 from lmray.resources.torch_process import open_torch_process
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import ServePlan
-from lmray.serve.replica.start import prepare_launch
+from lmray.serve.replica.start import load_replica_model, needs_torch, prepare_launch
 from lmray.storage.store import open_store
 
 POLL_S = 0.5
@@ -36,13 +36,23 @@ class Follower:
     async def run(self, config: Any, placement: Placement, *, dtype: str, num_cpus: int) -> str:
         """Starts the node's workers, and returns the reason once they exit."""
         placement = replace(placement, host_ip=ray.util.get_node_ip_address())
-        with open_torch_process() as call:
-            launch = call(prepare_launch, self._plan, config, placement, dtype, num_cpus)
-        self._layout = launch.remote.model.layout
-        process = launch.start_server()
+        process = self._start_workers(config, placement, dtype, num_cpus)
         while (failure := process.failure()) is None:
             await asyncio.sleep(POLL_S)
         return f"on {placement.host_ip} {failure}"
+
+    def _start_workers(self, config: Any, placement: Placement, dtype: str, num_cpus: int) -> ServerProcess:
+        if needs_torch(config):  # a plug-in, which may have a `start_headless` of its own
+            from lmray.models.loading.adapter_folder import describe_base
+
+            model = load_replica_model(self._plan, config, dtype=dtype, num_gpus=placement.num_gpus)
+            self._layout = describe_base(model)
+            return config.fit_to(model).start_headless(placement, model, threads=num_cpus)
+
+        with open_torch_process() as call:
+            launch = call(prepare_launch, self._plan, config, placement, dtype, num_cpus)
+        self._layout = launch.remote.model.layout
+        return launch.start_server()
 
     async def fetch_adapter(self, handle: str) -> Path:
         """Copies the adapter to this node, converted as on the first."""
