@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from lmray.engines._llama_cpp.engine import LlamaCppEngine
 from lmray.engines._llama_cpp.model_file import build_model_file
 from lmray.engines._llama_cpp.start import LlamaLaunch
 from lmray.engines.base import Capabilities, check_length
@@ -37,6 +38,11 @@ def check_model(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
         raise ConfigError("engine.max_length", problem, allowed=f"up to {window}", hint=f"lower it, or {_NATIVE_HINT}")
     for folder in adapters.values():
         convert_adapter(folder, model)
+
+
+def start(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any) -> LlamaCppEngine:
+    """`prepare` and the start, both in this process."""
+    return prepare(engine, model, stop_token_ids=stop_token_ids, threads=threads).start(tokenizer)
 
 
 def prepare(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads: int) -> LlamaLaunch:

@@ -22,7 +22,13 @@ from lmray.engines._remote.streaming import DRAIN_TIMEOUT_S, Emit, StreamingEngi
 from lmray.engines._remote.timing import MAX_TOKEN_S, PrefillClock, TokenPace
 from lmray.engines.base import Capabilities, Request, SamplingParams, TokenEvent, check_lora_rank
 from lmray.errors import ArtifactError, DataError
-from lmray.models.loading.adapter_folder import BaseLayout, CheckedAdapter, check_adapter_folder, describe_base
+from lmray.models.loading.adapter_folder import (
+    AdapterFolder,
+    BaseLayout,
+    CheckedAdapter,
+    check_adapter_folder,
+    describe_base,
+)
 from lmray.redaction import redact_urls
 from lmray.storage.files import folder_digests, sha256_json
 
@@ -75,6 +81,10 @@ class RemoteSettings:
     stop_token_ids: tuple[int, ...] = ()
     check_targets: Callable[[str, set[str]], None] | None = None
     """Takes an adapter's path and its modules, and raises ArtifactError unless this server applies LoRA to all."""
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.model, RemoteModel):  # plug-ins pass the model itself
+            object.__setattr__(self, "model", describe_model(self.model))
 
 
 @dataclass(frozen=True)
@@ -351,9 +361,10 @@ def parse_metrics(page: str) -> dict[str, float]:
     return metrics
 
 
-def check_rank(adapter: CheckedAdapter, max_rank: int | None) -> None:
+def check_rank(adapter: CheckedAdapter | AdapterFolder, max_rank: int | None) -> None:
     """Raise ArtifactError if the adapter's rank exceeds the server's maximum."""
-    check_lora_rank(str(adapter.path), adapter.config, max_rank)
+    settings = adapter.config.to_dict() if isinstance(adapter, AdapterFolder) else adapter.config
+    check_lora_rank(str(adapter.path), settings, max_rank)
 
 
 def _digest(folder: Path) -> str:

@@ -18,6 +18,7 @@ from lmray.engines._images import ImageTokens
 from lmray.engines._remote.adapters import check_applied, list_adapted_modules
 from lmray.engines._remote.completions import TokenIdCodec
 from lmray.engines._remote.engine import RemoteSettings, check_rank, describe_model
+from lmray.engines._remote.process import ServerProcess
 from lmray.engines._vllm.arguments import (
     Parallelism,
     check_heads,
@@ -93,11 +94,32 @@ def _check_pooling(folder: Path, task: PoolingTask) -> None:
         raise ConfigError("engine.name", f"the reranker has `{setting}`, which vLLM does not apply", hint=hint)
 
 
-def prepare(
+def start(
     engine: Any, model: Any, placement: Placement, *, stop_token_ids: tuple[int, ...], threads: int
+) -> VllmEngine:
+    """`prepare` and the start, both in this process."""
+    return prepare(engine, model, placement, stop_token_ids=stop_token_ids, threads=threads).start()
+
+
+def start_server(
+    engine: Any, model: Any, placement: Placement, *, threads: int, installation: Installation | None = None
+) -> ServerProcess:
+    """Starts this node's server, and does not wait."""
+    launch = prepare(engine, model, placement, stop_token_ids=(), threads=threads, installation=installation)
+    return launch.start_server()
+
+
+def prepare(
+    engine: Any,
+    model: Any,
+    placement: Placement,
+    *,
+    stop_token_ids: tuple[int, ...],
+    threads: int,
+    installation: Installation | None = None,
 ) -> VllmLaunch:
     """Fetches the weights, and works out the command of this node's server."""
-    installation = find_installation(engine.python)
+    installation = installation or find_installation(engine.python)
     Support(model.config, installation, engine.arguments).check_model(with_lora=engine.max_adapters > 0)
     arguments = list_arguments(engine, model, placement)
     fetch_weights(Path(model.name_or_path))

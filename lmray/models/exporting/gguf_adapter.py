@@ -1,14 +1,14 @@
 """Converts a LoRA adapter to a GGUF file, which llama.cpp applies to a GGUF file of the base model (`--lora`).
 
 GGUF has one alpha for all layers, so each layer's scale is folded into its B, and alpha is 0, which means no scaling.
-Imports no torch: a replica converts the adapters that it loads.
+Only `convert_adapter` imports torch: a replica converts the adapters that it loads.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import gguf
 import numpy as np
@@ -20,6 +20,9 @@ from lmray.models.architectures import get_architecture
 from lmray.models.exporting.gguf_layout import make_name_map, reorder_rows
 from lmray.models.loading.adapter_folder import BaseLayout, check_adapter_folder, describe_base
 from lmray.models.lora_format import PREFIX, get_scale
+
+if TYPE_CHECKING:
+    import torch
 
 ADAPTER_TYPES = ("f32", "f16", "bf16")
 _MERGE_HINT = "merge it: `merged: true` in a serve job, or `--format gguf` in an export"
@@ -52,10 +55,16 @@ def describe_gguf_base(model: Any) -> GgufBase:
     )
 
 
-def convert_adapter(folder: Path, model: Any) -> dict[str, np.ndarray]:
+def convert_adapter(folder: Path, model: Any) -> dict[str, torch.Tensor]:
     """The factors of the PEFT adapter in `folder` under their GGUF names. `model` is its base, or that one's
     `GgufBase`. Raises ArtifactError for all but plain LoRA on linear layers."""
-    base = describe_gguf_base(model)
+    import torch
+
+    factors = _convert_factors(folder, describe_gguf_base(model))
+    return {name: torch.tensor(values) for name, values in factors.items()}
+
+
+def _convert_factors(folder: Path, base: GgufBase) -> dict[str, np.ndarray]:
     try:
         adapter = check_adapter_folder(folder, base.layout)
     except ArtifactError as error:
@@ -84,7 +93,7 @@ def convert_adapter(folder: Path, model: Any) -> dict[str, np.ndarray]:
 def write_gguf_adapter(folder: Path, model: Any, target: Path, *, name: str, type: str = "f32") -> None:
     """Writes the adapter in `folder` to the file `target`, in one of ADAPTER_TYPES. Raises as `convert_adapter`."""
     base = describe_gguf_base(model)
-    tensors = convert_adapter(folder, base)
+    tensors = _convert_factors(folder, base)
     writer = GGUFWriter(target, str(get_architecture(base.model_type).gguf))
     writer.add_name(name)
     writer.add_type(gguf.GGUFType.ADAPTER)
