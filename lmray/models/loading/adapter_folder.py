@@ -250,10 +250,13 @@ def _check_settings(path: Path, fields: dict[str, Any], defaults: Mapping[str, A
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         raise ArtifactError(str(path), f"`{first['loc'][0]}`: {first['msg']}") from None
-    has_regex = isinstance(fields.get("target_modules"), str)
-    if fields.get("layers_pattern") and (has_regex or fields.get("layers_to_transform") is None):
-        found = "is not a LoRA config: `layers_pattern` needs `layers_to_transform` and a list of `target_modules`"
-        raise ArtifactError(str(path), found)
+
+    # PEFT's own rules, for a process that does without it.
+    selects_layers = fields.get("layers_to_transform") is not None
+    if selects_layers and isinstance(fields.get("target_modules"), str):
+        raise ArtifactError(str(path), "is not a LoRA config: `layers_to_transform` needs a list of `target_modules`")
+    if fields.get("layers_pattern") and not selects_layers:
+        raise ArtifactError(str(path), "is not a LoRA config: `layers_pattern` needs `layers_to_transform`")
 
 
 def _check_shapes(

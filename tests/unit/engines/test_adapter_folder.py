@@ -57,6 +57,11 @@ def test_weights_that_are_read_without_torch_are_the_same(folder, model, dtype):
     assert {name: values.tolist() for name, values in found} == expected
 
 
+def test_layers_cannot_be_selected_beside_a_regular_expression(folder, model):
+    set_config(folder, target_modules=".*_proj", layers_to_transform=[0])
+    assert "needs a list of `target_modules`" in refused(folder, model)
+
+
 def test_valid_folder_is_read(folder, model):
     found = read_adapter_folder(folder, model)
     assert found.config.r == 4
