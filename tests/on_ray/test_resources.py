@@ -67,7 +67,7 @@ def test_probe_of_a_known_node_needs_no_torch():
 
 
 def test_unresponsive_node_is_named(ray_cluster, monkeypatch):
-    monkeypatch.setattr(resources, "PROBE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(ray, "wait", lambda running, **options: ([], running))
     monkeypatch.setattr(resources, "_is_this_node", lambda node: False)
     with pytest.raises(RemoteError, match=r"node .* did not respond"):
         probe_machines(on_gpu=False)

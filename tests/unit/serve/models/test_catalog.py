@@ -118,7 +118,9 @@ def test_corrupt_record_is_rejected(small):
     record = small.store.root / f"artifacts/helper/versions/{artifact.id}.json"
     record.write_text(record.read_text().replace('"bytes"', '"weight"'))
     catalogue = make(small)
-    assert catalogue.names == () and "its record cannot be read" in catalogue.errors["helper"]
+    assert catalogue.names == ()
+    assert record.name in catalogue.errors["helper"]
+    assert "no size" in catalogue.errors["helper"]
 
 
 def test_unchanged_records_are_not_read_again(small, monkeypatch):
