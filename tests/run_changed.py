@@ -14,7 +14,7 @@ import sys
 import pytest
 
 from tests.changes import ROOT, find_test_files, list_changed_paths, run_git
-from tests.durations import DEFAULT_SLOW_S, estimate_durations, group_by_file
+from tests.durations import DEFAULT_SLOW_S, estimate_durations, group_by_file, read_durations
 from tests.groups import find_group
 from tests.shards import collect_slow_tests
 
@@ -65,9 +65,13 @@ def main() -> None:
 
     if not check_types(paths):
         sys.exit(1)
-    passed = run_tests(files, pytest_arguments)
 
     slow = estimate_durations(collect_slow_tests(files), DEFAULT_SLOW_S)
+    recorded = group_by_file({node_id: seconds for node_id, seconds in read_durations().items() if node_id not in slow})
+    total_s = sum(sum(tests.values()) for path, tests in recorded.items() if path in files)
+    print(f"changed: the recorded durations of their integration tests add up to {total_s:.0f} s", flush=True)
+    passed = run_tests(files, pytest_arguments)
+
     print(f"changed: slow tests that belong to the change, and were not run: {len(slow)}")
     for line in describe_slow_tests(slow):
         print(f"  {line}")
