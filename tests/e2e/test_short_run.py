@@ -18,6 +18,7 @@ def test_command_trains_on_ray_and_registers_the_adapter(shell, train_file, tmp_
     result = one_json(done.stdout)
     assert result["status"] == "succeeded"
     assert result["artifact"].startswith("colours@")
+    assert (tmp_path / "store" / "runs" / "tiny" / "ray-train").is_dir(), "the job did not run on Ray Train"
 
     reference = load(train_file, f"storage={tmp_path / 'reference'}")
     run_here(reference, tmp_path / "scratch")
