@@ -20,7 +20,7 @@ from environments import peer_packages
 from lmray.convert.program import convert_file
 from lmray.job import load
 from lmray.models.loading.source import find_model
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.testing.jobs import curve, write_jsonl
 from lmray.train.planning.prepare import prepare_training
 

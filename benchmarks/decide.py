@@ -32,7 +32,7 @@ from lmray.cli.new import DEFAULT_MODEL
 from lmray.config import dump
 from lmray.evaluate.confidence import wilson_interval
 from lmray.job import ServeJob, TrainJob, load
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine

@@ -37,7 +37,7 @@ from transformers import TrainerCallback
 
 from lmray.cli.new import DEFAULT_EMBEDDER
 from lmray.job import TrainJob
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.testing.jobs import curve, write_jsonl
 from lmray.testing.listening import free_port
 

@@ -1,4 +1,4 @@
-"""The in-process runner: runs training, evaluation or batch inference in this process, without Ray or a supervisor."""
+"""Runs training, evaluation or batch inference in this process, without Ray or a supervisor."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S, LocalContext, Result, RunContext
 from lmray.errors import ConfigError
-from lmray.runs.archive import archive_runs
 from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.storage.retry import Retry
@@ -40,13 +39,13 @@ def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
     return program(job, ctx, **options)
 
 
-def run_in_process(job: Any, /, *, restart: bool = False) -> Result:
-    """The simplest `JobRunner`: one rank, with the cores and the GPU that `job` asks for."""
+def run_on_one_rank(job: Any) -> Result:
+    """Runs or resumes `job`, with the cores and the GPU that it asks for."""
     from lmray.resources.hardware import get_local_machine
 
     if job.has_auto_gpus:
         job = job.resolve_gpus(Cluster((NodeSpec(cpus=1, gpus=get_local_machine().gpus),)))
-    with archive_runs([open_run_storage(job)] if restart else ()), open_local_context(job) as context:
+    with open_local_context(job) as context:
         return run_program(job, context)
 
 

@@ -17,7 +17,7 @@ from lmray.on_ray.cluster import connect_ray, read_cluster
 from lmray.on_ray.placement import list_live_nodes, to_options
 from lmray.on_ray.reservation import has_nodes, reserve_workers, resolve_on_cluster
 from lmray.on_ray.workdir import call_in_workdir
-from lmray.programs import run_in_process
+from lmray.programs import run_on_one_rank
 from lmray.runs.marker import StoreMarker, mark_store
 from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import ResourceRequest, to_request
@@ -54,7 +54,7 @@ def evaluate(
 def _evaluate_here(job: EvaluateJob, marker: StoreMarker) -> Result:
     """Runs the evaluation in this process, which is a Ray task."""
     marker.check(open_run_storage(job))
-    return run_in_process(job)
+    return run_on_one_rank(job)
 
 
 def _await_nodes(job: EvaluateJob, *, reserves: bool, should_stop: Callable[[], bool]) -> EvaluateJob:

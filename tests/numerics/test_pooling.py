@@ -17,7 +17,7 @@ from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import decode_job
 from lmray.methods.embed import Embed
 from lmray.models.exporting.export import export
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here
 from lmray.train.planning.prepare import prepare_training

@@ -22,8 +22,9 @@ from lmray.launcher.state import Returned
 from lmray.launcher.tracker import report_job, track_unless_supervised
 from lmray.models.exporting.publish import publish
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.programs import open_local_context, run_in_process
+from lmray.programs import open_local_context
 from lmray.redaction import redact_urls
+from lmray.runner.in_process import run_in_process
 from lmray.storage.store import open_store, run_folder
 from lmray.teams.console.routes import API, make_store_app
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, tiny_rows, write_jsonl

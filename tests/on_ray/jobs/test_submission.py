@@ -31,7 +31,7 @@ from lmray.metrics.events import read_events
 from lmray.on_ray.jobs import client as job_client
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_jobs, resolve_api_url
 from lmray.on_ray.jobs.submission import Run, find, last_result, list_jobs, submission_stem, submit
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.runs.checkpoints import list_committed
 from lmray.scheduling.queue import ResourceRequest, parse_request
 from lmray.storage.files import MANIFEST, write_atomic

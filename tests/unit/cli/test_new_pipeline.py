@@ -13,7 +13,7 @@ from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.spec import DataSpec
 from lmray.job import load
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from tests.pooling_models import make_rows, save_model

@@ -14,7 +14,7 @@ from lmray.episodes.episode import Episode, Row
 from lmray.errors import ConfigError, RemoteError
 from lmray.job import EvaluateJob, SweepJob
 from lmray.job.fine_tuning import FineTuning
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.storage.store import run_folder
 from lmray.sweep.record import read_trials
 from lmray.sweep.uncertainty import compare_trials

@@ -17,7 +17,7 @@ from lmray.evaluate import evaluator
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import count_votes, write_sheet
 from lmray.job import EvaluateJob, FederateJob
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.listening import listening

@@ -27,7 +27,7 @@ from lmray.generate.filters import SimilarityIndex
 from lmray.generate.plan import make_plan, make_sampling_params, output_folder, prepare_generation
 from lmray.job import PipelineJob
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.storage.files import write_json
 from lmray.storage.store import run_folder
 from lmray.tasks.rouge import Rouge

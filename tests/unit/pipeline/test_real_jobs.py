@@ -8,7 +8,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.context import LocalContext
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 

@@ -20,7 +20,7 @@ from lmray.evaluate.completions import read_completions
 from lmray.job import EvaluateJob, ServeJob
 from lmray.models.exporting.export import export
 from lmray.models.loading.source import find_model
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine

@@ -21,7 +21,7 @@ from lmray.job import GenerateJob
 from lmray.models.loading import classifier
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
-from lmray.programs import run_in_process
+from lmray.runner.in_process import run_in_process
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_tokenizer
