@@ -97,7 +97,11 @@ class ServeJob(Job):
     models: Annotated[tuple[ServedModel, ...], OmitDefaultFromRunKey()] = ()
     """Several base models behind one address, in place of `model` and `adapters`."""
     adapters: tuple[ServedAdapter, ...] = ()
-    """The adapters from the model registry that are served on `model`."""
+    """The adapters from the model registry that are served on `model`. List the `artifact:NAME@STAGE` of `model.source`
+    here too, and its versions that are adapters run unmerged, on their own base model."""
+    initialize_stages: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """When the endpoint starts, promote the newest version to each stage that the job names and that has never held a
+    version. False: such a stage is an error."""
     adapter_cache: AdapterCache = AdapterCache()
     """Limits of each replica's cache of adapters."""
     engine: Annotated[EngineConfig, Component(ENGINES, default="auto")] | None = None
@@ -144,6 +148,8 @@ class ServeJob(Job):
         tree = self._omit_default_priority(handler)
         if self.cpu_fraction == 1:  # as for `priority`
             tree.pop("cpu_fraction", None)
+        if not self.initialize_stages:
+            tree.pop("initialize_stages", None)
         if info.context == WITH_ALL_DEFAULTS:
             return tree
         for section, plain in zip((self, *self.models), (tree, *tree.get("models", ())), strict=False):
@@ -161,7 +167,11 @@ class ServeJob(Job):
         """A request names a model or an adapter, so they share one namespace."""
         names = [(entry.name, f"models.{index}") for index, entry in enumerate(models)]
         for index, entry in enumerate(models):
-            adapters = enumerate(entry.adapters)
+            own = find_own_adapter(entry)
+            if own is not None and own.artifact != entry.name:
+                found = f"`models.{index}` lists its model under `adapters`, so it must have the artifact's name"
+                raise ValueError(f"{found}; hint: set `models.{index}.name` to `{own.artifact}`")
+            adapters = [(n, one) for n, one in enumerate(entry.adapters) if one is not own]
             names += [(one.artifact, f"models.{index}.adapters.{n}") for n, one in adapters if not one.is_pattern]
         places: dict[str, str] = {}
         for name, place in names:
@@ -199,6 +209,14 @@ if TYPE_CHECKING:
 
 else:
     SingleModelJob = ServeJob
+
+
+def find_own_adapter(section: SingleModelJob | ServedModel) -> ServedAdapter | None:
+    """The entry of `adapters` that has the artifact and the stage of `model.source`; see `lmray.serve.unmerged`."""
+    for adapter in section.adapters:
+        if not adapter.merged and section.model.source == f"artifact:{adapter.artifact}@{adapter.stage}":
+            return adapter
+    return None
 
 
 def _check_engine(job: SingleModelJob, prefix: str) -> None:

@@ -25,6 +25,7 @@ from lmray.on_ray.serve.capacity import resolve_gpus, share_cores
 from lmray.on_ray.serve.deployments import build_endpoint_application
 from lmray.on_ray.serve.preflight import log_engines, prepare_on_cluster
 from lmray.on_ray.serve.proxy import ALL_INTERFACES
+from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.tracing.environment import check_tracing
 
@@ -36,6 +37,7 @@ def endpoint(args: dict[str, Any]) -> Application:
     check_installed_ray("serve")
     job = resolve_gpus(_load_job(args))
     check_tracing()
+    initialize_stages(job)
     plans = prepare_on_cluster(job)
     log_engines(job, plans)
     for plan in plans.values():

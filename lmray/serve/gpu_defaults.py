@@ -138,6 +138,7 @@ def find_lora_rank(job: SingleModelJob, model_name: str, store: Store) -> int | 
             with suppress(ArtifactError):  # its stage is empty
                 ranks.append(_read_rank(artifacts.find(ArtifactRef(adapter.artifact, adapter.canary.stage)), store))
     may_change = any(one.is_pattern or one.canary or one.stage is None or one.stage in STAGES for one in served)
+    may_change |= job.initialize_stages  # a check has versions in place of the stages that are still empty
     return choose_lora_rank(job.engine, ranks, may_grow=has_teams or may_change)
 
 

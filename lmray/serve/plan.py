@@ -38,6 +38,17 @@ class PlannedDraft:
 
 
 @dataclass(frozen=True)
+class UnmergedModel:
+    """The artifact that a job names both as its model and under `adapters`."""
+
+    name: str
+    stage: str
+    """Empty if the job names a version."""
+    source: str
+    """The planned version, an adapter or a full model, as `artifact:NAME@VERSION`."""
+
+
+@dataclass(frozen=True)
 class ReplicaNodes:
     """What the preflight knows of the nodes that may run a model's replicas."""
 
@@ -116,6 +127,8 @@ class ServePlan:
     """What `engine: best_available` became; `resolve_job` puts it into the job."""
     nodes: ReplicaNodes = field(default=UNKNOWN_NODES, repr=False)
     """A promoted version is planned for the same nodes."""
+    unmerged: UnmergedModel | None = field(default=None, repr=False)
+    """While its version is in `adapters`, `source` and `model_name` are those of that adapter's base model."""
 
     def resolve_sampling_defaults(self) -> SamplingDefaults:
         """The defaults for requests to the base model and its adapters, merged or not. Raises ArtifactError."""

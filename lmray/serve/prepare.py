@@ -20,7 +20,7 @@ from lmray.engines.base import EngineConfig
 from lmray.engines.best_available import BestAvailable
 from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
 from lmray.job import ScheduledEvaluation, ServeJob
-from lmray.job.serve import SingleModelJob
+from lmray.job.serve import SingleModelJob, find_own_adapter
 from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
@@ -30,6 +30,7 @@ from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.engine_choice import Availability, EngineChoice, choose_engine, find_availability, get_preferred_engine
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
+from lmray.serve.first_promotion import assume_first_versions
 from lmray.serve.gpu_defaults import (
     apply_choice,
     apply_defaults,
@@ -44,6 +45,7 @@ from lmray.serve.last_served import LastServed, read_last_served
 from lmray.serve.later_adapters import list_template_targets, sample_later_adapters
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan
+from lmray.serve.unmerged import plan_unmerged, swap_adapter
 from lmray.storage.store import Store, open_store
 
 logger = get_logger(__name__)
@@ -116,6 +118,8 @@ def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, s
                 nodes = replace(nodes, gpus=(plan.gpu_defaults.gpu,))  # it has started with the sizes for this one
             prepare = partial(_prepare_model, name=key, settings=settings, pinned={"source": source}, nodes=nodes)
             plan = prepare(one)
+            if (swapped := swap_adapter(one, running[key], plan)) is not None:
+                return {**running, key: swapped}
             _check_same_task(plan, running[key])
             plan = _keep_length(one, plan, running[key], prepare)
             _warn_of_fallback(plan, running[key])
@@ -184,6 +188,7 @@ def _resolve_for_batches(job: SingleModelJob, plan: ServePlan) -> SingleModelJob
     """`job` with the endpoint's context length and adapter limits, since a batch must take the same requests on the
     same kind of GPU. Its batch size stays, which also sizes the shards that a batch saves and resumes by."""
     job = apply_choice(job, plan.engine_choice)
+    job = job.model_copy(update={"model": job.model.model_copy(update={"rope_scaling": plan.rope_scaling})})
     if plan.gpu_defaults is None:
         return job
     values = {name: value for name, value in plan.gpu_defaults.values.items() if name != "max_batch_size"}
@@ -311,6 +316,20 @@ def _prepare_model(
 ) -> ServePlan:
     """The plan of one base model. Without a `name`, it is named after its source. `pinned`: the `source` and `revision`
     to take in place of the job's."""
+    job = assume_first_versions(job)
+    prepare = partial(_prepare_base, settings=settings, nodes=nodes)
+    if (own := find_own_adapter(job)) is None:
+        return prepare(job, name, pinned=pinned)
+    return plan_unmerged(job, own, name, (pinned or {}).get("source") or job.model.source, prepare)
+
+
+def _prepare_base(
+    job: SingleModelJob,
+    name: str,
+    settings: Mapping[str, Any],
+    nodes: ReplicaNodes,
+    pinned: Mapping[str, str | None] | None = None,
+) -> ServePlan:
     from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
 
     _check_unsupported_fields(job)
@@ -548,7 +567,7 @@ def _plan_merged_source(source: str, stage: str, plan: ServePlan) -> ServePlan:
     from lmray.models.loading.tokenizer import get_tokenizer_class_name, load_tokenizer
 
     model = find_model(source, storage=plan.store)
-    overrides: dict[str, Any] = {"served": (), "adapters": {}, "merged": {}, "chat": model.chat}
+    overrides: dict[str, Any] = {"served": (), "adapters": {}, "merged": {}, "chat": model.chat, "unmerged": None}
     overrides["rope_scaling"] = None  # in the weights' config
     overrides["tokenizer_class"] = get_tokenizer_class_name(load_tokenizer(model.folder, chat=False))  # the adapter's
     overrides["gpu_defaults"] = plan.gpu_defaults and plan.gpu_defaults.for_merged

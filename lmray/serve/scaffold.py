@@ -6,32 +6,34 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.artifacts.stages import STAGES
 from lmray.config import Document
-from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import decode_job
 from lmray.job.serve import SingleModelJob
 from lmray.models.chat import DECISION_FILE, ChatSettings
-from lmray.models.loading import adapter_folder
-from lmray.models.loading.load import load_empty_model
-from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model, find_model
+from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
 from lmray.models.pooling.spec import find_pooling_task
 from lmray.serve.access import check_port
 from lmray.serve.engine_choice import find_availability
+from lmray.serve.first_promotion import is_unused_stage
 from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
+from lmray.serve.unmerged import find_reason_to_merge, read_base_section
+from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 
 HEAD = """\
 # Serves a model and its adapters through the OpenAI API. `lmray run` starts it, Ctrl-C stops it.
 kind: serve
 name: $name
-model: $model
 """
-ADAPTERS = """\
-adapters:  # request each by name; without a `stage`, the newest version at startup is served
-"""
+MODEL = "model: $model\n"
+MODELS = "models:  # each has its own replicas\n"
+ADAPTERS = "adapters:  # request each by name; they share the model's replicas, so a full model cannot replace one\n"
+OWN_ADAPTER = "adapters:  # the model again: a version that is an adapter runs unmerged, on its own base model\n"
+INITIALIZE = "initialize_stages: true  # at the first start, the newest version is promoted to a stage that is empty\n"
 ENGINE = """\
 engine:
   name: best_available  # vLLM on GPU nodes that have it, else the built-in engine; `lmray check` says which, and why
@@ -60,6 +62,8 @@ autoscaling: {max_replicas: 1}  # each replica holds a full copy of the model
 """
 PORTS = range(8000, 8100)
 STAGE = "production"
+Versions = dict[ArtifactRef, Artifact]
+"""What the job names, and the version that this stands for now."""
 
 
 def scaffold_serve_job(
@@ -67,87 +71,111 @@ def scaffold_serve_job(
 ) -> Scaffold:
     """A job that serves the artifacts `names` (`NAME`, `NAME@STAGE`), or else all that share the newest one's model.
     The job suits any hardware; `has_gpus` only leaves llama.cpp out of it. `address`: the host, port and route prefix,
-    on a cluster that has a Ray Serve; by default, a free port. Raises ArtifactError if there are no artifacts, or if
-    the named ones belong to different models."""
+    on a cluster that has a Ray Serve; by default, a free port. Raises ArtifactError if there are no artifacts."""
     registry = Artifacts(open_store())
     artifacts = _find_artifacts(registry, names)
-    main = next(iter(artifacts)) if names else max(artifacts, key=lambda ref: artifacts[ref].created)
-    model = _model_section(main, artifacts[main])
-    identity = _identify(main, artifacts[main])
-    skipped = [str(ref) for ref, artifact in artifacts.items() if _identify(ref, artifact) != identity]
-    if names and skipped:
-        hint = f"write a job for each model: lmray new serve {skipped[0]}"
-        raise ArtifactError(f"artifact `{skipped[0]}`", f"belongs to another model than `{main}`", hint=hint)
-    if artifacts[main].kind == "adapter":
-        model |= ChatSettings.from_record(artifacts[main].base).to_record()
-    values: dict[str, Any] = {"name": name, "model": model}
+    groups = _group_by_model(artifacts)
+    if not names:
+        newest = max(artifacts, key=lambda ref: artifacts[ref].created)
+        groups = [group for group in groups if newest in group]
+    served = [ref for group in groups for ref in group]
+    entries = [_make_entry(group, is_named=bool(names)) for group in groups]
+    unused = [ref for ref in served if is_unused_stage(registry, ref)]
+
+    values: dict[str, Any] = {"name": name}
     if address is None:
         values["port"] = _find_free_port()
     else:
         values["host"], values["port"], values["route_prefix"] = address
-    if artifacts[main].kind == "model" and _is_pooling(artifacts[main]):
-        notes = f"model      {model['source']}", *(f"skipped    {ref}: belongs to another model" for ref in skipped)
-        return Scaffold(_render(values, []), notes)
 
-    job = _decode(values)
-    loaded = load_empty_model(find_job_model(job).folder, rope_scaling=job.model.rope_scaling)
-    refs = [ref for ref, artifact in artifacts.items() if artifact.kind == "adapter" and str(ref) not in skipped]
-    entries = [_adapter_entry(registry, ref, artifacts[ref], job, loaded) for ref in refs]
+    summary = [line for group, entry in zip(groups, entries, strict=True) for line in _describe(group, entry)]
+    summary += [f"stage      {ref} is empty: the endpoint promotes the newest version when it starts" for ref in unused]
+    summary += [f"skipped    {ref.name}: belongs to another model" for ref in artifacts if ref not in served]
+    if any(_is_pooling(artifacts[ref]) for ref in served):
+        return Scaffold(_render(values, entries, initializes=bool(unused)), tuple(summary))
 
-    summary = [f"model      {model['source']}", *(f"adapter    {ref}: {artifacts[ref].ref}" for ref in refs)]
-    summary += [
-        f"decisions  {ref}: ask it at /v1/decisions, since its chat may be nonsense"
-        for ref, artifact in artifacts.items()
-        if DECISION_FILE in artifact.files and str(ref) not in skipped
-    ]
-    summary += [f"skipped    {ref}: belongs to another model" for ref in skipped]
     summary.append("engine     chosen where the job runs: vLLM on GPU nodes that have it, if it runs the model")
     allows_llama_cpp = not has_gpus and find_availability("llama_cpp").problem is None
     if allows_llama_cpp:
         summary.append("           without a GPU llama.cpp, which quantizes the model to 8 bits; `native` does not")
-    return Scaffold(_render(values, entries, allows_llama_cpp=allows_llama_cpp), tuple(summary))
+    text = _render(values, entries, initializes=bool(unused), allows_llama_cpp=allows_llama_cpp)
+    return Scaffold(text, tuple(summary))
 
 
 def _is_pooling(artifact: Artifact) -> bool:
-    """Whether a full model is an embedder or a reranker. Its weights stay in the store."""
+    """Whether it is an embedder or a reranker. Its weights stay in the store."""
+    if artifact.kind != "model":
+        return False
     return find_pooling_task(find_model(f"{ARTIFACT_PREFIX}{artifact.ref}", weights=False).folder) is not None
 
 
-def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactRef, Artifact]:
-    """Resolves `names`; one without a stage means production if that stage is set."""
+def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
+    """Resolves `names`; one without a stage means production, unless that was withdrawn."""
     names = names or [name for name in registry.names() if not is_team_artifact(name)]  # the job would share them
     refs = [ArtifactRef.parse(name) for name in names]
     if not refs:
         hint = "train one first: lmray new train DATA > job.yaml; lmray run job.yaml"
         raise ArtifactError(f"store {registry.store.location}", "has no artifacts yet", hint=hint)
-    known = [ref if ref.at or STAGE not in registry.stages(ref.name) else ArtifactRef(ref.name, STAGE) for ref in refs]
-    return {ref: registry.find(ref) for ref in known}
+
+    artifacts: Versions = {}
+    for ref in refs:
+        production = ArtifactRef(ref.name, STAGE)
+        if ref.at is None and is_unused_stage(registry, production):
+            artifacts[production] = registry.find(ref)
+        elif ref.at is None and STAGE in registry.stages(ref.name):
+            artifacts[production] = registry.find(production)
+        else:
+            artifacts[ref] = registry.find(ref)
+        if sum(other.name == ref.name for other in artifacts) > 1:
+            hint = f"write a job for each version: lmray new serve {ref} --name NAME"
+            raise ArtifactError(f"artifact `{ref.name}`", "is named twice", hint=hint)
+    return artifacts
 
 
-def _model_section(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
+def _group_by_model(artifacts: Versions) -> list[Versions]:
+    """The artifacts that share replicas. Revisions of a Hub model with the same weights count as one model."""
+    groups: dict[str, Versions] = {}
+    for ref, artifact in artifacts.items():
+        base = [artifact.base.get(name) for name in ("source", "digest", "rope_scaling")]
+        identity = sha256_json(base) if artifact.kind == "adapter" else str(ref)
+        groups.setdefault(identity, {})[ref] = artifact
+    return list(groups.values())
+
+
+def _make_entry(group: Versions, *, is_named: bool) -> dict[str, Any]:
+    """An entry of `models`. Adapters get the chat settings of the first that the user named, else of the newest."""
+    ref = next(iter(group)) if is_named else max(group, key=lambda ref: group[ref].created)
+    artifact = group[ref]
+    alone = {"name": ref.name, "model": {"source": f"{ARTIFACT_PREFIX}{ref}"}}
+    if len(group) == 1 and ref.at in STAGES and not _is_pooling(artifact):
+        return alone | {"adapters": [{"artifact": ref.name, "stage": ref.at}]}
     if artifact.kind == "model":
-        return {"source": f"{ARTIFACT_PREFIX}{ref}"}
-    return {name: artifact.base[name] for name in ("source", "revision", "rope_scaling") if artifact.base.get(name)}
+        return alone
+
+    model = read_base_section(artifact)
+    job = decode_job(Document("the generated job", {"kind": "serve", "name": "endpoint", "model": model}))
+    adapters = [_make_adapter_entry(one, version, job) for one, version in group.items()]
+    return {"name": f"{ref.name}/base", "model": model, "adapters": adapters}
 
 
-def _identify(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
-    """Revisions of a Hub model with the same weights count as one model."""
-    return _model_section(ref, artifact) | {"revision": artifact.base.get("digest")}
-
-
-def _adapter_entry(
-    registry: Artifacts, ref: ArtifactRef, artifact: Artifact, job: SingleModelJob, model: Any
-) -> dict[str, Any]:
+def _make_adapter_entry(ref: ArtifactRef, artifact: Artifact, job: SingleModelJob) -> dict[str, Any]:
     """Merged if no engine can serve `artifact` as an adapter, or if it was trained with other chat settings."""
     served = {"artifact": ref.name} | ({"stage": ref.at} if ref.at else {})
-    if ChatSettings.from_record(artifact.base) != job.model.chat:
-        return served | {"merged": True}
-    folder = registry.checkout(artifact)
-    try:
-        adapter_folder.read_adapter_folder(folder, model)
-    except ArtifactError:
+    if ChatSettings.from_record(artifact.base) != job.model.chat or find_reason_to_merge(artifact, job):
         return served | {"merged": True}
     return served
+
+
+def _describe(group: Versions, entry: Mapping[str, Any]) -> list[str]:
+    lines = [f"model      {entry['model']['source']}"]
+    for ref, artifact in group.items():
+        if artifact.kind == "adapter":
+            lines.append(f"adapter    {ref}: {artifact.ref}")
+        if DECISION_FILE in artifact.files:
+            lines.append(f"decisions  {ref}: ask it at /v1/decisions, since its chat may be nonsense")
+    if len(group) > 1:
+        lines.append("           these follow only adapters of this model; `lmray new serve NAME` also a pruned model")
+    return lines
 
 
 def _find_free_port() -> int:
@@ -160,19 +188,27 @@ def _find_free_port() -> int:
     return PORTS[0]
 
 
-def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]], *, allows_llama_cpp: bool = False) -> str:
-    named = {f"adapter{number}": entry for number, entry in enumerate(adapters)}
-    listed = [ADAPTERS, *(f"  - ${entry}\n" for entry in named)] if named else []
-    engine = ENGINE + LLAMA_CPP if allows_llama_cpp else ENGINE
-    template = "".join([HEAD, *listed, engine, RESOURCES, _choose_http(values), TAIL])
-    return fill_template(template, **named, **values)
+def _render(
+    values: Mapping[str, Any], entries: Sequence[dict[str, Any]], *, initializes: bool, allows_llama_cpp: bool = False
+) -> str:
+    if len(entries) > 1:
+        parts = [HEAD, MODELS]
+        items = entries
+    else:
+        parts = [HEAD, MODEL]
+        items = entries[0].get("adapters", [])
+        if items:
+            parts.append(OWN_ADAPTER if items[0]["artifact"] == entries[0]["name"] else ADAPTERS)
+
+    named = {f"item{number}": item for number, item in enumerate(items)}
+    parts += [f"  - ${item}\n" for item in named]
+    if initializes:
+        parts.append(INITIALIZE)
+    parts += [ENGINE + LLAMA_CPP if allows_llama_cpp else ENGINE, RESOURCES, _choose_http(values), TAIL]
+    return fill_template("".join(parts), model=entries[0]["model"], **named, **values)
 
 
 def _choose_http(values: Mapping[str, Any]) -> str:
     if "host" not in values:
         return FREE_PORT
     return SHARED_ADDRESS if is_loopback(values["host"]) else SHARED_ADDRESS + REQUIRE_KEY
-
-
-def _decode(values: Mapping[str, Any]) -> SingleModelJob:
-    return decode_job(Document("the generated job", parse_value(_render(values, []), "the generated job")))

@@ -51,6 +51,7 @@ from lmray.on_ray.serve.preflight import (
 )
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
+from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.fleet.restarts import ModelRestarter
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.stages import PromotionListener, StageFollower
@@ -156,6 +157,7 @@ class Service:
         if job.fine_tuning and not running.job.fine_tuning and get_job_api() is None:
             raise ConfigError("fine_tuning", "needs a Jobs API, which this Ray lacks", hint="restart the endpoint")
         self._phases.set_phase(PREPARING)
+        initialize_stages(job, actor)
         plans = prepare_on_cluster(job, previous=(running.job, running.plans), ended=self._should_stop)
         log_engines(job, plans)
         check_evaluations(job, known=running.job.evaluations)

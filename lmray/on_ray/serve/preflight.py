@@ -26,6 +26,7 @@ from lmray.on_ray.serve.installed import Installed, survey_engines
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access
 from lmray.serve.engine_choice import describe_engine
+from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_evaluations, plan_promotion, prepare_models
 from lmray.serve.tracing.environment import check_tracing, warn_of_local_variables
@@ -48,6 +49,7 @@ def start_preflight(
         warn_of_local_variables()
     else:  # a local Ray inherits this environment, and a submitted driver has that of its node
         check_tracing()
+    initialize_stages(job)
 
     def check(installed: Installed) -> None:
         with _start_preparing(job, installed) as plans:

@@ -45,6 +45,16 @@ class ReplicaGroup:
     stops_replicas: bool = False
     """Whether it goes to zero replicas if it is deployed already, until a request comes."""
 
+    @property
+    def followed_name(self) -> str:
+        """The name that stays through promotions; `name` changes between a full model and an adapter's base model."""
+        return self.name if self.plan.unmerged is None else self.plan.unmerged.name
+
+    @property
+    def followed_source(self) -> str:
+        """The version that answers to `followed_name`."""
+        return self.plan.source if self.plan.unmerged is None else self.plan.unmerged.source
+
 
 @dataclass(frozen=True)
 class EndpointState:
@@ -156,6 +166,12 @@ class RollingUpdater:
             if self.serving is not serving or self.ended():
                 return
 
+            is_swap = all(_has_same_replicas(plan, serving.plans[key]) for key, plan in plans.items())
+            if is_swap and self.is_running(name):
+                self.serving = replace(serving, plans=plans)
+                self._deployments.save(self.serving)
+                return
+
             # Only a replica shows whether the version starts, so an idle model gets one if that fits.
             [group] = [group for group in serving.list_groups() if group.name == name]
             idle = serving.idle
@@ -240,7 +256,8 @@ class RollingUpdater:
     def _find_predecessor(self, group: ReplicaGroup) -> tuple[ReplicaGroup | None, int]:
         """The other group that serves the name of `group` until the gateways move, and its running replicas."""
         for old in self.serving.list_groups():
-            if old.name == group.name and not self._deployments.count_replicas(group):
+            is_same_model = old.name == group.name or old.followed_name == group.followed_name
+            if is_same_model and not self._deployments.count_replicas(group):
                 return old, self._deployments.count_replicas(old)
         return None, 0
 
@@ -277,6 +294,13 @@ class RollingUpdater:
                     problem = f"{error.found}\nthe rollback failed too: {rollback_error.found}"
                     raise RemoteError(error.where, problem, allowed=error.allowed, hint=error.hint) from None
             raise
+
+
+def _has_same_replicas(new: ServePlan, old: ServePlan) -> bool:
+    """Whether at most the version of an adapter differs, which replicas and gateways follow by themselves."""
+    if new.unmerged is None:
+        return new is old
+    return replace(new, adapters=old.adapters, unmerged=old.unmerged) == old
 
 
 def _has_same_size(group: ReplicaGroup, other: ReplicaGroup) -> bool:

@@ -122,14 +122,14 @@ class StageFollower:
 
         try:
             source = read_source(followed, group.base.store)
-            if source == group.plan.source and self._rollout.is_running(name):
+            if source == group.followed_source and self._rollout.is_running(name):
                 self.failed.pop(name, None)
                 return ""
             beside = _read_companions(group)
         except Exception as error:  # this thread must survive any error
             if not isinstance(error, OSError):  # the stage is empty, so a version that returns to it is tried anew
                 self.failed.pop(name, None)
-            return f"keeps {_to_ref(group.plan.source)}, because `{followed}` cannot be read: {error}"
+            return f"keeps {_to_ref(group.followed_source)}, because `{followed}` cannot be read: {error}"
 
         failure = self.failed.get(name)
         is_same = failure is not None and (failure.source, failure.beside) == (source, beside)
@@ -173,7 +173,7 @@ class StageFollower:
             return ""
 
     def _describe_failure(self, group: ReplicaGroup, source: str, error: Exception, *, is_final: bool) -> str:
-        state = f"keeps {_to_ref(group.plan.source)}" if self._rollout.is_running(group.name) else "is down"
+        state = f"keeps {_to_ref(group.followed_source)}" if self._rollout.is_running(group.name) else "is down"
         retry = "after `lmray endpoints update`" if is_final else "at growing intervals"
         reason = str(error) or type(error).__name__
         return f"{state}, because {_to_ref(source)} cannot be served; it is tried again {retry}:\n{reason}"
@@ -194,7 +194,7 @@ def record_last_served(serving: EndpointState) -> None:
     models = []
     for group in groups:
         if (followed := _get_followed(group)) is not None:
-            models.append(LastServed(group.name, str(followed), _to_ref(group.plan.source)))
+            models.append(LastServed(group.followed_name, str(followed), _to_ref(group.followed_source)))
     if models:
         write_last_served(open_store(groups[0].base.store, retry=None), serving.job.name, models)
 

@@ -38,7 +38,7 @@ class AdapterRequirements:
         """Raises ArtifactError for an incompatible artifact."""
         where = f"artifact `{artifact.ref}`"
         if artifact.kind != "adapter":
-            hint = f"serve it as `model.source: artifact:{artifact.name}`"
+            hint = f"serve it as `model.source: artifact:{artifact.name}@production`, or with the stage that holds it"
             raise ArtifactError(where, f"is a {artifact.kind}", allowed="adapter", hint=hint)
         digest = artifact.base.get("digest")
         source = artifact.base.get("source")

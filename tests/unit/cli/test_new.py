@@ -161,7 +161,7 @@ def test_generated_serve_job_passes_check(cli, register):
     Artifacts(open_store()).promote("関数", "production")
     path = written(cli("new", "serve"))
     job = load(path)
-    assert [(one.artifact, one.stage) for one in job.adapters] == [("faq", None), ("関数", "production")]
+    assert [(one.artifact, one.stage) for one in job.adapters] == [("faq", "production"), ("関数", "production")]
     checked = cli("check", path)
     assert checked.code == 0, checked.err
     assert [one.artifact for one in load(written(cli("new", "serve", "faq"))).adapters] == ["faq"]
@@ -191,7 +191,7 @@ def test_full_model_is_served_as_base(cli, tiny_model):
     registry = Artifacts(open_store())
     registry.register("whole", tiny_model, base={"source": "x", "digest": "y"}, kind="model")
     path = written(cli("new", "serve", "whole"))
-    assert load(path).model.source == "artifact:whole" and cli("check", path).code == 0
+    assert load(path).model.source == "artifact:whole@production" and cli("check", path).code == 0
 
 
 def test_empty_registry_hints_at_training(cli):
@@ -199,11 +199,10 @@ def test_empty_registry_hints_at_training(cli):
     assert (result.code, result.out) == (2, "") and "no artifacts yet" in result.err and "lmray new train" in result.err
 
 
-def test_adapters_of_two_base_models_need_two_jobs(cli, register, wide_model):
+def test_adapters_of_two_base_models_get_replicas_each_only_if_named(cli, register, wide_model):
     register("faq")
     register("other", wide_model)
-    result = cli("new", "serve", "faq", "other")
-    assert result.code == 2 and "lmray new serve other" in result.err
+    assert [one.name for one in load(written(cli("new", "serve", "faq", "other"))).models] == ["faq", "other"]
     result = cli("new", "serve")
     assert "skipped    faq" in result.err and [one.artifact for one in load(written(result)).adapters] == ["other"]
 
@@ -213,9 +212,10 @@ def test_unsupported_adapter_is_served_merged(cli, register, monkeypatch):
         raise ArtifactError("adapter", "is no plain LoRA")
 
     register("faq")
+    register("other")
     monkeypatch.setenv("PATH", "")  # without llama.cpp
     monkeypatch.setattr("lmray.models.loading.adapter_folder.read_adapter_folder", refuse)
-    assert [one.merged for one in load(written(cli("new", "serve"))).adapters] == [True]
+    assert [one.merged for one in load(written(cli("new", "serve"))).adapters] == [True, True]
 
 
 def test_occupied_port_is_avoided(cli, register):

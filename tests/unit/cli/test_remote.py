@@ -215,7 +215,7 @@ def test_a_new_endpoint_has_the_clusters_address(cli, cluster, monkeypatch, tiny
     written = cli("new", "serve", "--address", URL)
 
     job = yaml.safe_load(written.out)
-    assert job["model"] == {"source": "artifact:faq"}
+    assert job["model"] == {"source": "artifact:faq@production"}
     assert job["resources"] == {"gpus_per_worker": "auto"}
     assert (job["http"]["port"], job["http"]["route_prefix"]) == (9000, "/endpoint")
     assert "lmray submit" in written.err

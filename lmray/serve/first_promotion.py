@@ -1,0 +1,63 @@
+"""`initialize_stages`: an endpoint that starts before any promotion puts the newest versions in its stages.
+
+So it serves no later version until that is promoted, and the first rollback returns to what it served.
+"""
+
+from __future__ import annotations
+
+from lmray.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.artifacts.stages import STAGES
+from lmray.errors import ArtifactError
+from lmray.job.serve import ServeJob, SingleModelJob
+from lmray.logs import get_logger
+from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.storage.store import open_store
+
+logger = get_logger(__name__)
+
+
+def is_unused_stage(registry: Artifacts, ref: ArtifactRef) -> bool:
+    """Whether `ref` names a stage that has never held a version. One that was withdrawn is meant to be empty."""
+    return ref.at in STAGES and all(change["stage"] != ref.at for change in registry.stage_history(ref.name))
+
+
+def initialize_stages(job: ServeJob, actor: str | None = None) -> None:
+    """Promotes the newest version to each unused stage of `job`, if the job asks for that. Raises ArtifactError."""
+    for ref, newest in _find_first_versions(job).items():
+        registry = Artifacts(open_store(job.storage), actor=actor, audit_details={"endpoint": job.name})
+        try:
+            registry.promote(newest, str(ref.at))
+        except OSError as error:
+            hint = f"with write access to the store: lmray artifacts promote {newest} {ref.at}"
+            raise ArtifactError(f"artifact `{ref}`", f"is empty, and cannot be set: {error}", hint=hint) from None
+        logger.info("%s: %s was empty, and is now %s", job.name, ref, newest)
+
+
+def assume_first_versions(job: SingleModelJob) -> SingleModelJob:
+    """`job` with the versions that `initialize_stages` would promote, so that a check changes nothing in the store."""
+    for ref, newest in _find_first_versions(job).items():
+        model = job.model
+        if model.source == f"{ARTIFACT_PREFIX}{ref}":
+            model = model.model_copy(update={"source": f"{ARTIFACT_PREFIX}{newest}"})
+
+        adapters = list(job.adapters)
+        for index, adapter in enumerate(adapters):
+            if ArtifactRef(adapter.artifact, adapter.stage) == ref:
+                adapters[index] = adapter.model_copy(update={"stage": newest.at})
+        job = job.model_copy(update={"model": model, "adapters": tuple(adapters)})
+    return job
+
+
+def _find_first_versions(job: ServeJob) -> dict[ArtifactRef, ArtifactRef]:
+    """Each unused `NAME@STAGE` of `job` -> the newest `NAME@VERSION`."""
+    if not job.initialize_stages:
+        return {}
+
+    refs = []
+    for one in job.split().values():
+        if one.model.source.startswith(ARTIFACT_PREFIX):
+            refs.append(ArtifactRef.parse(one.model.source.removeprefix(ARTIFACT_PREFIX)))
+        refs += [ArtifactRef(adapter.artifact, adapter.stage) for adapter in one.adapters if not adapter.is_pattern]
+
+    registry = Artifacts(open_store(job.storage))
+    return {ref: ArtifactRef.parse(registry.find(ref.name).ref) for ref in refs if is_unused_stage(registry, ref)}

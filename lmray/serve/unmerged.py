@@ -1,0 +1,93 @@
+"""A model of the registry that its job also lists under `adapters`: one name for adapters and full models alike.
+
+A version that is an adapter runs unmerged on the base model that it was trained on. A merge would write all weights on
+every node, and could round a small update away. Any other version takes the place of that base model, so the endpoint
+never needs the GPUs of both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.artifacts.served import ServedAdapter
+from lmray.artifacts.stages import STAGES
+from lmray.errors import ArtifactError
+from lmray.job.serve import SingleModelJob
+from lmray.logs import get_logger
+from lmray.models.chat import ChatSettings
+from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
+from lmray.models.spec import ModelSpec
+from lmray.serve.gpu_defaults import get_engine_name
+from lmray.serve.plan import ServePlan, UnmergedModel
+from lmray.storage.store import open_store
+
+logger = get_logger(__name__)
+
+
+def read_base_section(adapter: Artifact) -> dict[str, Any]:
+    """The `model` section of a job that serves `adapter` unmerged."""
+    section = {name: adapter.base[name] for name in ("source", "revision", "rope_scaling") if adapter.base.get(name)}
+    return section | ChatSettings.from_record(adapter.base).to_record()
+
+
+def find_reason_to_merge(adapter: Artifact, job: SingleModelJob) -> str | None:
+    """Why no engine can load `adapter` beside the model of `job`; None if one can. Imports torch."""
+    from lmray.models.loading.adapter_folder import read_adapter_folder
+    from lmray.models.loading.load import load_empty_model
+
+    model = load_empty_model(find_job_model(job).folder, rope_scaling=job.model.rope_scaling)
+    folder = Artifacts(open_store(job.storage)).checkout(adapter)
+    try:
+        read_adapter_folder(folder, model)
+    except ArtifactError as error:
+        return error.found
+    return None
+
+
+def plan_unmerged(
+    job: SingleModelJob, own: ServedAdapter, name: str, source: str, prepare: Callable[[SingleModelJob, str], ServePlan]
+) -> ServePlan:
+    """The plan of `job` at the version `source`. `own` is the model's entry in `adapters`, and `name` its name in
+    `models`, if any. `prepare` plans an ordinary job under a name."""
+    registry = Artifacts(open_store(job.storage))
+    artifact = registry.find(source.removeprefix(ARTIFACT_PREFIX))
+    stage = str(own.stage) if own.stage in STAGES else ""
+    others = tuple(adapter for adapter in job.adapters if adapter != own)
+    unmerged = UnmergedModel(artifact.name, stage, f"{ARTIFACT_PREFIX}{artifact.ref}")
+
+    if artifact.kind == "adapter":
+        settings = job.model.model_dump(exclude_defaults=True, exclude={"source"})
+        base = ModelSpec.model_validate(read_base_section(artifact) | settings)
+        if registry.stages(artifact.name).get(stage) != artifact.id:  # as when an endpoint resumes its last version
+            own = own.model_copy(update={"stage": ArtifactRef.parse(artifact.ref).at})
+        on_base = job.model_copy(update={"model": base, "adapters": (own, *others)})
+        if (reason := find_reason_to_merge(artifact, on_base)) is None:
+            # The base model's usual name may be that of another entry of `models`, or of the artifact itself.
+            is_name_taken = name or base.source.removeprefix(ARTIFACT_PREFIX).partition("@")[0] == artifact.name
+            plan = prepare(on_base, f"{artifact.name}/base" if is_name_taken else "")
+            return replace(plan, served=job.adapters, unmerged=unmerged)
+        logger.info("%s: %s is merged into its base model: %s", job.name, artifact.ref, reason)
+
+    model = job.model.model_copy(update={"source": unmerged.source})
+    plan = prepare(job.model_copy(update={"model": model, "adapters": others}), artifact.name)
+    return replace(plan, stage=stage, unmerged=unmerged)
+
+
+def swap_adapter(job: SingleModelJob, old: ServePlan, new: ServePlan) -> ServePlan | None:
+    """`old` at the version of `new`, if both are adapters and the running replicas load the new one themselves."""
+    if new.unmerged is None or not all(new.unmerged.name in plan.adapters for plan in (old, new)):
+        return None
+    if get_engine_name(job, old) != get_engine_name(job, new):
+        return None
+
+    store = open_store(old.store)
+    artifact = Artifacts(store).find(new.unmerged.source.removeprefix(ARTIFACT_PREFIX))
+    try:
+        old.adapter_requirements.check(artifact)
+        old.adapter_requirements.check_rank(artifact, store)
+    except ArtifactError:
+        return None
+    return replace(old, adapters=new.adapters, unmerged=new.unmerged)

@@ -1,0 +1,40 @@
+"""An endpoint that starts before any promotion fills its stages, once."""
+
+from __future__ import annotations
+
+from lmray.config import dump
+from lmray.job import ServeJob
+from lmray.serve.first_promotion import assume_first_versions, initialize_stages
+from tests.unit.serve.stores import SmallStore
+
+
+def make_job(small: SmallStore, *names: str, **fields) -> ServeJob:
+    adapters = [{"artifact": name, "stage": "production"} for name in names]
+    tree = {"name": "endpoint", "model": {"source": "tiny"}, "adapters": adapters, "storage": small.store.location}
+    return ServeJob.model_validate(tree | fields)
+
+
+def test_only_a_named_stage_that_never_held_a_version_is_filled(tmp_path):
+    small = SmallStore(tmp_path)
+    new = small.keep("new")
+    promoted = small.keep("promoted", stage="production")
+    small.keep("promoted", "2")
+    small.keep("withdrawn", stage="production")
+    small.artifacts.withdraw("withdrawn", "production")
+    small.keep("matched")
+
+    initialize_stages(make_job(small, "new", "promoted", "withdrawn", "*", initialize_stages=True))
+
+    stages = {name: small.artifacts.stages(name).get("production") for name in small.artifacts.names()}
+    assert stages == {"new": new.id, "promoted": promoted.id, "withdrawn": None, "matched": None}
+
+
+def test_neither_a_check_nor_a_job_without_the_field_promotes(tmp_path):
+    small = SmallStore(tmp_path)
+    version = small.keep("faq")
+
+    checked = assume_first_versions(make_job(small, "faq", initialize_stages=True))
+    initialize_stages(make_job(small, "faq"))
+
+    assert checked.adapters[0].stage == version.id[:12] and small.artifacts.stages("faq") == {}
+    assert "initialize_stages" not in dump(make_job(small, "faq")), "its submission id would change"

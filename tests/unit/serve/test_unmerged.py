@@ -1,0 +1,138 @@
+"""The name in a generated job follows its stage through adapters and full models, on one group of replicas."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+import yaml
+from peft import LoraConfig, get_peft_model
+
+from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.job import ServeJob
+from lmray.models.loading.load import load_model
+from lmray.models.loading.source import find_model
+from lmray.scheduling.queue import Cluster, NodeSpec
+from lmray.serve.first_promotion import initialize_stages
+from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
+from lmray.serve.fleet.stages import StageFollower, record_last_served
+from lmray.serve.prepare import prepare_models
+from lmray.serve.scaffold import scaffold_serve_job
+from lmray.storage.store import open_store
+from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from tests.unit.serve.deployments import FakeDeployments
+
+
+class Endpoint:
+    """The driver of a generated job, on fake deployments."""
+
+    def __init__(self, *names: str, max_replicas: int = 1):
+        job = ServeJob.model_validate(yaml.safe_load(scaffold_serve_job(names, name="endpoint", has_gpus=True).text))
+        self.job = job.changed({"autoscaling.max_replicas": max_replicas}).resolve_gpus(Cluster((NodeSpec(2),)))
+        initialize_stages(self.job)
+        plans = prepare_models(self.job, is_running=True)
+        self.deployments = FakeDeployments()
+        serving = EndpointState(self.job, plans, dict.fromkeys(plans, 1))
+        self.rollout = RollingUpdater(self.deployments, serving, ended=lambda: False)
+        self.rollout.start()
+        self.follower = StageFollower(self.rollout, threading.Event())
+
+    def promote(self, version: Artifact) -> None:
+        Artifacts(open_store()).promote(version.ref, "production")
+        self.deployments.done.clear()
+        self.follower.poll()
+
+    def describe(self) -> dict[str, tuple[str, dict[str, str]]]:
+        return {group.name: (group.plan.source, group.plan.adapters) for group in self.rollout.serving.list_groups()}
+
+
+@pytest.fixture
+def train(tmp_path, tiny_model):
+    def train(seed: int, source: str = str(tiny_model), name: str = "router") -> Artifact:
+        base = find_model(source)
+        folder = tiny_adapter_folder(base.folder, tmp_path / f"adapter-{seed}", seed=seed)
+        return Artifacts(open_store()).register(name, folder, base={"source": base.source, "digest": base.digest})
+
+    return train
+
+
+@pytest.fixture
+def pruned(tmp_path) -> Artifact:
+    folder = tiny_model_folder(tmp_path / "pruned", intermediate_size=32)
+    return Artifacts(open_store()).register("router", folder, base={}, kind="model")
+
+
+def test_full_model_takes_the_place_of_the_base_model_until_the_rollback(train, pruned, tiny_model):
+    first = train(1)
+    endpoint = Endpoint()
+    unmerged = {tiny_model.name: (str(tiny_model), {"router": first.id})}
+    assert endpoint.describe() == unmerged
+
+    endpoint.promote(pruned)
+    assert endpoint.describe() == {"router": (f"artifact:{pruned.ref}", {})}
+    assert len(endpoint.deployments.running) == 2, "one group of replicas, and the gateways"
+
+    Artifacts(open_store()).rollback("router", "production")
+    endpoint.follower.poll()
+    assert endpoint.describe() == unmerged and not endpoint.follower.errors
+
+
+def test_adapter_replaces_replicas_only_if_it_has_another_base_model(train, pruned, tiny_model):
+    train(1)
+    endpoint = Endpoint()
+
+    second = train(2)
+    endpoint.promote(second)
+    assert endpoint.deployments.done == []
+    assert endpoint.describe() == {tiny_model.name: (str(tiny_model), {"router": second.id})}
+
+    on_pruned = train(3, f"artifact:{pruned.ref}")
+    endpoint.promote(on_pruned)
+    assert endpoint.describe() == {"router/base": (f"artifact:{pruned.ref}", {"router": on_pruned.id})}
+
+
+def test_adapter_that_no_engine_loads_is_merged(train, tiny_model, tmp_path):
+    first = train(1)
+    endpoint = Endpoint()
+    config = LoraConfig(target_modules=["q_proj"], task_type="CAUSAL_LM", use_dora=True)
+    get_peft_model(load_model(tiny_model, "float32"), config).save_pretrained(tmp_path / "dora")
+    (tmp_path / "dora" / "README.md").unlink()
+    dora = Artifacts(open_store()).register("router", tmp_path / "dora", base=first.base)
+
+    endpoint.promote(dora)
+
+    assert endpoint.describe() == {"router": (f"artifact:{dora.ref}", {})}
+
+
+def test_adapter_outlasts_a_full_model_that_does_not_start_also_after_a_resume(train, pruned):
+    first = train(1)
+    endpoint = Endpoint()
+    endpoint.deployments.fails.add(f"artifact:{pruned.ref}")
+
+    endpoint.promote(pruned)
+    [error] = endpoint.follower.errors.values()
+    assert first.ref in error and pruned.ref in error
+
+    record_last_served(endpoint.rollout.serving)
+    [plan] = prepare_models(endpoint.job, is_running=True, is_resumed=True).values()
+    assert plan.adapters == {"router": first.id} and plan.served == endpoint.job.adapters
+
+
+def test_pruned_model_is_served_beside_adapters_that_share_their_base_model(train, pruned, tiny_model):
+    shared = {name: train(seed, name=name).id for seed, name in enumerate(("faq", "spam"))}
+    endpoint = Endpoint("router", "faq", "spam")
+    assert endpoint.describe() == {"router": (f"artifact:{pruned.ref}", {}), "faq/base": (str(tiny_model), shared)}
+
+    adapter = train(5)
+    endpoint.promote(adapter)
+    assert endpoint.describe()["router/base"] == (str(tiny_model), {"router": adapter.id})
+
+
+def test_full_model_starts_with_as_many_replicas_as_the_adapter_had(train, pruned, tiny_model):
+    train(1)
+    endpoint = Endpoint(max_replicas=4)
+    endpoint.deployments.num_replicas[str(tiny_model)] = 3
+
+    endpoint.promote(pruned)
+
+    assert endpoint.deployments.done[0] == f"artifact:{pruned.ref} x4, starting with 3"
