@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from lmray.runs.listing import RunSummary
 
 app = typer.Typer(help="List, show and remove the runs of a store.", no_args_is_help=True)
+MAX_LISTED = 5
 COLUMNS = ("name", "kind", "state", "step", "loss", "size", "when")
 
 
@@ -61,8 +62,9 @@ def remove(
     """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
     from lmray.audit.log import record
     from lmray.removal.reader import StoreReader, explain_read_errors
+    from lmray.removal.run_files import list_kept_files, remove_own_files
     from lmray.removal.runs import check_runs_unneeded
-    from lmray.runs.listing import find_run, remove_run
+    from lmray.runs.listing import find_run
     from lmray.storage.store import open_store
 
     opened = open_store(store)
@@ -74,19 +76,26 @@ def remove(
     names = [run.name for run in selected]
     reader = StoreReader(opened)
     check_runs_unneeded(reader, names)
+    with explain_read_errors(opened):
+        kept = {name: list_kept_files(opened, name) for name in names}
 
+    total = sum(run.num_bytes for run in selected)
     for run in selected:
         cells = _format_cells(run)
         artifact_note = f"; artifact {run.artifact} is not removed" if run.artifact else ""
         resume_note = "; it cannot be resumed afterwards" if run.state in ("unfinished", "stopped") else ""
         print_stderr(f"{run.name}  {cells['kind']}, {run.state}, {cells['size']}{artifact_note}{resume_note}")
-    total = sum(run.num_bytes for run in selected)
+        if paths := kept[run.name]:
+            listed = ", ".join(paths[:MAX_LISTED]) + (", ..." if len(paths) > MAX_LISTED else "")
+            print_stderr(f"  {len(paths)} file(s) that lmray did not write stay in its folder: {listed}")
+            sizes = opened.sizes(f"runs/{run.name}")
+            total -= sum(sizes.get(f"runs/{run.name}/{path}", 0) for path in paths)
     confirm_removal(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
     if not yes:  # the answer may have taken hours
         check_runs_unneeded(reader, names)
 
     for name in names:
-        remove_run(opened, name)
+        remove_own_files(opened, name)
         record(opened, "run.remove", name)
     emit({"removed": names, "bytes": total}, f"removed {', '.join(names)}, freed {human_bytes(total)}", as_json=as_json)
 

@@ -87,16 +87,27 @@ class References:
         return [reference for reference in found if (reference.kind, reference.holder) != ("run", run)]
 
     def list_adapters_on(self, folder: str) -> list[Artifact]:
-        """The versions that cannot be loaded without a base model in `folder`."""
+        """The versions that cannot be loaded without a base model in `folder`, a key below `runs/` or an absolute
+        path."""
 
         def needs_folder(version: Artifact) -> bool:
             if version.kind != "adapter":
                 return False
-            if any(_is_within(path, folder) for path in self._find_base_paths(version)):
+            if self._names_folder(version.base, folder):
                 return True
             return any(map(needs_folder, self._find_pinned(json.dumps(version.base))))
 
         return list(filter(needs_folder, self.versions.values()))
+
+    def list_jobs_reading(self, folder: str) -> list[Reference]:
+        """The jobs and endpoints that run, wait or are lost, and name a path in `folder`; see `list_adapters_on`."""
+        return [reference for reference, document in self._open_work if self._names_folder(document, folder)]
+
+    def _names_folder(self, document: object, folder: str) -> bool:
+        if not os.path.isabs(folder):
+            return any(_is_within(path, folder) for path in self._find_run_paths(document))
+        texts = (os.path.expanduser(text) for _, text in _list_strings(document) if text.startswith(("/", "~/")))
+        return any(_is_within(os.path.realpath(text), folder) for text in texts if text.isprintable())
 
     def list_needed_jobs(self) -> set[str]:
         """`TIME-ID` of the jobs whose records and uploads must stay: those that may yet run, and those that made a

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import math
+from collections.abc import Collection, Sequence
+from pathlib import Path
 
 from lmray.errors import ArtifactError
+from lmray.launcher.state import JobRecord
 from lmray.logs import get_logger
 from lmray.removal.reader import StoreReader, explain_read_errors
 from lmray.removal.references import References, has_full_model, refuse_if_referenced
@@ -32,20 +35,63 @@ def check_runs_unneeded(reader: StoreReader, names: Collection[str], *, ignored:
 
 
 def check_archivable(store: Store, name: str) -> None:
-    """An adapter finds its base model by path, so it no longer loads once the run `name` with that model is renamed.
-    Raises ArtifactError if a stage or an endpoint needs such an adapter, and warns of the others."""
+    """What finds its files by path loses them once the run `name` is renamed. Raises ArtifactError if that is another
+    job, an endpoint, or an adapter that a stage or an endpoint needs. Warns of the other adapters."""
     folder = f"{RUNS_FOLDER}/{name}"
     with explain_read_errors(store):
-        if not has_full_model(store.list(folder)):
-            return
+        files = store.list(folder)
+    if files:
+        references = References(StoreReader(store))
+        hint = "give the job another `name`"
+        _check_readers(references, folder, name, where=f"run `{name}`", hint=hint)
+        if has_full_model(files):
+            _check_adapters(references, folder, where=f"run `{name}`", hint=hint)
+
+
+def check_export_archivable(store: Store, pipeline: str, path: Path) -> None:
+    """Like `check_archivable`, for the folder at `path` that a step of `pipeline` has exported to."""
+    if path.is_relative_to(store.root / RUNS_FOLDER):
+        folder = path.relative_to(store.root).as_posix()
+    else:
+        folder = str(path.resolve())
 
     references = References(StoreReader(store))
+    hint = "give the export another `folder`"
+    _check_readers(references, folder, pipeline, where=str(path), hint=hint)
+    _check_adapters(references, folder, where=str(path), hint=hint)
+
+
+def _check_readers(references: References, folder: str, name: str, *, where: str, hint: str) -> None:
+    unaffected = _list_unaffected_jobs(references.jobs, name)
+    for reader in references.list_jobs_reading(folder):
+        if reader.holder not in unaffected:
+            raise ArtifactError(where, f"cannot be archived: {reader.reason}", hint=f"{hint}; or first: {reader.hint}")
+
+
+def _list_unaffected_jobs(jobs: Sequence[JobRecord], name: str) -> set[str]:
+    """The ids of the jobs that mean the new run `name`: its own, its pipeline's, and those queued behind them."""
+    pipeline = name.rpartition(".")[0]  # a step's run is called `PIPELINE.STEP`
+
+    def is_own(job: JobRecord) -> bool:
+        if job.origin == "pipeline":
+            return job.name.rpartition(".")[0] in (name, pipeline)
+        return (job.name == name and job.kind != "serve") or (job.name == pipeline and job.kind == "pipeline")
+
+    def get_time(job: JobRecord) -> float:
+        return job.submitted_at or job.created_at
+
+    own = list(filter(is_own, jobs))
+    asked_at = min((get_time(job) for job in own if not job.has_ended), default=math.inf)
+    behind = [job for job in jobs if not job.has_ended and not job.attempts and get_time(job) > asked_at]
+    return {job.id for job in own} | {job.id for job in behind if job.origin != "local"}
+
+
+def _check_adapters(references: References, folder: str, *, where: str, hint: str) -> None:
     adapters = references.list_adapters_on(folder)
     for adapter in adapters:
         if deployments := references.list_deployments(adapter):
-            found = f"cannot be restarted: it holds the base model of `{adapter.ref}`, and {deployments[0].reason}"
-            hint = "give the job another `name`; an adapter that is trained on `artifact:NAME` needs no run"
-            raise ArtifactError(f"run `{name}`", found, hint=hint)
+            found = f"cannot be archived: it holds the base model of `{adapter.ref}`, and {deployments[0].reason}"
+            raise ArtifactError(where, found, hint=f"{hint}; an adapter on `artifact:NAME` needs no such folder")
 
     for adapter in adapters:
-        logger.warning(f"`{adapter.ref}` has its base model in run `{name}`, and cannot use it once that is archived")
+        logger.warning(f"`{adapter.ref}` has its base model in {where}, and cannot use it once that is archived")

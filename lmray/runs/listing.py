@@ -6,7 +6,7 @@ import json
 import shutil
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -17,6 +17,7 @@ import yaml
 
 from lmray.errors import ArtifactError, CapacityError, did_you_mean
 from lmray.runs.event_segments import EVENTS, read_event_log, select_segments
+from lmray.runs.layout import list_foreign_files
 from lmray.runs.lease import RELEASED, TTL_S
 from lmray.runs.storage import make_run_storage
 from lmray.storage.file_store import FileStore
@@ -51,6 +52,7 @@ class RunSummary:
 
 def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSummary]:
     """Summaries of all runs, or of `names`, ordered by their last write."""
+    wants_all = names is None
     names = list_run_names(store) if names is None else names
     sizes = store.sizes(RUNS_FOLDER if len(names) != 1 else f"{RUNS_FOLDER}/{names[0]}")
     documents = read_all(store, [key for name in names for key in _keys(name, *SUMMARY_FILES) if key in sizes])
@@ -63,7 +65,14 @@ def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSumma
     sizes_by_run = defaultdict[str, dict[str, int]](dict)
     for key, size in sizes.items():
         sizes_by_run[key.split("/")[1]][key] = size
+    if wants_all:
+        names = [name for name in names if not _is_foreign(sizes_by_run[name])]
     return sorted((_summarize(store, name, sizes_by_run[name], documents) for name in names), key=lambda run: run.time)
+
+
+def _is_foreign(keys: Collection[str]) -> bool:
+    """Whether a folder holds only a user's files, as it may after its run was removed."""
+    return bool(keys) and all(list_foreign_files([key.split("/", 2)[2]]) for key in keys)
 
 
 def find_run(store: Store, name: str) -> RunSummary:

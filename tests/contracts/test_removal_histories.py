@@ -30,6 +30,9 @@ from lmray.errors import LmrayError
 from lmray.launcher.job_files import restore_job_files, save_job_files
 from lmray.launcher.records import encode_record, get_record_key
 from lmray.launcher.state import JobFiles, JobRecord
+from lmray.removal.runs import check_archivable
+from lmray.runs.archive import archive_runs
+from lmray.runs.storage import make_run_storage
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.file_store import FileStore
 from lmray.storage.listings import FolderEntries
@@ -64,6 +67,7 @@ class StoreHistory(RuleBasedStateMachine):
         self.registry = Artifacts(self.store)
         self.lease = LeaseHolder(self.store, "chat", "gateway")
         self.count = 0
+        self.foreign = set(FOREIGN)
         self.versions: dict[str, Artifact] = {}
         self.runs: dict[str, str] = {}
         """Run -> the version that it registered."""
@@ -225,14 +229,54 @@ class StoreHistory(RuleBasedStateMachine):
         self.verify()
 
     @rule(pick=PICKS, fault=FAULTS)
-    def remove_run(self, pick, fault):
+    def restart(self, pick, fault):
         if not self.runs:
             return
         run, _ = self.pick_model(pick, on_run=True)
+        is_needed = run in {*(model for _, model in self.jobs), *map(self.find_base_run, self.list_deployed())}
+
+        is_allowed = False
+        with self.failing(fault):
+            check_archivable(self.store, run)
+            is_allowed = True
+        if not is_allowed:
+            assert fault is not None or is_needed, "what nobody reads can be restarted"
+            return
+
+        assert not is_needed, "a job or a deployed adapter loses its model"
+        with archive_runs([make_run_storage(open_store(self.store.location, retry=None), f"runs/{run}")]) as moved:
+            (archive,) = (folder.name for folder in moved.values())
+        self.runs[archive] = self.runs.pop(run)
+        self.foreign = {key.replace(f"runs/{run}/", f"runs/{archive}/") for key in self.foreign}
+
+        # An adapter keeps the archive of its base, but not an archive of that archive.
+        for ref in [ref for ref, base in self.base_runs.items() if base == run]:
+            del self.base_runs[ref]
+            if self.find_base_run(ref) == run:
+                self.base_runs[ref] = archive
+        self.verify()
+
+    def find_base_run(self, ref: str) -> str | None:
+        """The run in which a version, or the one that it was trained on, looks for its base model."""
+        version = self.versions.get(ref)
+        if version is None:
+            return None
+        if version.parents:
+            return self.find_base_run(version.parents[0])
+        return Path(version.base["source"]).parent.name
+
+    @rule(pick=PICKS, fault=FAULTS, has_notes=st.booleans())
+    def remove_run(self, pick, fault, has_notes):
+        if not self.runs:
+            return
+        run, _ = self.pick_model(pick, on_run=True)
+        if has_notes:
+            self.store.put(f"runs/{run}/model/notes.md", b"the user's own")
+            self.foreign.add(f"runs/{run}/model/notes.md")
         with self.failing(fault):
             runs.remove([run], yes=True, store=self.store.location)
 
-        if self.store.list(f"runs/{run}"):
+        if set(self.store.list(f"runs/{run}")) - self.foreign:
             assert fault is not None or run in self.list_needed(), "what nobody needs can be removed"
         else:
             del self.runs[run]
@@ -265,7 +309,7 @@ class StoreHistory(RuleBasedStateMachine):
             assert get_record_key(job) in keys, "the record of a needed job is gone"
             restore_job_files(self.store, job, Path(tempfile.mkdtemp(dir=self.scratch)))
         assert keys >= {f"runs/{run}/model/config.json" for run in self.runs}
-        assert keys >= set(FOREIGN), "a user's file is gone"
+        assert keys >= self.foreign, "a user's file is gone"
 
 
 @pytest.fixture

@@ -1,0 +1,58 @@
+"""The names of the files that lmray writes into a run folder, in any release.
+
+A run has no list of its files, and a killed one could not keep such a list complete. So a removal goes by these
+patterns. A file that is missing here is taken for a user's, and stays.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+
+def _match_any(*patterns: str) -> str:
+    return f"(?:{'|'.join(patterns)})"
+
+
+_MODEL_FILE = _match_any(
+    r"(adapter_model|model(-\d+(-of-\d+)?)?)\.safetensors(\.index\.json)?",
+    r"((adapter|generation|tokenizer|processor|(video_)?preprocessor|sentence_[\w-]+)_)?config\.json",
+    r"(added_tokens|chat_template|config_sentence_transformers|decision|lmray_chat|manifest|modules)\.json",
+    r"(pruning|quantization|rope_scaling|special_tokens_map|tokenizer|vocab)\.json",
+    r"(tokenizer|spiece|spm|sentencepiece\.bpe)\.model|(merges|vocab)\.txt|model\.gguf|recipe\.yaml|README\.md",
+    r"(chat_template|additional_chat_templates/[^/]+)\.jinja",
+    r"\d+_[A-Za-z]+/(config\.json|model\.safetensors)",  # the modules of an embedder
+)
+_EXPORTED_FILE = re.compile(_match_any(_MODEL_FILE, r"Modelfile|[^/]+\.gguf"))
+_RECORD = _match_any(
+    r"(attempts|curve|data|diverged|error|example_metrics|exempt_from_removal|judge|losses|memory|plan)\.json",
+    r"(progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
+    r"measured(-[^/]+)?\.json|(answers-[^/]+|judge-replies|masks)\.jsonl|events\.jsonl(\.\d+-\w+)?",
+    r"(job|best)\.yaml|(report|comparison|sheet)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
+    r"stop|stacks-\d+\.txt|trace-\d+\.json\.gz",
+)
+_IN_SUBFOLDER = _match_any(
+    rf"(adapter|model|pruned|quantized)/{_MODEL_FILE}",
+    r"(answers|data)/(part-\d+\.(jsonl|parquet)|(manifest|run)\.json|(train|dropped)\.jsonl|report\.html)",
+    r"(steps|trackers)/[^/]+\.json|shards/\d+\.[\w.]+|thumbnails/\w+\.(png|jpeg)|search/state\.safetensors",
+    r"tensorboard/events\.out\.tfevents\.[^/]+",
+    # Plug-ins and libraries choose the names in these folders, and a run deletes most of them as it goes.
+    r"((rejected-)?checkpoint-\d+|best-\d+|ray-train|wandb)/.+|(rounds|left)/\d+[./-].+",
+)
+_HIDDEN = r"(.+/)?\.(([^/]+\.)?lock|[^/]+-[0-9a-f]{8}\.tmp|copy\.json|driver-[^/]+|fetching)(/.+)?"
+_INNER_RUN = r"trials/[^/]+/|sites/[^/]+/[^/]+/"
+_RUN_FILE = re.compile(f"({_INNER_RUN})?{_match_any(_RECORD, _IN_SUBFOLDER, _HIDDEN)}")
+
+
+def list_foreign_files(paths: Collection[str]) -> list[str]:
+    """Of the `paths` of all files in a run folder, relative to it, those that lmray did not write."""
+    steps = {path.removeprefix("steps/").removesuffix(".json") for path in paths if path.startswith("steps/")}
+    sites = {path.split("/")[1] for path in paths if path.startswith("sites/")}
+    partitions = {f"data/{site}.jsonl" for site in sites}
+
+    def is_exported(path: str) -> bool:
+        """A pipeline exports to a folder with the step's name, and archives that as `STEP.1`."""
+        folder, _, name = path.partition("/")
+        return re.sub(r"\.\d+$", "", folder) in steps and bool(_EXPORTED_FILE.fullmatch(name))
+
+    return sorted(path for path in paths if not (_RUN_FILE.fullmatch(path) or path in partitions or is_exported(path)))
