@@ -11,8 +11,10 @@ from typing import Any
 
 import torch
 from torch import nn
+from transformers import Conv1D
 
 from lmray.models.layers import find_decoder_layers
+from lmray.models.merge_rounding import MergeRounding, RoundingMeter, sample_values
 from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer, LoraLinear
 from lmray.models.precision import cast_weights
 
@@ -73,6 +75,30 @@ def merge_and_round(attached: Any, dtype: torch.dtype) -> Any:
         if isinstance(module, PEFT_WRAPPERS):
             module.float()  # type: ignore[attr-defined]
     return cast_weights(merge_adapter(attached), dtype)
+
+
+@torch.no_grad()
+def measure_rounding(attached: nn.Module, dtype: torch.dtype) -> MergeRounding:
+    """How much of the update of the linear layers `merge_and_round` would keep. Merges into a float32 copy of one layer
+    at a time, and leaves the model as it was."""
+    meter = RoundingMeter(dtype)
+    for layer in attached.modules():
+        base = getattr(layer, "base_layer", None)
+        if not isinstance(layer, BaseTunerLayer) or not isinstance(base, (nn.Linear, Conv1D)):
+            continue
+
+        before = sample_values(base.weight)
+        originals = {weight: weight.data for weight in base.parameters()}
+        try:
+            for weight in originals:
+                weight.data = weight.data.to(torch.float32, copy=True)
+            layer.merge()
+            meter.add(before, base.weight)
+        finally:  # `unmerge` would not restore the weights bit for bit
+            layer.merged_adapters.clear()
+            for weight, values in originals.items():
+                weight.data = values
+    return meter.summarize()
 
 
 def has_tied_weights(model: Any) -> bool:

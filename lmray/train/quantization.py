@@ -6,7 +6,7 @@ import json
 import shutil
 import tempfile
 from dataclasses import asdict, dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -52,6 +52,8 @@ from lmray.train.callbacks.pruning import select_calibration_rows
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.record import JOB, PLAN
 
+FROM_FLOAT32 = ("f32", "f16", "q8_0", "q4_k_m")
+"""The schemes that keep more of a small update if they are made from a merge in float32."""
 logger = get_logger(__name__)
 
 
@@ -107,13 +109,23 @@ class QuantizedResult:
             merge_base = find_model(job.output.merge_base, storage=job.storage, trust_remote_code=trust_remote_code)
             base = merge_base.with_chat(base.chat, trust_remote_code=trust_remote_code)
         merged = self.ctx.scratch / "merged"
-        write_merged(
+        merge = partial(
+            write_merged,
             base.folder,
             saved,
             merged,
             rope_scaling=job.model.rope_scaling,
             progress=self.progress,
             trust_remote_code=trust_remote_code,
+        )
+
+        rounding = merge(dtype="float32" if job.quantize == "f32" else "auto")
+        if rounding.is_lossy and job.quantize in FROM_FLOAT32:  # only then, since it takes twice the disk space
+            shutil.rmtree(merged)
+            rounding = merge(dtype="float32", final_dtype="float16" if job.quantize == "f16" else None)
+        hint = "with `output.quantize=null`, the same command makes the adapter the result without training again"
+        rounding.warn_if_lossy(
+            "output.quantize", hint=f"{hint}; serve it unmerged, or export it with `--dtype float32`"
         )
         return merged
 

@@ -229,7 +229,10 @@ def _prune(
     merged = ctx.scratch / "merged"
     try:
         if adapter is not None:
-            write_merged(folder, adapter, merged, progress=progress)
+            final_dtype = str(choose_save_dtype(job, plan, prepared)).removeprefix("torch.")
+            rounding = write_merged(folder, adapter, merged, final_dtype=final_dtype, progress=progress)
+            hint = "a higher `train.learning_rate` keeps more of what is learned during the search"
+            rounding.warn_if_lossy(f"run `{job.name}`, before pruning", hint=hint)
         with catch_oom(None, activity="reconstructing the pruned layers"):
             activity = f"writing {ctx.folder / PRUNED}"
             ctx.retry(activity, partial(write, folder if adapter is None else merged), hint=_resume_hint(ctx))

@@ -130,14 +130,28 @@ def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type:
 
 
 def _write_full_model(
-    artifacts: Artifacts, artifact: Artifact, target: Path, dtype: str, progress: ProgressCallback
+    artifacts: Artifacts, artifact: Artifact, target: Path, dtype: str, progress: ProgressCallback, gguf_type: str = ""
 ) -> None:
-    """Writes a full model in `dtype`; an adapter is merged into its base model."""
+    """Writes a full model in `dtype`, perhaps for a file of `gguf_type`; an adapter is merged into its base model."""
     folder = artifacts.checkout(artifact)
     is_full = artifact.kind == "model"
     base, adapter = (folder, None) if is_full else (find_merge_base(artifacts, artifact).folder, folder)
     scaling = None if is_full else RopeScaling.from_record(artifact.base)
-    write_merged(base, adapter, target, dtype=dtype, rope_scaling=scaling, progress=progress)
+    final_dtype = "float16" if gguf_type == "f16" else None
+    rounding = write_merged(
+        base, adapter, target, dtype=dtype, final_dtype=final_dtype, rope_scaling=scaling, progress=progress
+    )
+    rounding.warn_if_lossy(
+        f"artifact `{artifact.ref}`", hint=_suggest_lossless_export(artifact.ref, gguf=bool(gguf_type))
+    )
+
+
+def _suggest_lossless_export(ref: str, *, gguf: bool = False) -> str:
+    """The hint for an adapter whose update is rounded away. It is a whole command, since jobs export too."""
+    command = f"lmray artifacts export {ref} merged-float32"
+    if gguf:
+        return f"`{command} --format gguf --gguf-type f32` keeps all of it, and so does `--format gguf-lora`"
+    return f"`{command} --dtype float32` keeps all of it, if it is loaded in float32; or use the adapter unmerged"
 
 
 def _write_gguf_adapter(artifacts: Artifacts, artifact: Artifact, target: Path, type: str) -> None:
@@ -172,7 +186,7 @@ def _write_gguf(
     if artifact.kind == "adapter":
         check_architecture(find_base(artifacts, artifact).folder)
         dtype = {"auto": "auto", "bf16": "bfloat16"}.get(type, "float32")
-        _write_full_model(artifacts, artifact, model, dtype, progress)
+        _write_full_model(artifacts, artifact, model, dtype, progress, type)
     else:
         model = artifacts.checkout(artifact)
     target.mkdir()

@@ -21,6 +21,7 @@ from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.chat import DECISION_FILE
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.adapter_keys import match_adapter_keys
+from lmray.models.loading.classifier import add_score_head, to_classifier
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
 from lmray.models.loading.load import load_config, load_tokenizer, save_tokenizer
 from lmray.models.loading.progress import track_merging, track_writing
@@ -35,6 +36,7 @@ from lmray.models.merge_in_memory import (
     merge_and_verify,
     untie_embeddings,
 )
+from lmray.models.merge_rounding import MergeRounding, RoundingMeter, sample_values
 from lmray.models.peft_internals import BaseTunerLayer, ParamWrapper, TrainableTokensWrapper
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
@@ -48,9 +50,10 @@ PRUNING_FILE = "pruning.json"
 logger = get_logger(__name__)
 
 
-def changes_tied_embeddings(base: Path, adapter: Path) -> bool:
+def changes_tied_embeddings(base: Path, adapter: Path, *, trust_remote_code: bool = False) -> bool:
     """Whether the adapter changes the input or output embedding of a base model that ties them."""
-    if not getattr(load_config(base).get_text_config(), "tie_word_embeddings", False):
+    config = load_config(base, trust_remote_code=trust_remote_code)
+    if not getattr(config.get_text_config(), "tie_word_embeddings", False):
         return False
     try:
         with safe_open(adapter / WEIGHTS, framework="pt") as file:
@@ -67,14 +70,21 @@ def write_merged(
     dtype: str = "auto",
     rope_scaling: RopeScaling | None = None,
     trust_remote_code: bool = False,
+    as_classifier: bool = False,
+    final_dtype: str | None = None,
     progress: ProgressCallback = ignore_progress,
-) -> None:
+) -> MergeRounding:
     """Writes the model in `base`, with `rope_scaling` and with `adapter` merged in (None: no adapter), to `target`.
 
     Merges in float32, a weight at a time, and casts once to `dtype` (`float32`, `bfloat16`; `auto`: the base model's,
     and float32 for the tensors that it stores so). Uses the adapter's tokenizer if it has one. Copies the pruning
     record, and the tensors that `transformers` does not load. Raises ArtifactError if the adapter is not mergeable,
     does not match the base model, or contains NaN or infinity.
+
+    With `as_classifier`, the adapter holds a score head, and a sequence classifier is written.
+
+    Returns how much of the adapter's update is left in `dtype`, or in the `final_dtype` to which the caller will round
+    the files. It is the caller that warns of a loss, because the remedy depends on what the model is for.
     """
     with quiet():
         config = load_config(base, trust_remote_code=trust_remote_code)
@@ -86,10 +96,13 @@ def write_merged(
         if dtype == "auto" and written_dtype != torch.float32:  # such as the decay rates of a hybrid's recurrent layers
             in_float32 = StoredWeights(lazy.model, base).list_float32()
 
-        if lazy.has_lazy_weights:
-            _write_streamed(lazy, adapter, target, written_dtype, in_float32, progress)
-        else:
-            _write_whole(lazy.model, adapter, target, written_dtype, in_float32, progress)
+        if as_classifier:
+            add_score_head(lazy.model)
+
+        meter = RoundingMeter(getattr(torch, final_dtype) if final_dtype else written_dtype)
+        write = _write_streamed if lazy.has_lazy_weights else _write_whole
+        write(lazy, adapter, target, written_dtype, in_float32, meter, progress, as_classifier=as_classifier)
+
         tokenizer_from = adapter if adapter is not None and (adapter / "tokenizer_config.json").is_file() else base
         save_tokenizer(load_tokenizer(tokenizer_from, chat=False, trust_remote_code=trust_remote_code), target)
     if processor := ImageProcessor.find(base):  # an imported adapter may have a tokenizer only
@@ -99,20 +112,32 @@ def write_merged(
     question = (adapter or base) / DECISION_FILE  # an adapter outdates the question and temperature of its base model
     if question.is_file():
         shutil.copyfile(question, target / DECISION_FILE)
+    return meter.summarize()
 
 
 def _write_whole(
-    model: Any,
+    loaded: LazyModel,
     adapter: Path | None,
     target: Path,
     dtype: torch.dtype,
     in_float32: Collection[str],
+    meter: RoundingMeter,
     progress: ProgressCallback,
+    *,
+    as_classifier: bool,
 ) -> None:
+    model = loaded.model
+    samples = {name: sample_values(weight) for name, weight in model.named_parameters(remove_duplicate=False)}
     if adapter is not None:
         with _blame(adapter), track_merging(attached := _attach(model, adapter), progress):
             model = merge_and_verify(attached)
+    if as_classifier:
+        model = to_classifier(model)
+
     dtypes = choose_stored_dtypes(model, dtype, in_float32)
+    for name, weight in model.named_parameters():
+        if name in samples and dtypes[name] == dtype:
+            meter.add(samples[name], weight)
     for name, tensor in model.state_dict(keep_vars=True).items():
         tensor.data = tensor.data.to(dtypes[name])
     with track_writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
@@ -130,16 +155,31 @@ def _write_streamed(
     target: Path,
     dtype: torch.dtype,
     in_float32: Collection[str],
+    meter: RoundingMeter,
     progress: ProgressCallback,
+    *,
+    as_classifier: bool,
 ) -> None:
+    originals = {name: lazy.get_reader(weight) for name, weight in lazy.model.named_parameters(remove_duplicate=False)}
     if adapter is not None:
         with _blame(adapter):
             _merge_lazily(lazy, adapter, progress)
-    weights = lazy.model.state_dict()
+    model = to_classifier(lazy.model) if as_classifier else lazy.model
+    weights = model.state_dict()
+    dtypes = choose_stored_dtypes(model, dtype, in_float32)
+
+    def read_and_measure(name: str, _rank: int) -> torch.Tensor:
+        is_changed = name in originals and lazy.get_reader(weights[name]) is not originals[name]
+        if not is_changed or dtypes[name] != dtype:
+            return lazy.read(weights[name])
+        before = sample_values(originals[name]())  # first, so that the two tensors are not in memory together
+        merged = lazy.read(weights[name])
+        meter.add(before, merged)
+        return merged
+
     target.mkdir(parents=True, exist_ok=True)
     with lazy.report_reads("writing weights", progress):
-        writer = ModelWriter(lazy.model, dtype, in_float32=in_float32)
-        writer.write(target, lambda name, _rank: lazy.read(weights[name]))
+        ModelWriter(model, dtype, in_float32=in_float32).write(target, read_and_measure)
 
 
 def _merge_lazily(lazy: LazyModel, adapter: Path, progress: ProgressCallback) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -26,6 +27,7 @@ from lmray.models.builtin import BUILTIN_MODELS, BuiltinModel
 from lmray.models.chat import DECISION_FILE, DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.bucket_models import open_bucket_model, open_registered_model
 from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
+from lmray.models.merge_rounding import MergeRounding
 from lmray.models.rope import RopeScaling
 from lmray.models.spec import ModelSpec
 from lmray.storage.bucket_store import is_bucket_url
@@ -41,7 +43,7 @@ WEIGHTS = (".gguf", ".safetensors")
 PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
 CONVERTED = "converted-2"
 """The cache subfolder of converted models; bump its number when the conversion changes."""
-MERGED = "merged-3"
+MERGED = "merged-4"
 """The cache subfolder of merged models; bump its number when the merge changes."""
 MERGED_VERSION = "merged-1"
 """Version in the digest of a merged model. Run keys and artifacts hold that digest, so it does not follow `MERGED`."""
@@ -227,13 +229,24 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
     scaling = RopeScaling.from_record(artifact.base)
     version = MERGED_UNTIED if changes_tied_embeddings(base.folder, adapter) else MERGED_VERSION
     digest = sha256_json([version, base.digest, artifact.files])
-    folder = build_once(
-        cache_root() / "models" / MERGED / digest,
-        lambda scratch: write_merged(
-            base.folder, adapter, scratch, rope_scaling=scaling, trust_remote_code=trust_remote_code
-        ),
-    )
+
+    def merge(target: Path) -> None:
+        rounding = write_merged(base.folder, adapter, target, rope_scaling=scaling, trust_remote_code=trust_remote_code)
+        rounding.save(target)
+
+    folder = build_once(cache_root() / "models" / MERGED / digest, merge)
+    _warn_of_rounding(folder, artifact.ref)
     return ResolvedModel(pinned, None, folder, digest, (artifact.ref,))
+
+
+@cache  # a job resolves its model many times
+def _warn_of_rounding(folder: Path, ref: str) -> None:
+    """Warns if the cached merge in `folder` is lossy. Its dtype cannot be widened: runs and adapters depend on it."""
+    hint = (
+        "use the adapter unmerged (in `adapters` without `merged: true`, or as `adapter.init_from`), or run "
+        f"`lmray artifacts export {ref} merged-float32 --dtype float32` and use that folder with `model.dtype=float32`"
+    )
+    MergeRounding.read(folder).warn_if_lossy(f"model `{ARTIFACT_PREFIX}{ref}`", hint=hint)
 
 
 def _from_bucket(url: str, *, code: bool, weights: bool) -> ResolvedModel:

@@ -1,0 +1,92 @@
+"""Measures how much of an adapter's update is left when the merged weights are rounded to their stored dtype.
+
+A weight in bfloat16 rounds back to its old value unless it has changed by 0.2 to 0.4 %, so a merge can undo most of a
+short or gentle run. The share that is left of a tensor's update is the projection of the rounded update onto the exact
+one. It needs no forward pass, and so also covers what a probe of text would miss: a vision tower, or a rare expert.
+
+Imports of torch are local: the result is also read beside a cached merge. Shapes: S sampled values of a tensor.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from lmray.logs import get_logger
+from lmray.storage.files import read_json, write_json
+
+if TYPE_CHECKING:
+    import torch
+
+MIN_KEPT = 0.9
+"""A merge that keeps less of the update is lossy."""
+NUM_SAMPLED = 2**14
+MIN_RELATIVE_UPDATE = 3e-7
+"""A smaller change of a tensor is the noise of float32, as from an untrained DoRA."""
+ROUNDING_FILE = "rounding.json"
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class MergeRounding:
+    """The share of an adapter's update that is `kept` when the merged weights are rounded to `dtype`."""
+
+    dtype: str
+    kept: float
+
+    @property
+    def is_lossy(self) -> bool:
+        return self.kept < MIN_KEPT
+
+    def warn_if_lossy(self, where: str, *, hint: str) -> None:
+        if self.is_lossy:
+            found = f"rounding the merged weights to {self.dtype} keeps only {self.kept:.0%} of the adapter's update"
+            logger.warning("%s: %s; hint: %s", where, found, hint)
+
+    def save(self, folder: Path) -> None:
+        write_json(folder / ROUNDING_FILE, asdict(self))
+
+    @classmethod
+    def read(cls, folder: Path) -> MergeRounding:
+        """What was saved beside the cached merge in `folder`."""
+        return cls(**read_json(folder / ROUNDING_FILE, hint=f"remove {folder}, so that the adapter is merged again"))
+
+
+class RoundingMeter:
+    """Averages the kept share over tensors. Each counts by its number of changed values, not by the size of its update:
+    a few rows that were trained in full would otherwise hide the loss of everything else."""
+
+    def __init__(self, dtype: torch.dtype):
+        self._dtype = dtype
+        self._num_changed = 0.0
+        self._num_kept = 0.0
+
+    def add(self, before_S: torch.Tensor, merged: torch.Tensor) -> None:
+        """Counts the unrounded tensor `merged`. `before_S`: its `sample_values` before the merge."""
+        after_S = sample_values(merged)
+        update_S = after_S - before_S
+        if update_S.norm() <= MIN_RELATIVE_UPDATE * before_S.norm():
+            return
+
+        # What rounding does to the base model itself is no loss of the adapter's.
+        rounded_update_S = after_S.to(self._dtype).float() - before_S.to(self._dtype).float()
+        kept = float((rounded_update_S * update_S).sum() / update_S.square().sum())
+        num_changed = merged.numel() * float((update_S != 0).float().mean())
+        self._num_changed += num_changed
+        self._num_kept += kept * num_changed
+
+    def summarize(self) -> MergeRounding:
+        kept = self._num_kept / self._num_changed if self._num_changed else 1.0
+        return MergeRounding(str(self._dtype).removeprefix("torch."), kept)
+
+
+def sample_values(tensor: torch.Tensor) -> torch.Tensor:
+    """(S,) a float32 copy of some values of `tensor`, from the same places in every tensor of its size."""
+    import torch
+
+    values = tensor.detach().flatten()
+    if len(values) > NUM_SAMPLED:
+        places_S = torch.randint(len(values), (NUM_SAMPLED,), generator=torch.Generator().manual_seed(0))
+        values = values[places_S.to(values.device)]
+    return values.to("cpu", torch.float32, copy=True)
