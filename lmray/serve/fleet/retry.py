@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from lmray.artifacts.artifact import Artifact
 from lmray.engines.base import Request
 from lmray.errors import (
     AdapterCacheFullError,
@@ -50,6 +51,10 @@ class RequestGroup:
     """Whether any of the completions has had its first token."""
     version: str | None = None
     """The `NAME@VERSION` of the adapter that gave that token."""
+    skips_canary: bool = False
+    """Whether the current version answers also in the canary's share."""
+    counted_id: str | None = None
+    """The id of the only completion that counts toward a canary comparison. None: all count."""
 
 
 class _OtherVersionError(LmrayError):
@@ -198,9 +203,9 @@ class Attempts:
             canary = entry.canary if self._names_canary_stage(entry) else None
             return [(canary or entry.current).ref], None
 
-        response_id = to_response_id(self._request.id)  # all completions of one HTTP request use one version
-        sticky_keys = {"request": response_id, "key": self._group.key or response_id}
-        chosen, comparison = self._canaries.choose(name, entry, sticky_keys)
+        chosen, comparison = choose_version(name, entry, self._request.id, self._group, self._canaries)
+        if self._group.counted_id not in (None, self._request.id):
+            comparison = None
         versions: list[str | None] = [chosen.ref]
         if chosen.ref != entry.current.ref:  # a canary falls back to the current version
             versions.append(entry.current.ref)
@@ -238,6 +243,18 @@ class Attempts:
             self._canaries.record_failure(self._comparison, self._version or "", has_started=self._has_started)
         elif self._has_started:
             self._canaries.record_crash(self._comparison, self._version or "", now_s=self._clock())
+
+
+def choose_version(
+    name: str, entry: CatalogEntry, request_id: str, group: RequestGroup, canaries: Canaries
+) -> tuple[Artifact, CanaryComparison | None]:
+    """The version that the traffic split gives a request for the adapter `name`, and their comparison."""
+    assert entry.current is not None
+    response_id = to_response_id(request_id)  # all completions of one HTTP request use one version
+    chosen, comparison = canaries.choose(name, entry, {"request": response_id, "key": group.key or response_id})
+    if group.skips_canary:
+        return entry.current, comparison
+    return chosen, comparison
 
 
 def _is_backpressure(error: LmrayError) -> bool:

@@ -1,7 +1,7 @@
 """The route of decisions: a probability for each choice, from one forward pass.
 
 A tuned model's prompt and temperature belong to its version, and which version answers is known only afterwards: it
-may be a canary, a fallback, or a replica in a rolling update. So the prompt is built for the expected version. If
+may be a fallback, or a replica in a rolling update. So the prompt is built for the version of the traffic split. If
 another one answers, its own temperature is applied; and if it has another prompt, it is asked again with that.
 """
 
@@ -30,7 +30,8 @@ from lmray.protocol.decisions import DecisionRequest, make_answer, match_questio
 from lmray.protocol.failures import RequestError, make_too_long_error
 from lmray.protocol.fields import ignored_header
 from lmray.protocol.openai import parse_request
-from lmray.serve.fleet.retry import RequestGroup
+from lmray.serve.fleet.fleet import Fleet
+from lmray.serve.fleet.retry import RequestGroup, choose_version
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.disconnect import merge_streams
 from lmray.serve.http.intake import Intake, check_task, make_version_header, resolve_model
@@ -147,8 +148,10 @@ class _Decision:
     async def answer(self, first: _Prompts) -> dict[str, Any]:
         """The response's body. `first` are the prompts of `prepare`."""
         expected = self.version
-        prompts = first
-        group = RequestGroup(self._route.stage, self._stats.key)  # it keeps later rounds on the version that answered
+        # The group keeps later rounds on the version that answered. A decision is one request to a canary comparison,
+        # however many prompts and rounds it takes.
+        group = RequestGroup(self._route.stage, self._stats.key, counted_id=self._make_request_id(0, 0))
+        prompts = await self._follow_split(first, group)
         for round_index in range(MAX_ROUNDS):
             events = await self._run(prompts, group, round_index)
             trained = await self._identify(prompts, events, group)
@@ -161,10 +164,40 @@ class _Decision:
                 if expected is None:
                     raise
                 prompts = first
-                group = RequestGroup(self._route.stage, self._stats.key, version=expected)
+                group = RequestGroup(self._route.stage, self._stats.key, version=expected, counted_id=group.counted_id)
                 self.version = expected
                 self._id = _make_id()  # a score for the first one would count toward the canary
         raise RemoteError(self._route.label, "the model's version kept changing during the request")
+
+    async def _follow_split(self, first: _Prompts, group: RequestGroup) -> _Prompts:
+        """The prompts for the canary, if the request is in its share and it can answer; otherwise `first`."""
+        fleet = self._route.model.backend
+        name = self._route.adapter
+        if not isinstance(fleet, Fleet) or name is None or group.stage:
+            return first
+        entry = fleet.catalog.get_entry(name)
+        if entry is None or entry.canary is None:
+            return first
+        chosen, _ = choose_version(name, entry, self._id, group, fleet.canaries)
+        if chosen.ref == self.version:
+            return first
+
+        def make_prompts() -> _Prompts:
+            trained = _find_trained_question(self._route, self._tokenizers, chosen.ref)
+            return replace(first, trained=trained) if first.fits(trained) else self._make_prompts(trained)
+
+        try:
+            prompts = await self._intake.run_in_thread(self._http, make_prompts)
+        except RequestError:  # it lacks a choice, say
+            group.skips_canary = True
+            return first
+        except RemoteError:  # its question cannot be read; a replica's failure then counts against it
+            return first
+        self.version = chosen.ref
+        return prompts
+
+    def _make_request_id(self, round_index: int, prompt_index: int) -> str:
+        return f"{self._id}-{round_index}-{prompt_index}"
 
     async def _identify(
         self, prompts: _Prompts, events: Sequence[TokenEvent], group: RequestGroup
@@ -227,7 +260,7 @@ class _Decision:
         streams = []
         for index, ids in enumerate(prompts.ids):
             sampling = SamplingParams(max_tokens=1, logprob_token_ids=prompts.token_ids[index])
-            request_id = f"{self._id}-{round_index}-{index}"
+            request_id = self._make_request_id(round_index, index)
             request = EngineRequest(request_id, ids, sampling, self._route.adapter, self._stats.key, session=session)
             streams.append(model.stream(request, group))
 

@@ -71,8 +71,9 @@ class Endpoint:
         catalog.refresh()
         tokenizers = ModelTokenizers(self.tokenizer, {}, TrainedQuestions(store))
         settings = GatewaySettings("tiny", 256, aliases=lambda: catalog.aliases, page=False, **settings)
+        self.canaries = Canaries(store, "e")
         app = make_routed_app(
-            ModelRouter([RoutedModel(Fleet(self, catalog, Canaries(store, "e")), settings, lambda: tokenizers)])
+            ModelRouter([RoutedModel(Fleet(self, catalog, self.canaries), settings, lambda: tokenizers)])
         )
 
         async def send() -> httpx.Response:
@@ -84,6 +85,11 @@ class Endpoint:
                 return await client.post("/v1/decisions", json=body, headers=headers)
 
         return asyncio.run(send())
+
+    def count_requests(self) -> tuple[int, int]:
+        """Those of the current version and of the canary, in their comparison."""
+        [comparison] = self.canaries.report()
+        return comparison["current"]["requests"], comparison["canary"]["requests"]
 
     def list_prompts(self) -> list[str]:
         return [self.tokenizer.decode(request.prompt_ids) for request in self.requests]
@@ -162,18 +168,19 @@ def test_what_the_prompt_would_leave_out_is_refused(endpoint, question, input, f
 
 
 @pytest.mark.parametrize(
-    ("canary", "probability", "num_requests"),
+    ("canary", "probability"),
     [
-        (with_temperature(0.5), 0.9, 1),
-        (with_temperature(0.5, choices=("it", "new", "hr")), 1 / 17, 2),
+        (with_temperature(0.5), 0.9),
+        (with_temperature(0.5, choices=("it", "new", "hr")), 1 / 17),
     ],
 )
-def test_a_canary_answers_with_its_own_temperature_and_codes(endpoint, canary, probability, num_requests):
+def test_a_canary_answers_with_its_own_temperature_and_codes(endpoint, canary, probability):
     endpoint.register(with_temperature(1.0))
     version = endpoint.register(canary, "staging")
     response = endpoint.ask(choose("it", "hr"))
     assert read_probabilities(response)["it"] == pytest.approx(probability)
-    assert [request.adapter for request in endpoint.requests] == [version] * num_requests
+    assert [request.adapter for request in endpoint.requests] == [version]
+    assert endpoint.count_requests() == (0, 1)
     assert version.endswith(response.headers["x-lmray-version"])
 
 
@@ -185,7 +192,15 @@ def test_the_current_version_takes_over_from_a_canary_that_is_broken_or_lacks_a_
     response = endpoint.ask(choose("it", "hr"))
     assert read_probabilities(response)["it"] == pytest.approx(0.75)
     assert current.endswith(response.headers["x-lmray-version"])
+    assert endpoint.count_requests() == (1, int(is_broken))
     assert endpoint.ask(choose("it", "new"), model="router@staging").status_code == (404 if is_broken else 200)
+
+
+def test_a_decision_with_several_prompts_counts_once(endpoint):
+    endpoint.small.keep("router", "1", stage="production")
+    endpoint.small.keep("router", "2", stage="staging")
+    assert endpoint.ask(PREDICATE, choose("it", "hr")).status_code == 200
+    assert (len(endpoint.requests), endpoint.count_requests()) == (2, (0, 1))
 
 
 def test_a_replica_in_a_rolling_update_gets_the_prompt_of_its_own_model(endpoint):
