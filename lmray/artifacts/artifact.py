@@ -21,7 +21,8 @@ from pydantic import TypeAdapter, ValidationError
 from lmray.artifacts.changes import announce_change
 from lmray.artifacts.gc_guard import write_guarded
 from lmray.artifacts.stages import STAGES, StageLog, check_stage, encode_document, make_corrupt_error
-from lmray.audit.log import record
+from lmray.audit.log import get_default_actor, record
+from lmray.audit.owners import format_owner, is_colleague
 from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
@@ -90,6 +91,8 @@ class Artifact:
     origin: Mapping[str, Any] = field(default_factory=dict)
     """Where the artifact came from. For an imported one, its `source`: a folder or a Hub repository. For a trained one,
     the commits of its Hub `datasets` and the `mappings` of its data. Not part of the version's id."""
+    owner: str | None = None
+    """The actor who first registered it, as in the audit log; None if that was not recorded. Not part of the id."""
 
     @property
     def ref(self) -> str:
@@ -107,7 +110,10 @@ class Artifact:
     def to_record(self) -> dict[str, Any]:
         """The version's record, as JSON types."""
         fields = asdict(self)
-        if not self.origin:  # a trained artifact is traced by its parents and its run
+        # Endpoints and colleagues may run an earlier release, which takes a record with a new field for corrupt.
+        if owner := fields.pop("owner"):
+            fields["origin"] = {**self.origin, "owner": owner}
+        if not fields["origin"]:  # a trained artifact is traced by its parents and its run
             del fields["origin"]
         return fields
 
@@ -166,7 +172,8 @@ class Artifacts:
         created = round(time.time(), 3)
         metrics = dict(metrics or {})
         origin = dict(origin or {})
-        artifact = Artifact(name, version, kind, dict(base), files, parents, run_key, metrics, created, origin)
+        owner = self.actor or get_default_actor()
+        artifact = Artifact(name, version, kind, dict(base), files, parents, run_key, metrics, created, origin, owner)
 
         put = self.store.link if link and isinstance(self.store, FileStore) else self.store.put
 
@@ -266,7 +273,13 @@ class Artifacts:
         """Points `stage` at the version `ref` names and logs it. Raises ArtifactError for an unknown stage."""
         check_stage(stage)
         artifact = self.find(ref)
-        stages = StageLog(self.store, artifact.name, self.actor, self._audit_details)
+        details = dict(self._audit_details or {})
+        if is_colleague(artifact.owner, self.actor):
+            details["owner"] = artifact.owner
+            if "@" not in str(ref):
+                logger.warning("the %s", describe_newest(artifact))
+
+        stages = StageLog(self.store, artifact.name, self.actor, details)
         stages.change("promote", stage, lambda log: artifact.id)
         if self.store.stamp(record_key(artifact.name, artifact.id)) is None:
             stages.withdraw(stage, artifact.id)
@@ -332,6 +345,8 @@ def decode_version(store: Store, key: str, content: bytes) -> Artifact:
     """The version in `content`, the record at `key`. Raises ArtifactError if it is corrupt."""
     try:
         fields = {"kind": "adapter", **json.loads(content)}  # old records have no kind
+        owner = fields.get("origin", {}).pop("owner", None)
+        fields["owner"] = owner if isinstance(owner, str) else None
         artifact = Artifact(**{**fields, "parents": tuple(fields["parents"])})
         has_digests = all(isinstance(entry["sha256"], str) and "bytes" in entry for entry in artifact.files.values())
     except (ValueError, TypeError, KeyError, AttributeError):
@@ -343,6 +358,12 @@ def decode_version(store: Store, key: str, content: bytes) -> Artifact:
     if key != record_key(artifact.name, artifact.id) or not _ID.fullmatch(str(artifact.id)):
         raise make_corrupt_error(store, key, "not the record of the version it is named after")
     return artifact
+
+
+def describe_newest(artifact: Artifact) -> str:
+    """Says whose version a name alone has led to. It follows the word "the"."""
+    owner = format_owner(artifact.owner) if artifact.owner else "an unknown user"
+    return f"newest version of `{artifact.name}`, {artifact.ref}, was made by {owner}"
 
 
 def name_unquantized(name: str) -> str:

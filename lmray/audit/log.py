@@ -27,6 +27,8 @@ LOG = "audit/log"
 HEAD = "audit/head.json"
 ACTOR_VARIABLE = "LMRAY_ACTOR"
 """Names the actor of a process that works for somebody else, such as a submitted job."""
+RAY_JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+"""Set by Ray in the entrypoint of a submission."""
 ENTRIES_PER_FOLDER = 1000
 ENTRIES_PER_READ = 256
 _KEY = re.compile(rf"{LOG}/\d+/(\d+)\.json")
@@ -34,11 +36,23 @@ logger = get_logger(__name__)
 
 
 def get_default_actor() -> str:
-    """`$LMRAY_ACTOR`, else `user:NAME` of the operating system's user."""
+    """`$LMRAY_ACTOR`, else `user:NAME` of the operating system's user. A plain `ray job submit` is `job:ID`: it runs
+    as the user who started the head, and Ray does not know who submitted it."""
+    if actor := os.environ.get(ACTOR_VARIABLE):
+        return actor
+    if submission_id := _get_submission_id():
+        return f"job:{submission_id}"
     try:
-        return os.environ.get(ACTOR_VARIABLE) or f"user:{getpass.getuser()}"
+        return f"user:{getpass.getuser()}"
     except (KeyError, OSError):  # a container's user may have no name
         return f"user:{os.getuid()}"
+
+
+def _get_submission_id() -> str | None:
+    try:
+        return json.loads(os.environ[RAY_JOB_VARIABLE])["metadata"]["job_submission_id"]
+    except (KeyError, TypeError, ValueError):
+        return None
 
 
 def format_time(moment: datetime) -> str:
@@ -54,7 +68,7 @@ class Entry:
     """`NOUN.VERB`."""
     target: str
     actor: str = field(default_factory=get_default_actor)
-    """`user:NAME`, `key:NAME` or `endpoint:NAME`."""
+    """`user:NAME`, `key:NAME`, `endpoint:NAME` or `job:ID`."""
     details: Mapping[str, Any] = field(default_factory=dict)
     """JSON values; never prompts or secrets."""
     time: str = field(default_factory=lambda: format_time(datetime.now(UTC)))

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from lmray.cli.output import AsJson, Yes, clean_stdout, confirm_removal, emit, format_table, format_yaml, print_stderr
+from lmray.cli.owners import confirm_promotion
 from lmray.errors import ConfigError
 from lmray.units import human_bytes
 
 if TYPE_CHECKING:
     from lmray.artifacts.artifact import Artifact, Artifacts
 
+COLUMNS = ("artifact", "kind", "stages", "base", "size", "created", "owner", "score", "endpoints")
 app = typer.Typer(help="Model registry: list, promote, export and import models and adapters.", no_args_is_help=True)
 ArtifactArgument = Annotated[str, typer.Argument(metavar="ARTIFACT", help="NAME, NAME@STAGE or NAME@VERSION.")]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of an artifact.")]
@@ -34,12 +36,29 @@ def _open_registry(store: str | None) -> Artifacts:
 
 @app.command("list")
 def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
-    """List every version of every artifact, oldest first."""
+    """List every version of every artifact, oldest first, with its owner, main score and endpoints."""
+    from lmray.artifacts.overview import find_endpoints, find_main_scores
+    from lmray.audit.owners import format_owner
+
     registry = _open_registry(store)
-    versions = [(artifact, name) for name in registry.names() for artifact in registry.versions(name)]
-    rows = [_summarize(artifact, registry.stages(name)) for artifact, name in versions]
-    head = ("artifact", "kind", "stages", "base", "size", "created")
-    text = format_table(head, [[row[key] for key in head] for row in rows]) if rows else "no artifacts yet"
+    endpoints = find_endpoints(registry.store)
+    rows = []
+    lines = []
+    for name in registry.names():
+        stages = registry.stages(name)
+        versions = registry.versions(name)
+        scores = find_main_scores(registry.store, versions)
+        for version in versions:
+            summary = _summarize(version, stages)
+            score = scores[version.ref]
+            served_by = None if endpoints is None else endpoints.get(version.ref, [])
+            rows.append(summary | {"score": asdict(score) if score else None, "endpoints": served_by})
+
+            cells = summary | {"owner": format_owner(version.owner), "score": score or "-"}
+            cells["endpoints"] = "?" if served_by is None else ",".join(served_by)
+            lines.append([cells[column] or "-" for column in COLUMNS])
+
+    text = format_table(COLUMNS, lines) if rows else "no artifacts yet"
     emit({"artifacts": rows}, text, as_json=as_json)
 
 
@@ -47,10 +66,16 @@ def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
 def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Show a version with its metrics and stage history."""
     from lmray.artifacts.evaluations import Evaluations
+    from lmray.artifacts.overview import find_endpoints
 
     registry = _open_registry(store)
     version = registry.find(artifact)
-    value = version.to_record() | {"stages": registry.stages(version.name), "log": registry.stage_history(version.name)}
+    value = asdict(version)
+    if not version.origin:
+        del value["origin"]
+    endpoints = find_endpoints(registry.store)
+    value["endpoints"] = None if endpoints is None else endpoints.get(version.ref, [])
+    value |= {"stages": registry.stages(version.name), "log": registry.stage_history(version.name)}
     history = Evaluations(registry.store).history(version.name)
     if evaluations := [asdict(evaluation) for evaluation in history if evaluation.version == version.ref]:
         value["evaluations"] = evaluations
@@ -113,10 +138,15 @@ def verify(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJso
 
 @app.command()
 def promote(
-    artifact: ArtifactArgument, stage: StageArgument, store: StoreOption = None, as_json: AsJson = False
+    artifact: ArtifactArgument,
+    stage: StageArgument,
+    store: StoreOption = None,
+    as_json: AsJson = False,
+    yes: Yes = False,
 ) -> None:
     """Assign a stage to a version. Endpoints that serve the stage switch to it."""
     registry = _open_registry(store)
+    artifact = confirm_promotion(registry, artifact, stage, yes=yes)
     version = registry.promote(artifact, stage)
     _warn_of_driverless_endpoints(registry, version.name, stage)
     emit({"artifact": version.ref, "stage": stage}, f"{version.name}@{stage} is now {version.ref}", as_json=as_json)
@@ -332,4 +362,5 @@ def _summarize(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:
         "size": human_bytes(artifact.num_bytes),
         "created": time.strftime("%Y-%m-%d %H:%M", time.localtime(artifact.created)),
         "metrics": dict(artifact.metrics),
+        "owner": artifact.owner,
     }

@@ -47,11 +47,16 @@ def check(
     from lmray.job import load
     from lmray.on_ray.auto_gpus import resolve_auto_gpus
     from lmray.runner.kinds import open_data_pool
+    from lmray.runs.owner import name_owner_in_refusals
 
     with clean_stdout(as_json):
         job = load(config, *(overrides or ()))
         job = resolve_auto_gpus(job, on_cluster=wants_cluster(cluster))
-        with use_pool(partial(open_data_pool, job) if full else None), sample_large_data(enabled=not full):
+        with (
+            use_pool(partial(open_data_pool, job) if full else None),
+            sample_large_data(enabled=not full),
+            name_owner_in_refusals(job),
+        ):
             report = CHECKS[job.kind](job, cluster=wants_cluster(cluster), examples=examples)
         report.lines += check_engines(job, cluster=wants_cluster(cluster))
     emit(report.value, "\n".join(report.lines), as_json=as_json)

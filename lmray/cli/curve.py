@@ -6,7 +6,8 @@ from typing import Annotated
 
 import typer
 
-from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, print_stderr
+from lmray.cli.output import AsJson, Overrides, Yes, can_ask, clean_stdout, emit, format_table, print_stderr
+from lmray.cli.owners import confirm_archiving
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, run_to_completion
 
 MetricOption = Annotated[
@@ -25,6 +26,7 @@ def curve(
     max_concurrent_trials: Concurrency = 2,
     restart: RestartOption = False,
     as_json: AsJson = False,
+    yes: Yes = False,
 ) -> None:
     """Train on 1/8, 1/4, 1/2 and all of the data, and say what doubling it is likely to bring.
 
@@ -41,6 +43,8 @@ def curve(
         )
         if skipped := [task.name for task in job.evaluate.tasks if task not in sweep.job.evaluate.tasks]:
             print_stderr(f"note: tasks without scores of single examples are not run: {', '.join(skipped)}")
+        if restart and can_ask() and not yes:
+            confirm_archiving([sweep.name], sweep.storage, restart=True)
         result = run_to_completion(sweep, restart=restart)
     if (found := result.details.get("curve")) is None:
         print_stderr("the same command resumes")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from lmray.on_ray.jobs.submission import Run
     from lmray.storage.store import Store
 
-COLUMNS = ("id", "state", "kind", "name", "started", "seconds", "loss", "left", "doing")
+COLUMNS = ("id", "state", "kind", "name", "started", "seconds", "loss", "left", "owner", "doing")
 MAX_RECORDS = 200
 """How many of the store's latest records a list reads."""
 MAX_FINISHED = 20
@@ -388,6 +388,8 @@ def _find_stored(store: str | None, id: str, *, since: float | None = None) -> J
 
 
 def _format_row(row: dict[str, Any]) -> list[object]:
+    from lmray.audit.owners import format_owner
+
     left = "-" if row["left_s"] is None else human_seconds(row["left_s"])
     doing = "-"
     if row["resumed_as"]:
@@ -396,7 +398,7 @@ def _format_row(row: dict[str, Any]) -> list[object]:
         doing = row["waits"]
     elif row["doing"]:
         doing = f"{row['doing']} {row['step']}/{row['steps'] or '?'}"
-    cells = row | {"left": left, "doing": doing}
+    cells = row | {"left": left, "owner": format_owner(row["owner"]), "doing": doing}
     return ["-" if cells[key] is None else cells[key] for key in COLUMNS]
 
 

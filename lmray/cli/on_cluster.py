@@ -15,13 +15,13 @@ from typing import Any
 
 from lmray.cli import main as run_command
 from lmray.cli.output import CLIENT, Client, configure_streams
-from lmray.cli.remote import CONFIRMED_VARIABLE, OUTPUTS_VARIABLE
+from lmray.cli.remote import CONFIRMED_VARIABLE, OUTPUTS_VARIABLE, TERMINAL_VARIABLE
 
 
 def answer(arguments: Sequence[str]) -> dict[str, Any]:
     """Runs the command. The reply has its exit code, its stdout, the files that the client expects, and the question
     at which it ended, if any."""
-    client = Client(confirmed=os.environ.get(CONFIRMED_VARIABLE))
+    client = Client(confirmed=os.environ.get(CONFIRMED_VARIABLE), has_terminal=TERMINAL_VARIABLE in os.environ)
     stdout = io.StringIO()
     exit_code = 0
     token = CLIENT.set(client)
@@ -38,7 +38,13 @@ def answer(arguments: Sequence[str]) -> dict[str, Any]:
         if Path(name).is_file():
             files[name] = base64.b64encode(Path(name).read_bytes()).decode()
             Path(name).unlink()
-    return {"exit_code": exit_code, "stdout": stdout.getvalue(), "files": files, "question": client.question}
+    return {
+        "exit_code": exit_code,
+        "stdout": stdout.getvalue(),
+        "files": files,
+        "question": client.question,
+        "declined": client.declined,
+    }
 
 
 def main(id: str, *arguments: str) -> None:

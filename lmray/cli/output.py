@@ -44,6 +44,9 @@ class Client:
     """The question that was answered with yes before this run."""
     question: str | None = None
     """The question at which the command ended."""
+    declined: str = ""
+    """What the user is told after a no to that question."""
+    has_terminal: bool = False
 
 
 CLIENT = ContextVar[Client | None]("lmray_command_client", default=None)
@@ -79,16 +82,32 @@ def confirm_removal(question: str, *, yes: bool) -> None:
     """Asks for confirmation unless `yes`, and exits if it is declined. Raises ConfigError without a terminal."""
     if yes:
         return
+    confirm(question, declined="nothing was removed")
+
+
+def can_ask() -> bool:
+    """Whether a person would see a question and could answer it, here or at the client."""
+    client = CLIENT.get()
+    if client is not None:
+        return client.has_terminal
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+
+
+def confirm(question: str, *, declined: str) -> None:
+    """Asks `question`; after a no, prints `declined` and exits. Raises ConfigError without a terminal."""
     client = CLIENT.get()
     if client is not None:
         if client.confirmed == question:
             return
         client.question = question
+        client.declined = declined
         raise typer.Exit(1)
     if not sys.stdin.isatty():
         raise ConfigError("--yes", "is required without a terminal to confirm on", hint="add `--yes` to remove it")
-    if not typer.confirm(question, err=True):
-        print_stderr("nothing was removed")
+    with redirect_stdout(sys.stderr):  # the prompt's last character would go to stdout, before the result
+        is_confirmed = typer.confirm(question, err=True)
+    if not is_confirmed:
+        print_stderr(declined)
         raise typer.Exit(1)
 
 

@@ -21,12 +21,14 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import Address, clean_stdout, confirm_removal, print_stderr
+from lmray.cli.output import Address, can_ask, clean_stdout, confirm, print_stderr
 from lmray.errors import ConfigError
 from lmray.units import human_bytes
 
 CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
 """The question that the client's user has answered with yes."""
+TERMINAL_VARIABLE = "LMRAY_HAS_TERMINAL"
+"""Set if the client's user can be asked."""
 OUTPUTS_VARIABLE = "LMRAY_OUTPUTS"
 """The files that the client expects back, as a JSON list of names."""
 JOB_PATH_VARIABLE = "LMRAY_JOB_PATH"
@@ -171,9 +173,9 @@ def call_on_cluster(arguments: Sequence[str], address: str | None, transfer: Tra
 
     transfer = transfer or Transfer()
     reply = _execute(arguments, address, transfer, confirmed=None)
-    # A command that would remove something ends at its question. Run again, it goes on if the question is the same.
+    # A command that needs a confirmation ends at its question. Run again, it goes on if the question is the same.
     while reply["question"] is not None:
-        confirm_removal(reply["question"], yes=False)
+        confirm(reply["question"], declined=reply.get("declined", "nothing was removed"))
         reply = _execute(arguments, address, transfer, confirmed=reply["question"])
 
     for name, path in transfer.outputs.items():
@@ -197,6 +199,8 @@ def _execute(
     from lmray.on_ray.jobs.command import execute_command
 
     variables = {OUTPUTS_VARIABLE: json.dumps(list(transfer.outputs)), **transfer.variables}
+    if can_ask():
+        variables[TERMINAL_VARIABLE] = "1"
     if confirmed is not None:
         variables[CONFIRMED_VARIABLE] = confirmed
     if not (transfer.inputs or transfer.contents or transfer.outputs):

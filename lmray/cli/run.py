@@ -12,7 +12,18 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import AsJson, Overrides, clean_stdout, configure_process, emit, exit_on_error, format_table
+from lmray.cli.output import (
+    AsJson,
+    Overrides,
+    Yes,
+    can_ask,
+    clean_stdout,
+    configure_process,
+    emit,
+    exit_on_error,
+    format_table,
+)
+from lmray.cli.owners import confirm_restart
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -32,7 +43,11 @@ EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
 
 
 def run(
-    config: ConfigArgument, overrides: Overrides = None, restart: RestartOption = False, as_json: AsJson = False
+    config: ConfigArgument,
+    overrides: Overrides = None,
+    restart: RestartOption = False,
+    as_json: AsJson = False,
+    yes: Yes = False,
 ) -> None:
     """Run a job to completion: on the cluster at RAY_ADDRESS, else on this machine.
 
@@ -40,7 +55,10 @@ def run(
     arguments = (config, tuple(overrides or ()), restart, as_json)
     current = _find_submission()
     if current is None:
-        run_supervised(run_job_file, arguments, _read_job_tree(*arguments[:2]), as_json=as_json)
+        tree = _read_job_tree(*arguments[:2])
+        if can_ask() and not yes:
+            confirm_restart(tree, restart=restart)
+        run_supervised(run_job_file, arguments, tree, as_json=as_json)
         return
     from lmray.on_ray.jobs.queue import publish_record, wait_in_queue
     from lmray.on_ray.jobs.tracking import keep_job_files, raise_if_stopping, track_submission

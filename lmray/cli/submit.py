@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.cli.output import Address, AsJson, Overrides, emit, print_stderr
+from lmray.cli.output import Address, AsJson, Overrides, Yes, can_ask, emit, print_stderr
+from lmray.cli.owners import confirm_restart_on_cluster
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit
 
 if TYPE_CHECKING:
@@ -28,8 +29,10 @@ def submit(
         bool, typer.Option("--upload", help="Send the job's local data files and folders along, up to 90 MiB.")
     ] = False,
     as_json: AsJson = False,
+    yes: Yes = False,
 ) -> None:
     """Submit a job to a cluster through the Ray Jobs API. A job that is already running is not started twice."""
+    from lmray.config import dump
     from lmray.job import load
 
     job = load(config, *(overrides or ()))
@@ -42,6 +45,8 @@ def submit(
     if "://" in (job.storage or ""):
         needs = f"the cluster needs credentials for {job.storage} in its own environment"
         print_stderr(f"note: {needs}; none are sent from here")
+    if can_ask() and not yes:
+        confirm_restart_on_cluster(dump(job), address, restart=restart)
     run = submit_job(job, address=address, **options)
     print_submitted(run, address)
     if follow:

@@ -62,6 +62,7 @@ from lmray.federate.weights import (
 )
 from lmray.job import FederateJob, Site
 from lmray.redaction import redact_urls
+from lmray.runs.owner import write_owner_if_new
 from lmray.runs.storage import open_run_storage
 from lmray.schedules.base import compute_learning_rate
 from lmray.storage.files import read_json, write_atomic, write_json
@@ -112,6 +113,7 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
     folder = open_run_storage(job).folder
     stored = check_federation(job, folder)
     (folder / RESULT_FILE).unlink(missing_ok=True)
+    write_owner_if_new(folder)
     write_atomic(folder / JOB_FILE, yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     coordinator = Coordinator(job, sites, setup, folder)
     write_json(folder / PLAN_FILE, {"sites": [asdict(plan) for plan in coordinator.plans.values()]})

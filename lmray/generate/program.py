@@ -36,6 +36,7 @@ from lmray.metrics.display import ProgressDisplay
 from lmray.metrics.events import EventLog
 from lmray.metrics.progress_state import EtaEstimator
 from lmray.resources.cuda import select_device
+from lmray.runs.owner import write_owner_if_new
 from lmray.storage.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
 from lmray.storage.store import run_folder
 
@@ -93,6 +94,7 @@ def generate(
     started = time.time()
     folder = run_folder(job)
     shards = open_shard_store(job, plan)
+    write_owner_if_new(folder)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     write_json(folder / PLAN, plan.to_json())
     shards.clean_up()

@@ -10,6 +10,7 @@ from dataclasses import asdict, replace
 from operator import itemgetter
 from typing import Any, TypeVar
 
+from lmray.audit.log import ACTOR_VARIABLE
 from lmray.errors import ConfigError
 from lmray.launcher.records import list_record_keys, mark_lost, read_records, select_record_keys
 from lmray.launcher.resumption import select_lost
@@ -132,6 +133,12 @@ def _combine(record: JobRecord, info: Any) -> JobRecord:
     return replace(ended, state=status)
 
 
+def _get_submitter(info: Any | None) -> str | None:
+    """The user that `lmray submit` has named in Ray's entry, for a job that has no record yet."""
+    runtime_env = getattr(info, "runtime_env", None) or {}
+    return (runtime_env.get("env_vars") or {}).get(ACTOR_VARIABLE) or None
+
+
 def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
     """A job's row in the list, with None where a value is unknown. `state` is the word that people read. `status` is
     Ray's coarser one, which released programs read."""
@@ -161,7 +168,7 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
         "status": status,
         "kind": record.kind or metadata.get("lmray.kind", "-"),
         "name": record.name or metadata.get("lmray.name", "-"),
-        "owner": record.owner or None,
+        "owner": record.owner or _get_submitter(info),
         "needs": request.describe(None) if request and request.workers else None,
         "started": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(started)) if started else "-",
         "seconds": round((ended or time.time()) - started) if started else 0,

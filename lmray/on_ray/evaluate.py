@@ -54,6 +54,7 @@ def evaluate(
 def _evaluate_here(job: EvaluateJob, marker: StoreMarker) -> Result:
     """Runs the evaluation in this process, which is a Ray task."""
     marker.check(open_run_storage(job))
+    marker.adopt_actor()
     return run_on_one_rank(job)
 
 

@@ -37,6 +37,7 @@ class SiteActor:
 
     def check_store(self, job: FederateJob, marker: StoreMarker) -> None:
         marker.check(open_run_storage(job))
+        marker.adopt_actor()
 
     def train(self, job: TrainJob, request: TrainRequest) -> TrainResult:
         return call_in_workdir(self._folder, self._worker.train, job, request)

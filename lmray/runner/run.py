@@ -4,7 +4,7 @@ like Ctrl-C; SIGUSR1 makes an endpoint reload its job."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from lmray.data.parallel import use_pool
 from lmray.job import Job
 from lmray.launcher.failures import unwrap_errors
 from lmray.launcher.signals import treat_sigterm_as_interrupt
-from lmray.launcher.state import Archived, Returned
+from lmray.launcher.state import Returned
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import Reporter, report_job, track_unless_supervised
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
@@ -21,8 +21,9 @@ from lmray.logs import get_logger
 from lmray.on_ray.auto_gpus import count_local_gpus, resolve_auto_gpus
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.runner.kinds import JOB_KINDS, Launcher, open_data_pool
+from lmray.runner.restart import restart_runs
 from lmray.runner.select import load_launcher
-from lmray.runs.archive import archive_runs
+from lmray.runs.owner import name_owner_in_refusals
 from lmray.runs.storage import open_run_storage
 
 logger = get_logger(__name__)
@@ -49,7 +50,12 @@ def run(
     _warn_of_idle_gpus(job)
 
     # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
-    with track_unless_supervised() as report, unwrap_errors(), treat_sigterm_as_interrupt():
+    with (
+        track_unless_supervised() as report,
+        name_owner_in_refusals(job),
+        unwrap_errors(),
+        treat_sigterm_as_interrupt(),
+    ):
         job = _resolve_hardware(job)
         report_job(job, report)
 
@@ -104,15 +110,9 @@ def _prepare_launch(job: Job, report: Reporter, *, restart: bool) -> Iterator[La
     process = SupervisedProcess.current
     if process is not None and process.has_archived:  # this driver replaces one that died, and resumes its run
         restart = False
-    earlier_outputs = kind.list_outputs(job) if restart else ()
 
     # The job runs inside this block: if it fails before it has written anything, the earlier run is moved back.
-    with archive_runs(earlier_outputs, on_undone=lambda: report(Archived(is_undone=True))) as archived:
-        if restart:
-            report(Archived())
-        for folder, archive in archived.items():
-            logger.info(f"archived {folder} as {archive.name}")
-
+    with restart_runs(job, report) if restart else nullcontext():
         launch = load_launcher(job)  # imports the launcher's module, and with it torch or Ray
         if process is not None:
             process.finish_imports()

@@ -23,10 +23,11 @@ from pydantic_core import from_json
 from lmray.redaction import redact_urls
 from lmray.runs.event_segments import EVENTS, combine_stamps, read_event_log
 from lmray.runs.listing import RUNS_FOLDER, SUMMARY_FILES, is_run_name, is_running, parse_file, parse_last_event
+from lmray.runs.owner import OWNER_FILE, decode_owner
 from lmray.storage.listings import PacedListing
 from lmray.storage.store import MAX_CONCURRENT_READS, Store
 
-FILES = (*SUMMARY_FILES, EVENTS)
+FILES = (*SUMMARY_FILES, OWNER_FILE, EVENTS)
 IDLE_AFTER_S = 24 * 3600
 """A run that has not written for this long is taken for not running, without a look at its locks."""
 NUM_LATEST = 50
@@ -56,10 +57,11 @@ class IndexedRun:
     """The run's job, by dotted keys."""
     text: str
     """What a search looks at, in lower case."""
+    owner: str | None = None
 
     def get(self, field: str) -> Any:
         """The value of one of its own fields, a metric or a setting; None if it has none."""
-        if field in ("name", "kind", "state", "time", "step"):
+        if field in ("name", "kind", "state", "time", "step", "owner"):
             return getattr(self, field)
         return self.metrics.get(field, self.settings.get(field))
 
@@ -143,6 +145,7 @@ class RunIndex:
         metrics = select_finite(result.get("metrics") or {key: value for key, value in event.items() if "." in key})
         step = metrics.get("train.steps", event.get("step"))
         settings = redact_urls(dict(flatten(job)))  # here, so that a search cannot find a credential either
+        owner = decode_owner(read(OWNER_FILE))
         return IndexedRun(
             name=path,
             kind=job.get("kind", ""),
@@ -152,7 +155,8 @@ class RunIndex:
             artifact=result.get("artifact"),
             metrics=metrics,
             settings=settings,
-            text=" ".join([path, *(f"{key}={value}" for key, value in settings.items())]).lower(),
+            text=" ".join([path, owner or "", *(f"{key}={value}" for key, value in settings.items())]).lower(),
+            owner=owner,
         )
 
     def read_curves(self, path: str) -> Mapping[str, Curve]:

@@ -5,13 +5,15 @@ Without that, a worker would write its results to its own node's disk, and they 
 
 from __future__ import annotations
 
+import os
 import platform
 import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.errors import UnsharedStoreError
 from lmray.runs.storage import RunStorage
 
@@ -27,6 +29,13 @@ class StoreMarker:
     host: str
     file_name: str | None
     """The marker in the run folder. A bucket needs none, since its URL identifies it."""
+    actor: str = field(default_factory=get_default_actor)
+    """For whom the driver works."""
+
+    def adopt_actor(self) -> None:
+        """Has this worker act for the driver's user, and not for the user who started its node. Ray gives a worker
+        process to one job only."""
+        os.environ[ACTOR_VARIABLE] = self.actor
 
     def check(self, storage: RunStorage) -> None:
         """Raises UnsharedStoreError unless `storage`, as a worker has opened it, is the driver's. Writes nothing."""

@@ -24,6 +24,7 @@ from lmray.storage.cache_use import mark_in_use
 MANIFEST = "manifest.json"
 STOP_FILE = "stop"
 """A file of this name in the run folder asks all workers to save and exit."""
+IN_USE = "the run is in use by another process"
 WRITER_LOCK = ".writer.lock"
 """Lock held by the writing worker, which may outlive a killed driver by seconds."""
 ABANDONED_AFTER_S = 24 * 3600.0
@@ -130,7 +131,7 @@ def write_lock(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> 
         lock.acquire()
     except Timeout:
         hint = "wait for it, stop it, or choose another `name`"
-        raise CapacityError(str(folder), "the run is in use by another process", hint=hint) from None
+        raise CapacityError(str(folder), IN_USE, hint=hint) from None
     try:
         yield
     finally:

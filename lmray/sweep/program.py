@@ -32,6 +32,7 @@ from lmray.logs import get_logger
 from lmray.metrics.display import display_polled
 from lmray.metrics.progress_state import EtaEstimator, ProgressState
 from lmray.redaction import redact_urls
+from lmray.runs.owner import write_owner_if_new
 from lmray.runs.storage import open_run_storage
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.retry import Retry
@@ -120,6 +121,7 @@ def run_sweep(
 
     # The old result goes first: beside the new job file, it would mark that job as finished after a kill.
     (folder / RESULT_FILE).unlink(missing_ok=True)
+    write_owner_if_new(folder)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
 
     log = logger.info if progress else lambda text: None

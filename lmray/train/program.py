@@ -31,6 +31,7 @@ from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
 from lmray.redaction import redact_urls
 from lmray.resources.hardware import Machine, limit_onednn_cache
+from lmray.runs.owner import write_owner_if_new
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun
@@ -497,4 +498,5 @@ def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
     write_json(folder / DATA, redact_urls(compute_statistics(prepared)))
     if prepared.eval_sequences:
         write_json(folder / VALIDATION, hash_validation(prepared).to_json())
+    write_owner_if_new(folder)
     write_atomic(folder / JOB, _to_yaml(job))

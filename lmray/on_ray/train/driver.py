@@ -196,6 +196,7 @@ def _worker(
         if marker is not None:
             with context.sync_errors():
                 marker.check(storage)
+            marker.adopt_actor()
         context.open()
         return train_program(job, context, plan=plan, until=until)
     except BaseException as error:

@@ -191,6 +191,7 @@ class TuneEngine:
 def _evaluate_here(job: EvaluateJob, place: str, cpus: int, marker: StoreMarker) -> Result:
     """Runs the evaluation in this process, which is a Ray task."""
     marker.check(open_run_storage(job, place))
+    marker.adopt_actor()
     with open_local_context(job, place, cpus=cpus, has_report=False, as_worker=True) as context:
         return run_program(localize_timing_job(job), context)
 

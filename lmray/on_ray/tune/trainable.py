@@ -120,6 +120,7 @@ class SweepTrial(_Training):
         return self.machines if same_nodes else ()
 
     def setup(self, config: dict[str, Any]) -> None:
+        self.marker.adopt_actor()
         self._trial_id = config[TRIAL_KEY]
         self._reported_step = 0
 
@@ -155,6 +156,7 @@ class JobTrial(_Training):
 
     def setup(self, config: dict[str, Any]) -> None:
         self.marker.check(open_run_storage(self.job, "runs"))
+        self.marker.adopt_actor()
         job = self._apply(config)
         trackers = tuple(tracker.with_group(job.name) for tracker in job.report_to)
         name = f"{job.name[: 63 - len(self.trial_id)]}-{self.trial_id}"

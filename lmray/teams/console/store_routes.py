@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterable
+from dataclasses import asdict
 from typing import Annotated, Any, Literal, TypeVar
 
 from fastapi import Query, Request
 
 from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.artifacts.overview import MainScore, find_endpoints, find_main_scores
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.protocol.failures import HttpError, RequestError, error_body
 from lmray.redaction import redact_job_urls
@@ -145,13 +147,19 @@ class StoreRoutes:
         labels = self._find_labels(names)
         # The first run that registered a version.
         runs = {run.artifact: run.name for run in sort_runs(self.index.list_runs(), "time", is_descending=True)}
+        endpoints = find_endpoints(self.store)
         described = []
         for name in names:
             entry: dict[str, Any] = {"name": name, "label": labels.get(name), "versions": [], "error": None}
             try:
                 stages = registry.stages(name)
-                versions = reversed(registry.versions(name))
-                entry["versions"] = [_describe_version(one, stages) | {"run": runs.get(one.ref)} for one in versions]
+                versions = registry.versions(name)
+                scores = find_main_scores(self.store, versions)
+                for version in reversed(versions):
+                    row = _describe_version(version, stages, scores[version.ref])
+                    row["run"] = runs.get(version.ref)
+                    row["endpoints"] = None if endpoints is None else endpoints.get(version.ref, [])
+                    entry["versions"].append(row)
             except ArtifactError as error:
                 entry["error"] = str(error)
             described.append(entry)
@@ -167,11 +175,11 @@ def _get_label(run: IndexedRun, labels: dict[str, str]) -> str | None:
 
 
 def _describe_run(run: IndexedRun, labels: dict[str, str]) -> dict[str, Any]:
-    fields = {name: getattr(run, name) for name in ("name", "kind", "state", "step", "time", "metrics")}
+    fields = {name: getattr(run, name) for name in ("name", "kind", "state", "step", "time", "metrics", "owner")}
     return fields | {"label": _get_label(run, labels)}
 
 
-def _describe_version(version: Artifact, stages: dict[str, str]) -> dict[str, Any]:
+def _describe_version(version: Artifact, stages: dict[str, str], score: MainScore | None) -> dict[str, Any]:
     return {
         "id": version.ref.partition("@")[2],
         "kind": version.kind,
@@ -180,6 +188,8 @@ def _describe_version(version: Artifact, stages: dict[str, str]) -> dict[str, An
         "metrics": select_finite(version.metrics),
         "num_bytes": version.num_bytes,
         "created": version.created,
+        "owner": version.owner,
+        "score": asdict(score) if score else None,
     }
 
 

@@ -22,7 +22,7 @@ from lmray.teams.records import get_team_folder
 PROGRAM = "lmray.api_jobs.fine_tune"
 MAX_MESSAGES = 500
 """Older messages are dropped, so that the record stays small however often a job is paused or waits."""
-KEPT_RUN_FILES = ("events.jsonl", "attempts.json", "job.yaml", "result.json", "adapter/")
+KEPT_RUN_FILES = ("events.jsonl", "attempts.json", "job.yaml", "owner.json", "result.json", "adapter/")
 """What a run keeps when one of its files is deleted."""
 FORGOTTEN = "This message was deleted with the job's file"
 JobStatus = Literal["validating_files", "queued", "running", "succeeded", "failed", "cancelled"]

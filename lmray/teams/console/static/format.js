@@ -25,6 +25,9 @@ export function metric(value) {
   return typeof value === "number" ? value.toPrecision(3) : "–";
 }
 
+/** Who made a job, a run or a version: `alice` for `user:alice`. */
+export const ownerName = (owner) => owner?.replace(/^user:/, "") ?? "–";
+
 /** A model's name without its owner. */
 export function shortName(model) {
   return model.split("/").at(-1);

@@ -3,7 +3,7 @@
 import { get, load, poll, save } from "./api.js";
 import { legend, lineChart } from "./chart.js";
 import { badge, empty, field, fill, fillOnChange, h, heading, select, table, tabs } from "./dom.js";
-import { count, metric, when } from "./format.js";
+import { count, metric, ownerName, when } from "./format.js";
 import { connectionNotice } from "./jobs.js";
 import { reportFrame, yamlBlock } from "./report.js";
 
@@ -14,7 +14,8 @@ const LISTS = {
 };
 const TONES = { succeeded: "good", finished: "good", running: "busy", failed: "bad", oom: "bad", lost: "bad",
   stopped: "warn", unfinished: "warn", waiting: "warn" };
-const COLUMNS = { name: "Name", state: "State", step: "Step", "eval.loss": "Validation loss", time: "Updated" };
+const COLUMNS = { name: "Name", state: "State", step: "Step", "eval.loss": "Validation loss", owner: "Owner",
+  time: "Updated" };
 const MAX_COMPARED = 10, POLL_MS = 3000;
 
 export const stateBadge = (state) => badge(state, TONES[state]);
@@ -76,8 +77,9 @@ export async function runView({ path: [name, tab], signal }, list, first) {
   const state = h("span"), showState = fillOnChange(state, stateBadge);
   showState(run.state);
   poll(async () => showState((await get(address, signal)).state), { ms: 2 * POLL_MS, signal, onError: () => {} });
+  const by = run.owner ? ` by ${ownerName(run.owner)}` : "";
   return [
-    heading(run.name, `${run.kind || "no job yet"} · ${when(run.time)}`, state),
+    heading(run.name, `${run.kind || "no job yet"}${by} · ${when(run.time)}`, state),
     tabs("Run", [...pages, ["YAML", `${page}/yaml`]]),
     await body,
   ];
@@ -96,7 +98,8 @@ function runsTable({ data, total, query }, list, { selected, toggle, change }) {
       "aria-label": `Compare ${run.name}`, onchange: ({ target }) => toggle(run.name, target) }),
     [h("a", { href: runAddress(run.name, list), "data-key": run.name }, run.label ?? run.name), " ",
       run.label ? h("code.quiet", run.name) : run.kind !== LISTS[list][2] && h("small.quiet", run.kind)],
-    stateBadge(run.state), cell(run.step), metric(run.metrics["eval.loss"]), h("td.nowrap", when(run.time)),
+    stateBadge(run.state), cell(run.step), metric(run.metrics["eval.loss"]), ownerName(run.owner),
+    h("td.nowrap", when(run.time)),
     ...(query.sort in COLUMNS ? [] : [cell(run.sorted_by)]),
   ]);
   const turn = (label, offset) => h("button.small", { type: "button", onclick: () => change({ offset }) }, label);
@@ -112,7 +115,7 @@ export async function runsView({ signal }, list) {
   const selected = new Set(load("selected") ?? []), body = h("div.stack"), action = h("div"), known = h("datalist");
   const example = ["Start one on the command line, as with ", h("code", `lmray run configs/${kind}/demo.yaml`)];
   const show = fillOnChange(body, (page) => page.total ? runsTable(page, list, { selected, toggle, change })
-    : query.search ? empty("Nothing matches", "Every word must occur in a run's name, state or settings.")
+    : query.search ? empty("Nothing matches", "Every word must occur in a run's name, owner, state or settings.")
       : empty(`No ${list} yet`, example));
   const showFields = fillOnChange(known, (fields) => fields.map((name) => new Option(name)));
   function toggle(name, box) {

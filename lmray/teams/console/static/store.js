@@ -2,14 +2,18 @@
 
 import { get } from "./api.js";
 import { badge, empty, failure, h, heading, table } from "./dom.js";
-import { bytes, metric, shortName, when } from "./format.js";
+import { bytes, metric, ownerName, shortName, when } from "./format.js";
 import { runAddress } from "./runs.js";
 
 function artifactSection({ name, label, versions, error }) {
   const rows = versions.map((version) => [
     [h("code", version.id), " ", version.stages.map((stage) => badge(stage, stage === "production" ? "good" : "busy"))],
     `${version.kind}${version.base ? ` of ${shortName(version.base)}` : ""}`,
-    metric(version.metrics["eval.loss"]),
+    version.score
+      ? [metric(version.score.value), " ", h("small.quiet", version.score.metric.replace("eval.", ""))]
+      : "–",
+    version.endpoints ? version.endpoints.join(", ") || "–" : "unknown",
+    ownerName(version.owner),
     bytes(version.num_bytes),
     when(version.created),
     h("td.end", version.run && h("a", { href: `${runAddress(version.run)}/report` }, "Report")),
@@ -18,13 +22,14 @@ function artifactSection({ name, label, versions, error }) {
     h("h2", label ?? name, " ", label && h("code.quiet", name)),
     error
       ? failure("It cannot be read", error)
-      : table(["Version", "Kind", "Validation loss", "Size", "Registered", ""], rows, "table.versions"));
+      : table(["Version", "Kind", "Score", "Served by", "Owner", "Size", "Registered", ""], rows, "table.versions"));
 }
 
 export async function registryView({ signal }) {
   const { data } = await get("api/registry", signal);
   return [
-    heading("Model registry", "Every registered adapter and model, with its versions and stages."),
+    heading("Model registry",
+      "Every registered adapter and model, with its versions and stages. Scores of different data do not compare."),
     data.length ? data.map(artifactSection) : empty("Nothing is registered yet", "A finished job registers its model."),
   ];
 }
