@@ -10,6 +10,7 @@ import typer
 
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, Yes, confirm_removal, emit, format_table, format_yaml, print_stderr
+from lmray.cli.owners import CONFIRM_RESTART, confirm_archiving
 from lmray.errors import CapacityError
 from lmray.units import human_bytes
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(help="List, show and remove the runs of a store.", no_args_is_help=True)
 MAX_LISTED = 5
-COLUMNS = ("name", "kind", "state", "step", "loss", "size", "when")
+COLUMNS = ("name", "kind", "state", "step", "loss", "size", "when", "owner")
 
 
 @app.command("list")
@@ -61,6 +62,7 @@ def remove(
 ) -> None:
     """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
     from lmray.audit.log import record
+    from lmray.audit.owners import is_colleague
     from lmray.removal.reader import StoreReader, explain_read_errors
     from lmray.removal.run_files import list_kept_files, remove_own_files
     from lmray.removal.runs import check_runs_unneeded
@@ -84,7 +86,10 @@ def remove(
         cells = _format_cells(run)
         artifact_note = f"; artifact {run.artifact} is not removed" if run.artifact else ""
         resume_note = "; it cannot be resumed afterwards" if run.state in ("unfinished", "stopped") else ""
-        print_stderr(f"{run.name}  {cells['kind']}, {run.state}, {cells['size']}{artifact_note}{resume_note}")
+        owner_note = f" by {cells['owner']}" if is_colleague(run.owner) else ""
+        print_stderr(
+            f"{run.name}  {cells['kind']}{owner_note}, {run.state}, {cells['size']}{artifact_note}{resume_note}"
+        )
         if paths := kept[run.name]:
             listed = ", ".join(paths[:MAX_LISTED]) + (", ..." if len(paths) > MAX_LISTED else "")
             print_stderr(f"  {len(paths)} file(s) that lmray did not write stay in its folder: {listed}")
@@ -100,11 +105,19 @@ def remove(
     emit({"removed": names, "bytes": total}, f"removed {', '.join(names)}, freed {human_bytes(total)}", as_json=as_json)
 
 
+@app.command(CONFIRM_RESTART, hidden=True)
+def confirm_restart(runs: list[str], restart: bool = False, store: StoreOption = None) -> None:
+    """Ask if one of the runs is a colleague's. It changes nothing."""
+    confirm_archiving(runs, store, restart=restart)
+
+
 def _to_json(run: RunSummary) -> dict[str, Any]:
     return {"bytes" if key == "num_bytes" else key: value for key, value in asdict(run).items()}
 
 
 def _format_cells(run: RunSummary) -> dict[str, str]:
+    from lmray.audit.owners import format_owner
+
     return {
         "name": run.name,
         "kind": run.kind or "-",
@@ -113,4 +126,5 @@ def _format_cells(run: RunSummary) -> dict[str, str]:
         "loss": "-" if run.loss is None else f"{run.loss:.4f}",
         "size": human_bytes(run.num_bytes),
         "when": time.strftime("%Y-%m-%d %H:%M", time.localtime(run.time)) if run.time else "-",
+        "owner": format_owner(run.owner),
     }

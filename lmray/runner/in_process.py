@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 from lmray.context import Result
 from lmray.job import Job
 from lmray.programs import run_on_one_rank
-from lmray.runner.kinds import JOB_KINDS
-from lmray.runs.archive import archive_runs
+from lmray.runner.restart import restart_runs
 
 
 def run_in_process(job: Job, /, *, restart: bool = False) -> Result:
     """The simplest `JobRunner`. `restart` archives what `lmray run --restart` does, after the same checks."""
-    earlier_outputs = JOB_KINDS[job.kind].list_outputs(job) if restart else ()
-    with archive_runs(earlier_outputs):
+    with restart_runs(job, report=lambda event: None) if restart else nullcontext():
         return run_on_one_rank(job)

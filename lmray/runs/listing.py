@@ -19,6 +19,7 @@ from lmray.errors import ArtifactError, CapacityError, did_you_mean
 from lmray.runs.event_segments import EVENTS, read_event_log, select_segments
 from lmray.runs.layout import list_foreign_files
 from lmray.runs.lease import RELEASED, TTL_S
+from lmray.runs.owner import OWNER_FILE, decode_owner
 from lmray.runs.storage import make_run_storage
 from lmray.storage.file_store import FileStore
 from lmray.storage.files import WRITER_LOCK, write_lock
@@ -28,6 +29,7 @@ RUNS_FOLDER = "runs"
 LOCKS = (".lock", WRITER_LOCK)
 """Locks held by a run's driver and by its writing worker."""
 SUMMARY_FILES = ("job.yaml", "result.json", "diverged.json")
+_Stamp = tuple[int | str, ...]
 _YAML_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
@@ -48,25 +50,30 @@ class RunSummary:
     artifact: str | None = None
     """`NAME@VERSION` of the artifact that it registered."""
     metrics: Mapping[str, float] = field(default_factory=dict)
+    owner: str | None = None
+    """The actor who started it, as in the audit log; None if that was not recorded."""
 
 
 def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSummary]:
     """Summaries of all runs, or of `names`, ordered by their last write."""
     wants_all = names is None
     names = list_run_names(store) if names is None else names
-    sizes = store.sizes(RUNS_FOLDER if len(names) != 1 else f"{RUNS_FOLDER}/{names[0]}")
-    documents = read_all(store, [key for name in names for key in _keys(name, *SUMMARY_FILES) if key in sizes])
+    folder = RUNS_FOLDER if len(names) != 1 else f"{RUNS_FOLDER}/{names[0]}"
+    listing = store.snapshot(folder)  # a bucket's listing has every size and time, which saves requests for each run
+    stamps = {key: stamp for key in listing.list(folder) if (stamp := listing.stamp(key))}
+    files = (*SUMMARY_FILES, OWNER_FILE)
+    documents = read_all(store, [key for name in names for key in _keys(name, *files) if key in stamps])
     unfinished = [name for name in names if f"{RUNS_FOLDER}/{name}/result.json" not in documents]
-    logs = [key for name in unfinished for key in _keys(name, EVENTS) if key in sizes]
+    logs = [key for name in unfinished for key in _keys(name, EVENTS) if key in stamps]
     with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
         contents = pool.map(lambda key: read_event_log(store, key.rpartition("/")[0]), logs)
         documents.update(zip(logs, contents, strict=True))
 
-    sizes_by_run = defaultdict[str, dict[str, int]](dict)
-    for key, size in sizes.items():
-        sizes_by_run[key.split("/")[1]][key] = size
+    stamps_by_run = defaultdict[str, dict[str, _Stamp]](dict)
+    for key, stamp in stamps.items():
+        stamps_by_run[key.split("/")[1]][key] = stamp
     if wants_all:
-        names = [name for name in names if not _is_foreign(sizes_by_run[name])]
+        names = [name for name in names if not _is_foreign(stamps_by_run[name])]
     return sorted((_summarize(store, name, sizes_by_run[name], documents) for name in names), key=lambda run: run.time)
 
 
@@ -121,7 +128,7 @@ def _keys(name: str, *files: str) -> list[str]:
     return [f"{RUNS_FOLDER}/{name}/{file}" for file in files]
 
 
-def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Mapping[str, bytes]) -> RunSummary:
+def _summarize(store: Store, name: str, stamps: Mapping[str, _Stamp], documents: Mapping[str, bytes]) -> RunSummary:
     job, result, diverged = (parse_file(key, documents.get(key, b"")) for key in _keys(name, *SUMMARY_FILES))
     log = f"{RUNS_FOLDER}/{name}/{EVENTS}"
     event = parse_last_event(documents.get(log, b""))
@@ -133,18 +140,18 @@ def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Map
     else:
         state = "failed" if diverged else "unfinished"
     step = metrics.get("train.steps", event.get("step"))
-    written_last = [*_keys(name, "result.json", "job.yaml"), *select_segments(log, sizes)[-1:]]
-    stamps = [store.stamp(key) for key in written_last if key in sizes]
+    written_last = [*_keys(name, "result.json", "job.yaml"), *select_segments(log, stamps)[-1:]]
     return RunSummary(
         name=name,
         kind=job.get("kind", ""),
         state=state,
         step=None if step is None else int(step),
         loss=metrics.get("train.loss"),
-        num_bytes=sum(sizes.values()),
-        time=max((int(stamp[0]) / 1e9 for stamp in stamps if stamp is not None), default=0.0),
+        num_bytes=sum(int(stamp[-1]) for stamp in stamps.values()),
+        time=max((int(stamps[key][0]) / 1e9 for key in written_last if key in stamps), default=0.0),
         artifact=result.get("artifact"),
         metrics=metrics,
+        owner=decode_owner(documents.get(f"{RUNS_FOLDER}/{name}/{OWNER_FILE}", b"")),
     )
 
 

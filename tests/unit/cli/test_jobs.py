@@ -130,9 +130,9 @@ def test_wait_reports_remote_failure(cli, cluster):
 
 def test_list_shows_every_run(cli, cluster):
     lines = cli("jobs", "list").out.splitlines()
-    assert lines[0].split() == ["id", "state", "kind", "name", "started", "seconds", "loss", "left", "doing"]
-    assert "関数" in lines[1] and lines[1].split()[-4:] == ["65", "-", "-", "-"]
-    assert lines[2].split() == ["other", "succeeded", "-", "-", "-", "0", "-", "-", "-"]
+    assert lines[0].split() == ["id", "state", "kind", "name", "started", "seconds", "loss", "left", "owner", "doing"]
+    assert "関数" in lines[1] and lines[1].split()[-5:] == ["65", "-", "-", "-", "-"]
+    assert lines[2].split() == ["other", "succeeded", "-", "-", "-", "0", "-", "-", "-", "-"]
     assert [row["id"] for row in json.loads(cli("jobs", "list", "--json").out)["jobs"]] == ["run-1", "other"]
 
 
@@ -143,8 +143,8 @@ def test_list_shows_progress_and_wait_reason(cli, cluster):
         "other": JobRecord("other", 0.0, progress=step, loss=2.0),
     }
     lines = cli("jobs", "list").out.splitlines()
-    assert lines[1].endswith("65       2.3401  1 min 05 s  step 12/100")
-    assert lines[2].endswith("2.0     -           step 12/100")
+    assert lines[1].endswith("65       2.3401  1 min 05 s  -      step 12/100")
+    assert lines[2].endswith("2.0     -           -      step 12/100")
     rows = json.loads(cli("jobs", "list", "--json").out)["jobs"]
     expected = {
         "state": "running",

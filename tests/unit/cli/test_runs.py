@@ -43,7 +43,16 @@ def confirm(monkeypatch):
 
 
 def test_runs_are_listed_and_shown(cli, registry):
-    assert cli("runs", "list").out.splitlines()[0].split() == ["name", "kind", "state", "step", "loss", "size", "when"]
+    assert cli("runs", "list").out.splitlines()[0].split() == [
+        "name",
+        "kind",
+        "state",
+        "step",
+        "loss",
+        "size",
+        "when",
+        "owner",
+    ]
     rows = json.loads(cli("runs", "list", "--json").out)["runs"]
     assert [(row["name"], row["state"], row["step"], row["loss"]) for row in rows] == [
         ("first", "succeeded", 6, 0.25),
