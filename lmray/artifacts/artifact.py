@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -90,7 +90,8 @@ class Artifact:
     """Seconds since the epoch."""
     origin: Mapping[str, Any] = field(default_factory=dict)
     """Where the artifact came from. For an imported one, its `source`: a folder or a Hub repository. For a trained one,
-    the commits of its Hub `datasets` and the `mappings` of its data. Not part of the version's id."""
+    the commits of its Hub `datasets` and the `mappings` of its data, and the `score_digests` of its metrics. Not part
+    of the version's id."""
     owner: str | None = None
     """The actor who first registered it, as in the audit log; None if that was not recorded. Not part of the id."""
 
@@ -269,8 +270,9 @@ class Artifacts:
             raise self._corrupt_error(artifact, path)
         return content
 
-    def promote(self, ref: ArtifactRef | str, stage: str) -> Artifact:
-        """Points `stage` at the version `ref` names and logs it. Raises ArtifactError for an unknown stage."""
+    def promote(self, ref: ArtifactRef | str, stage: str, *, check: Callable[[], None] | None = None) -> Artifact:
+        """Points `stage` at the version `ref` names and logs it. Raises ArtifactError for an unknown stage. `check` may
+        raise to prevent the promotion; if any stage moves after it has run, it runs again."""
         check_stage(stage)
         artifact = self.find(ref)
         details = dict(self._audit_details or {})
@@ -280,7 +282,13 @@ class Artifacts:
                 logger.warning("the %s", describe_newest(artifact))
 
         stages = StageLog(self.store, artifact.name, self.actor, details)
-        stages.change("promote", stage, lambda log: artifact.id)
+
+        def choose(log: list[dict[str, Any]]) -> str:
+            if check is not None:
+                check()
+            return artifact.id
+
+        stages.change("promote", stage, choose)
         if self.store.stamp(record_key(artifact.name, artifact.id)) is None:
             stages.withdraw(stage, artifact.id)
             hint = "promote another version"
