@@ -74,7 +74,7 @@ def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSumma
         stamps_by_run[key.split("/")[1]][key] = stamp
     if wants_all:
         names = [name for name in names if not _is_foreign(stamps_by_run[name])]
-    return sorted((_summarize(store, name, sizes_by_run[name], documents) for name in names), key=lambda run: run.time)
+    return sorted((_summarize(store, name, stamps_by_run[name], documents) for name in names), key=lambda run: run.time)
 
 
 def _is_foreign(keys: Collection[str]) -> bool:
