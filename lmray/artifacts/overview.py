@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import islice
 
 from lmray.artifacts.artifact import Artifact
-from lmray.artifacts.evaluations import Evaluations
+from lmray.artifacts.evaluations import Evaluations, Scores
 from lmray.artifacts.leases import list_served_versions
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
@@ -47,24 +47,26 @@ class MainScore:
 
     metric: str
     value: float
+    digest: str | None = None
+    """That of its rows, if it was recorded. Only scores with the same digest compare."""
 
     def __str__(self) -> str:
         return f"{self.metric.removeprefix('eval.')}={self.value:.4g}"
 
 
-def choose_main_score(metrics: Mapping[str, float]) -> MainScore | None:
-    """The first of MAIN_METRICS that is finite in `metrics`."""
+def choose_main_score(scores: Scores) -> MainScore | None:
+    """The first of MAIN_METRICS that is finite in `scores`."""
     for pattern in MAIN_METRICS:
-        for name, value in metrics.items():
+        for name, value in scores.metrics.items():
             if fnmatchcase(name, pattern) and isinstance(value, int | float) and math.isfinite(value):
-                return MainScore(name, value)
+                return MainScore(name, value, scores.digests.get(name))
     return None
 
 
 def find_main_scores(store: Store, versions: Sequence[Artifact]) -> dict[str, MainScore | None]:
     """The main score of each of one artifact's `versions`, by its `ref`. A version that was registered without a score,
     such as an imported one, has the score of its latest evaluation."""
-    scores = {version.ref: choose_main_score(version.metrics) for version in versions}
+    scores = {version.ref: choose_main_score(Scores.from_version(version)) for version in versions}
     if all(scores.values()):
         return scores
 
@@ -72,7 +74,7 @@ def find_main_scores(store: Store, versions: Sequence[Artifact]) -> dict[str, Ma
     try:
         for evaluation in islice(Evaluations(store).newest_first(name), MAX_EVALUATIONS):
             if evaluation.version in scores and scores[evaluation.version] is None:
-                scores[evaluation.version] = choose_main_score(evaluation.metrics)
+                scores[evaluation.version] = choose_main_score(evaluation.scores)
             if all(scores.values()):
                 break
     except (ArtifactError, PermissionError) as error:

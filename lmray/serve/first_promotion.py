@@ -5,8 +5,9 @@ So it serves no later version until that is promoted, and the first rollback ret
 
 from __future__ import annotations
 
-from lmray.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.artifacts.artifact import ArtifactRef, Artifacts, describe_newest
 from lmray.artifacts.stages import STAGES
+from lmray.audit.owners import is_colleague
 from lmray.errors import ArtifactError
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.logs import get_logger
@@ -26,11 +27,13 @@ def initialize_stages(job: ServeJob, actor: str | None = None) -> None:
     for ref, newest in _find_first_versions(job).items():
         registry = Artifacts(open_store(job.storage), actor=actor, audit_details={"endpoint": job.name})
         try:
-            registry.promote(newest, str(ref.at))
+            version = registry.promote(newest, str(ref.at))
         except OSError as error:
             hint = f"with write access to the store: lmray artifacts promote {newest} {ref.at}"
             raise ArtifactError(f"artifact `{ref}`", f"is empty, and cannot be set: {error}", hint=hint) from None
         logger.info("%s: %s was empty, and is now %s", job.name, ref, newest)
+        if is_colleague(version.owner, actor):
+            logger.warning("%s: the %s", job.name, describe_newest(version))
 
 
 def assume_first_versions(job: SingleModelJob) -> SingleModelJob:

@@ -5,13 +5,17 @@ import { badge, empty, failure, h, heading, table } from "./dom.js";
 import { bytes, metric, ownerName, shortName, when } from "./format.js";
 import { runAddress } from "./runs.js";
 
+function scoreCell(score) {
+  if (!score) return "–";
+  const rows = score.digest && h("p", h("small.quiet", `rows ${score.digest.slice(0, 6)}`));
+  return [metric(score.value), " ", h("small.quiet", score.metric.replace("eval.", "")), rows];
+}
+
 function artifactSection({ name, label, versions, error }) {
   const rows = versions.map((version) => [
     [h("code", version.id), " ", version.stages.map((stage) => badge(stage, stage === "production" ? "good" : "busy"))],
     `${version.kind}${version.base ? ` of ${shortName(version.base)}` : ""}`,
-    version.score
-      ? [metric(version.score.value), " ", h("small.quiet", version.score.metric.replace("eval.", ""))]
-      : "–",
+    scoreCell(version.score),
     version.endpoints ? version.endpoints.join(", ") || "–" : "unknown",
     ownerName(version.owner),
     bytes(version.num_bytes),
@@ -29,7 +33,7 @@ export async function registryView({ signal }) {
   const { data } = await get("api/registry", signal);
   return [
     heading("Model registry",
-      "Every registered adapter and model, with its versions and stages. Scores of different data do not compare."),
+      "Every registered adapter and model, with its versions and stages. Only scores of the same rows compare."),
     data.length ? data.map(artifactSection) : empty("Nothing is registered yet", "A finished job registers its model."),
   ];
 }
