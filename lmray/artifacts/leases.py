@@ -10,10 +10,10 @@ import json
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
-from typing import Literal
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Literal
 
 from lmray.artifacts.stages import encode_document
 from lmray.logs import get_logger
@@ -40,6 +40,8 @@ class Lease:
     """The `NAME@STAGE` of models with their own replicas, whose promotions only a driver can apply."""
     renewed_at: float
     """Seconds since the epoch."""
+    follows: tuple[Mapping[str, Any], ...] = field(default=(), hash=False)
+    """What each base model of a gateway follows; see `lmray.serve.stage_followers`."""
 
     def has_lapsed(self, now: float) -> bool:
         return now - self.renewed_at >= TTL_S
@@ -62,10 +64,12 @@ class LeaseHolder:
     def versions(self) -> tuple[str, ...]:
         return self._wanted.versions
 
-    def hold(self, versions: Iterable[str], stages: Iterable[str] = ()) -> None:
+    def hold(
+        self, versions: Iterable[str], stages: Iterable[str] = (), follows: Iterable[Mapping[str, Any]] = ()
+    ) -> None:
         """Holds these in place of the former ones."""
         wanted = self._wanted
-        self._wanted = Lease(wanted.endpoint, wanted.holder, _sort(versions), _sort(stages), 0.0)
+        self._wanted = Lease(wanted.endpoint, wanted.holder, _sort(versions), _sort(stages), 0.0, tuple(follows))
         self.renew()
 
     def renew(self) -> None:
@@ -75,7 +79,7 @@ class LeaseHolder:
             if self._is_released or not self._is_due(wanted):
                 return
 
-            lease = Lease(wanted.endpoint, wanted.holder, wanted.versions, wanted.stages, round(self._clock(), 3))
+            lease = replace(wanted, renewed_at=round(self._clock(), 3))
             try:
                 if self._written is None:
                     _remove_lapsed(self.store, lease.endpoint, lease.renewed_at)
@@ -99,8 +103,8 @@ class LeaseHolder:
     def _is_due(self, wanted: Lease) -> bool:
         written = self._written
         if written is None:
-            return bool(wanted.versions)
-        if (written.versions, written.stages) != (wanted.versions, wanted.stages):
+            return bool(wanted.versions or wanted.follows)
+        if replace(written, renewed_at=wanted.renewed_at) != wanted:
             return True
         return abs(self._clock() - written.renewed_at) >= RENEW_S
 
@@ -153,7 +157,8 @@ def decode_lease(content: bytes) -> Lease | None:
         saved = json.loads(content)
         versions = tuple(saved["versions"])
         stages = tuple(saved["stages"])
-        return Lease(saved["endpoint"], saved["holder"], versions, stages, float(saved["renewed_at"]))
+        follows = tuple(saved.get("follows", ()))
+        return Lease(saved["endpoint"], saved["holder"], versions, stages, float(saved["renewed_at"]), follows)
     except (ValueError, TypeError, KeyError):
         return None
 

@@ -104,6 +104,17 @@ class StageLog:
         return [*log, *lost]
 
 
+def list_earlier_versions(log: StageEntries, stage: str) -> list[str]:
+    """The ids of the versions that `stage` held before its current one, latest first. The list ends where the stage was
+    last empty: what was withdrawn must not come back."""
+    earlier = []
+    for change in reversed(_changes(log, stage)):
+        if change["version"] is None or change["previous"] is None:
+            break
+        earlier.append(change["previous"])
+    return list(dict.fromkeys(earlier))
+
+
 def make_corrupt_error(store: Store, key: str, problem: str) -> ArtifactError:
     hint = "restore it from a backup of the store, or remove it and lose its content"
     return ArtifactError(f"{store.location}/{key}", f"is corrupt: {problem}", hint=hint)

@@ -98,7 +98,7 @@ def _print_status(endpoint: EndpointStatus, *, as_json: bool) -> None:
         rows = [_format_row(name, deployment) for name, deployment in deployments.items()]
         sections.append(format_table(("model", "version", "status", "replicas", "min", "max", "phase", "engine"), rows))
     if endpoint.adapters:
-        rows = [(name, adapter.version) for name, adapter in endpoint.adapters.items()]
+        rows = [(name, adapter.version or "-") for name, adapter in endpoint.adapters.items()]
         sections.append(format_table(("adapter", "version"), rows))
 
     for name, part in (*deployments.items(), *endpoint.adapters.items()):

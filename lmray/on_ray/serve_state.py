@@ -11,12 +11,13 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from lmray.config.endpoint import ROUTE_SEGMENTS
 from lmray.errors import CapacityError, ConfigError
-from lmray.on_ray.cluster_state import TERMINAL_STATUSES, Fetch, fetch_record
+from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, TERMINAL_STATUSES, Fetch, fetch_record
 
 if TYPE_CHECKING:
     from lmray.job import ServeJob
@@ -35,6 +36,8 @@ STAGES_KEY = "lmray.stages"
 """Likewise: the `NAME@STAGE` that any of the models was taken from."""
 ENGINES_KEY = "lmray.engines"
 """Likewise: the engine that each model runs on."""
+UNAVAILABLE_KEY = "lmray.unavailable"
+"""Likewise: each model that a resumed endpoint started without -> the cause."""
 GATEWAY_FILE = "lmray-gateway-{}.json"
 """A gateway's adapters, by its replica's id, in Ray's log folder on its node."""
 ENGINE_LOG_FILE = "lmray-engine-{}.log"
@@ -82,7 +85,7 @@ class AdapterStatus:
     """An adapter that shares its base model's replicas."""
 
     version: str
-    """The first 12 digits of the served version."""
+    """The first 12 digits of the served version; empty if none is served."""
     message: str = ""
     """Why the version of its stage, or its canary, is not served."""
 
@@ -125,8 +128,32 @@ def list_endpoints(
         for name, endpoint in found.items():
             if endpoint.driver is not None:
                 endpoint = _add_driver_report(endpoint, jobs_by_id[endpoint.driver], fetch)
-            found[name] = replace(endpoint, adapters=_fetch_adapters(applications.get(name, {}), fetch))
+            adapters = _fetch_adapters(applications.get(name, {}), fetch)
+            if endpoint.status == "running" and not all(adapter.version for adapter in adapters.values()):
+                endpoint = replace(endpoint, status="unhealthy")
+            found[name] = replace(endpoint, adapters=adapters)
     return [found[name] for name in sorted(found)]
+
+
+def find_failure(name: str, jobs: Iterable[Mapping[str, Any]], fetch: Fetch) -> tuple[str, str] | None:
+    """The id of the endpoint's last submission and the cause of its failure; None unless it has failed."""
+    submissions = [job for job in jobs if job["submission_id"]]
+    for job in sorted(submissions, key=lambda job: job["start_time"] or 0, reverse=True):
+        read_record = partial(fetch_record, job["submission_id"], job.get("driver_node_id"), fetch)
+        metadata = job["metadata"] or {}
+        identity = metadata.get("lmray.kind"), metadata.get("lmray.name")
+        is_plain = "lmray.kind" not in metadata and LMRAY_ENTRYPOINT.search(job.get("entrypoint") or "")
+        if is_plain and (record := read_record()) is not None:  # `ray job submit` sends no metadata
+            identity = record.kind, record.name
+        if identity != ("serve", name):
+            continue
+        if job["status"] != "FAILED":
+            return None
+
+        record = read_record()
+        error = None if record is None else (record.outcome or {}).get("error")
+        return job["submission_id"], error or _COLORS.sub("", job.get("message") or "Ray gives no cause")
+    return None
 
 
 def _describe_endpoint(name: str, details: Details, driver: str | None, host: str) -> EndpointStatus:
@@ -146,6 +173,10 @@ def _describe_endpoint(name: str, details: Details, driver: str | None, host: st
         stage = config.get(STAGES_KEY, {}).get(model)
         if is_declared and stage is not None:
             models[model] = _add_message(models[model], f"follows no promotion of {stage}: a Serve config deploys it")
+
+    for model, cause in config.get(UNAVAILABLE_KEY, {}).items():
+        message = f"is not served; it is tried again after `lmray endpoints update`:\n{cause}"
+        models[model] = DeploymentStatus("unhealthy", message=message)
 
     statuses += [one.status for one in models.values() if one.status == "unhealthy"]
     status = next((status for status in statuses if status != "running"), "running")

@@ -181,4 +181,8 @@ class Alive(ResponseModel):
 class Ready(ResponseModel):
     status: Literal["ready"]
     models: list[str] = []
-    """Present if the endpoint requires no API key."""
+    """The models that would answer. Present if the endpoint requires no API key."""
+    degraded: bool = False
+    """Present if a model of the endpoint would not answer."""
+    unavailable: list[str] = []
+    """Those models. Present if there are any, and the endpoint requires no API key."""

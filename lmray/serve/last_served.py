@@ -1,60 +1,99 @@
-"""The versions of its stages that an endpoint last served: `endpoints/ENDPOINT/last-served.json`.
+"""The versions of its stages that an endpoint last served.
 
-Unlike a lease, this outlasts a shutdown and any downtime, so that a resumed endpoint starts with versions that ran.
+Unlike a lease, these records outlast a shutdown and any downtime, so that a new gateway and a resumed endpoint start
+with versions that ran. The driver records base and merged models, and the gateways record the other adapters.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 
-from lmray.artifacts.artifact import ArtifactRef, Artifacts
-from lmray.artifacts.stages import encode_document
+from pydantic import TypeAdapter, ValidationError
+
+from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.artifacts.stages import STAGES, encode_document, list_earlier_versions
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
 from lmray.storage.store import Store
 
 _KEY = "endpoints/{}/last-served.json"
+_ADAPTERS_KEY = "endpoints/{}/last-served-adapters.json"
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
 class LastServed:
-    """A base model or a merged one. The field names are keys in the store."""
+    """A base model or an adapter. The field names are keys in the store."""
 
     model: str
-    """Its name in requests."""
+    """Its name in requests; `BASE:NAME` for an adapter that is not merged."""
     follows: str
     """`NAME@STAGE`, or `NAME` for the newest version."""
     version: str
     """`NAME@VERSION`."""
 
 
-def write_last_served(store: Store, endpoint: str, models: Sequence[LastServed]) -> None:
-    """A failure is only logged: an endpoint can serve from a read-only store."""
+def write_last_served(store: Store, endpoint: str, models: Sequence[LastServed], *, kept: Collection[str] = ()) -> None:
+    """Records the base and merged models. `kept` names models that are down, whose entries stay. A failure is only
+    logged: an endpoint can serve from a read-only store."""
+    key = _KEY.format(endpoint)
     try:
-        store.put(_KEY.format(endpoint), encode_document([asdict(model) for model in models]))
-    except OSError as error:
+        if kept:
+            models = [*models, *(model for model in _read(store, key) or () if model.model in kept)]
+        _write(store, key, models)
+    except (ArtifactError, OSError) as error:
         logger.warning("%s: its versions cannot be recorded for a resume: %s", endpoint, error)
 
 
 def read_last_served(store: Store, endpoint: str) -> list[LastServed]:
-    """Without the versions that have been removed since. Empty if there is no valid record."""
-    try:
-        models = [LastServed(**entry) for entry in json.loads(store.get(_KEY.format(endpoint)) or b"[]")]
-    except (ValueError, TypeError):
-        logger.warning("%s: the record of its last versions is corrupt, so it starts with its stages", endpoint)
+    """The base and merged models, without the versions that have been removed since. Empty if there is no record.
+    Raises ArtifactError for a corrupt one."""
+    existing = []
+    for model in _read(store, _KEY.format(endpoint)) or ():
+        name, _, version = model.version.partition("@")
+        folder = f"artifacts/{name}/versions"
+        if any(key.startswith(f"{folder}/{version}") for key in store.list(folder)):
+            existing.append(model)
+        else:
+            logger.warning("%s: %s is gone, which `%s` last served", endpoint, model.version, model.model)
+    return existing
+
+
+def write_last_adapters(store: Store, endpoint: str, adapters: Sequence[LastServed]) -> None:
+    """Records the adapters that are not merged. Raises OSError."""
+    _write(store, _ADAPTERS_KEY.format(endpoint), adapters)
+
+
+def read_last_adapters(store: Store, endpoint: str) -> list[LastServed] | None:
+    """The adapters that are not merged. None if there is no record, as from an earlier release. Raises ArtifactError
+    for a corrupt one."""
+    return _read(store, _ADAPTERS_KEY.format(endpoint))
+
+
+def list_predecessors(registry: Artifacts, followed: ArtifactRef) -> list[Artifact]:
+    """The versions that `followed` named before its current one, latest first."""
+    versions = registry.versions(followed.name)
+    if followed.at is None:
+        return list(reversed(versions[:-1]))
+    if followed.at not in STAGES:
         return []
 
-    existing = []
-    for model in models:
-        try:
-            Artifacts(store).find(ArtifactRef.parse(model.version))
-        except ArtifactError:
-            logger.warning(
-                "%s: %s is gone, so `%s` starts with %s", endpoint, model.version, model.model, model.follows
-            )
-        else:
-            existing.append(model)
-    return existing
+    by_id = {version.id: version for version in versions}
+    earlier = list_earlier_versions(registry.stage_history(followed.name), followed.at)
+    return [by_id[id] for id in earlier if id in by_id]
+
+
+def _write(store: Store, key: str, models: Sequence[LastServed]) -> None:
+    store.put(key, encode_document([asdict(model) for model in models]))
+
+
+def _read(store: Store, key: str) -> list[LastServed] | None:
+    document = store.get(key)
+    if document is None:
+        return None
+    try:
+        return TypeAdapter(list[LastServed]).validate_json(document)
+    except ValidationError:
+        hint = "restore it from a backup, or remove it to start with the versions of the stages"
+        raise ArtifactError(f"{store.location}/{key}", "is corrupt: not a list of served versions", hint=hint) from None

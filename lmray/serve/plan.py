@@ -127,6 +127,10 @@ class ServePlan:
     """What `engine: best_available` became; `resolve_job` puts it into the job."""
     nodes: ReplicaNodes = field(default=UNKNOWN_NODES, repr=False)
     """A promoted version is planned for the same nodes."""
+    is_resumed: bool = field(default=False, repr=False, compare=False)
+    """Whether the endpoint has served before, so that it starts with whatever still works."""
+    unavailable: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    """The models that the resumed endpoint started without: each one's name in requests, and the cause."""
     unmerged: UnmergedModel | None = field(default=None, repr=False)
     """While its version is in `adapters`, `source` and `model_name` are those of that adapter's base model."""
 
@@ -153,7 +157,7 @@ class ServePlan:
         reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
         reset |= {"separate_reasoning": False, "allowed_image_hosts": (), "fine_tuning": None, "gpu_defaults": None}
         reset |= {"generation_config": "auto", "model_sampling": None, "engine_choice": None, "nodes": UNKNOWN_NODES}
-        return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
+        return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1, unavailable=())
 
     @property
     def merged_requirements(self) -> AdapterRequirements:

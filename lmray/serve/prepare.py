@@ -29,6 +29,7 @@ from lmray.protocol.sampling_defaults import read_sampling_defaults
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.engine_choice import Availability, EngineChoice, choose_engine, find_availability, get_preferred_engine
+from lmray.serve.fallbacks import FallbackPlanner, Pinned, has_all_merged, keep_planned_models, mark_resumed
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
 from lmray.serve.first_promotion import assume_first_versions
 from lmray.serve.gpu_defaults import (
@@ -41,7 +42,6 @@ from lmray.serve.gpu_defaults import (
 )
 from lmray.serve.gpu_memory import fit_to_gpu
 from lmray.serve.keys import ApiKey
-from lmray.serve.last_served import LastServed, read_last_served
 from lmray.serve.later_adapters import list_template_targets, sample_later_adapters
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan
@@ -65,20 +65,21 @@ def prepare_models(
     `is_running`: the endpoint already holds its port. `previous`: its job and plans, at an update. Unchanged entries of
     `models`, and an unchanged model of a stage, are not resolved again, so that their sources can neither change them
     nor block the update of another. An embedder or a reranker whose source names no stage keeps its version until its
-    `model.source` or `revision` changes. `is_resumed`: base and merged models get the versions that the endpoint last
-    served, since those of their stages may have failed to start. `nodes`: those that the cluster has or may add, for
+    `model.source` or `revision` changes. `is_resumed`: models get the versions that the endpoint last served, and one
+    that cannot be served gets no plan; see `lmray.serve.fallbacks`. `nodes`: those that the cluster has or may add, for
     the engines' defaults; None if the endpoint runs on this machine. `installed`: the engines on the nodes of each
     model; by default, what this machine has.
     Raises ArtifactError, ConfigError, CapacityError.
     """
     settings = _prepare_gateway(job, *check_access(job, is_running=is_running))
     plans = {}
-    last_served = read_last_served(open_store(job.storage), job.name) if is_resumed else []
+    errors: dict[str, Exception] = {}
     running_jobs, running_plans = (previous[0].split(), previous[1]) if previous else ({}, {})
     for name, one in job.split().items():
         before = running_plans.get(name)
         has_stage = parse_stage(one) is not None
-        if before is not None and (name or has_stage) and _is_same_model(one, running_jobs[name]):
+        may_keep = (name or has_stage) and before is not None and has_all_merged(before)
+        if before is not None and may_keep and _is_same_model(one, running_jobs[name]):
             plans[name] = _with_settings(before, settings | {"min_replicas": one.autoscaling.min_replicas})
             plans[name].resolve_sampling_defaults()  # the update may have turned them on
             continue
@@ -87,12 +88,20 @@ def prepare_models(
         if before is not None and before.pooling and not has_stage and _has_same_source(one, running_jobs[name]):
             pinned = {"source": before.source, "revision": before.revision}
         own_nodes = _describe_nodes(one, nodes, (installed or {}).get(name))
-        with locate_model_errors(job, name):
-            resumed = _prepare_last_served(one, name, settings, last_served, own_nodes)
-            plans[name] = resumed or _prepare_model(one, name, settings, pinned, own_nodes)
+        planner = _make_planner(one, name, settings, own_nodes)
+        try:
+            with locate_model_errors(job, name):
+                plans[name] = planner.plan_resumed() if is_resumed else planner.plan_submitted(pinned)
+        except Exception as error:  # a damaged model can raise anything
+            if not is_resumed:
+                raise
+            errors[name] = error
+
+    if is_resumed:
+        plans = mark_resumed(job, plans, errors)
     if not is_running:
         check_evaluations(job)
-    return _add_fine_tuning(job, plans)
+    return _add_fine_tuning(keep_planned_models(job, plans), plans)
 
 
 def _describe_nodes(
@@ -127,7 +136,10 @@ def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, s
             merged = _plan_merged_source(source, plan.merged[name].stage, plan)
             plan = replace(plan, merged=plan.merged | {name: merged})
         plans[key] = plan
-    return _add_fine_tuning(job, plans)
+
+    merged_names = {merged_name for plan in plans.values() for merged_name in plan.merged}
+    unavailable = tuple((model, cause) for model, cause in first.unavailable if model not in merged_names)
+    return _add_fine_tuning(job, {key: replace(plan, unavailable=unavailable) for key, plan in plans.items()})
 
 
 def _keep_length(
@@ -235,6 +247,7 @@ def _prepare_gateway(job: ServeJob, keys: tuple[ApiKey, ...], admin_keys: tuple[
         "generation_config": job.http.generation_config,
         "monitor": job.monitor,
         "allowed_image_hosts": job.http.allowed_image_hosts,
+        "unavailable": (),
     }
 
 
@@ -276,35 +289,11 @@ def _with_settings(plan: ServePlan, settings: Mapping[str, Any]) -> ServePlan:
     return replace(plan, **settings, merged={name: replace(one, **settings) for name, one in plan.merged.items()})
 
 
-def _prepare_last_served(
-    job: SingleModelJob, name: str, settings: Mapping[str, Any], last_served: Sequence[LastServed], nodes: ReplicaNodes
-) -> ServePlan | None:
-    """`_prepare_model` with these versions in place of the stages'. None if none applies, or they no longer fit."""
-    versions = {(one.model, one.follows): ArtifactRef.parse(one.version) for one in last_served}
-    pinned = None
-    followed = parse_stage(job)
-    if followed is not None and (version := versions.get((name or followed.name, str(followed)))):
-        pinned = {"source": f"{ARTIFACT_PREFIX}{version}"}
+def _make_planner(job: SingleModelJob, name: str, settings: Mapping[str, Any], nodes: ReplicaNodes) -> FallbackPlanner:
+    def prepare(candidate: SingleModelJob, pinned: Pinned) -> ServePlan:
+        return _prepare_model(candidate, name, settings, pinned, nodes)
 
-    adapters = list(job.adapters)
-    for index, adapter in enumerate(job.adapters):
-        if not adapter.merged:
-            continue
-        if version := versions.get((adapter.artifact, str(ArtifactRef(adapter.artifact, adapter.stage)))):
-            adapters[index] = adapter.model_copy(update={"stage": version.at})
-    if pinned is None and adapters == list(job.adapters):
-        return None
-
-    try:
-        plan = _prepare_model(job.model_copy(update={"adapters": tuple(adapters)}), name, settings, pinned, nodes)
-    except (ArtifactError, CapacityError, ConfigError) as error:
-        logger.warning("%s: starts with its stages, since its last versions cannot be served:\n%s", job.name, error)
-        return None
-
-    # The plan names the job's stages again, which the endpoint goes on to follow.
-    stages = {adapter.artifact: str(adapter.stage) for adapter in job.adapters if adapter.stage in STAGES}
-    merged = {artifact: replace(one, stage=stages.get(artifact, "")) for artifact, one in plan.merged.items()}
-    return replace(plan, served=job.adapters, merged=merged)
+    return FallbackPlanner(job, name, parse_stage(job), prepare)
 
 
 def _prepare_model(

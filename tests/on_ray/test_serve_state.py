@@ -9,7 +9,17 @@ import pytest
 
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import ServeJob
-from lmray.on_ray.serve_state import MODELS_KEY, DeploymentStatus, check_address, format_url, list_endpoints
+from lmray.launcher.records import encode_record
+from lmray.launcher.state import JobRecord
+from lmray.on_ray.serve_state import (
+    MODELS_KEY,
+    UNAVAILABLE_KEY,
+    DeploymentStatus,
+    check_address,
+    find_failure,
+    format_url,
+    list_endpoints,
+)
 
 JOB = ServeJob.model_validate({"name": "new", "model": {"source": "tiny"}, "engine": "native"})
 
@@ -102,3 +112,21 @@ def test_free_routes_are_accepted():
 def test_invalid_route_prefix_is_refused(prefix):
     with pytest.raises(ConfigError, match=r"(?s)http\.route_prefix.*hint"):
         JOB.changed({"http.route_prefix": prefix})
+
+
+def test_model_that_a_resume_left_out_is_listed_with_its_cause():
+    gateway = deployment("RUNNING", user_config={MODELS_KEY: {}, UNAVAILABLE_KEY: {"a": "its folder is gone"}})
+    [old] = list_endpoints(details(old=application("/", gateway=gateway)), [], host="head")
+    assert old.status == old.models["a"].status == "unhealthy" and "its folder is gone" in old.models["a"].message
+
+
+@pytest.mark.parametrize("fields", [{}, {"metadata": None, "entrypoint": "lmray run serve.yaml"}])
+def test_failure_is_that_of_the_endpoints_last_job(fields):
+    def fetch(path: str) -> str:
+        return encode_record(JobRecord("e-1", 0, kind="serve", name="e", outcome={"error": "typo"})).decode()
+
+    jobs = [submission("e-1", "e", "FAILED") | {"driver_node_id": "n", **fields}]
+    jobs.append(submission("training", "e", "SUCCEEDED", "train"))
+    assert find_failure("e", jobs, fetch) == ("e-1", "typo")
+    assert find_failure("other", jobs, fetch) is None
+    assert find_failure("e", [*jobs, submission("e-22", "e", "STOPPED")], fetch) is None

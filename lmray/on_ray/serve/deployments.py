@@ -20,7 +20,7 @@ from lmray.on_ray.serve.capacity import has_spare_capacity, to_gateway_needs, to
 from lmray.on_ray.serve.gateways import Gateway, GatewayModel
 from lmray.on_ray.serve.replicas import EngineReplica
 from lmray.on_ray.serve.routing import AdapterRouter
-from lmray.on_ray.serve_state import ENGINE, ENGINES_KEY, GATEWAY, MODELS_KEY, STAGES_KEY, VERSIONS_KEY
+from lmray.on_ray.serve_state import ENGINE, ENGINES_KEY, GATEWAY, MODELS_KEY, STAGES_KEY, UNAVAILABLE_KEY, VERSIONS_KEY
 from lmray.scheduling.autoscaling import (
     START_TIMEOUT_S,
     TokenPolicy,
@@ -111,6 +111,15 @@ def _bind_gateways(
     versions = {group.name: group.plan.version for group in groups}
     stages = {group.name: get_stage_ref(group.plan) for group in groups}
     engine_names = {group.name: get_engine_name(group.job, group.plan) for group in groups}
+    user_config: dict[str, Any] = {
+        MODELS_KEY: dict(places),
+        VERSIONS_KEY: versions,
+        STAGES_KEY: stages,
+        ENGINES_KEY: engine_names,
+    }
+    if unavailable := groups[0].base.unavailable:
+        user_config[UNAVAILABLE_KEY] = dict(unavailable)
+
     head = find_head()
     max_gateways = _count_max_gateways(job, head)
     gateway = ray_serve.deployment(
@@ -120,7 +129,7 @@ def _bind_gateways(
         max_ongoing_requests=slots * (2 + QUEUED_PER_SLOT) + SPARE_SLOTS,
         ray_actor_options=_with_runtime_env(_place_gateways(job, head), runtime_env),
         max_surge_percent=compute_surge_percent(to_gateway_needs(job)),
-        user_config={MODELS_KEY: dict(places), VERSIONS_KEY: versions, STAGES_KEY: stages, ENGINES_KEY: engine_names},
+        user_config=user_config,
         **_scale_gateways(job, max_gateways),
         **_lifecycle_options(job),
     )

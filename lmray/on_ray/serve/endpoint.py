@@ -51,6 +51,7 @@ from lmray.on_ray.serve.preflight import (
 )
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
+from lmray.serve.fallbacks import keep_planned_models
 from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.fleet.restarts import ModelRestarter
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
@@ -298,13 +299,18 @@ def _start(
     service = None
     try:
         with join_ray_serve(job):
-            serving = EndpointState(job, await_plans(job, plans, ended), *sizes)
-            log_engines(job, serving.plans)
+            prepared = await_plans(job, plans, ended)
+            serving = EndpointState(keep_planned_models(job, prepared), prepared, *sizes)
+            log_engines(serving.job, prepared)
+            first = next(iter(prepared.values()))
+            for name, cause in first.unavailable:
+                logger.error("%s: starts without `%s`: %s", job.name, name, cause)
+
             service = Service(serving, record, claim, ended=ended, phases=phases)
             if was_serving:  # its applications may have other names, and must answer until the new ones do
                 service._rollout.adopt()
             else:
-                service._rollout.start()
+                service._rollout.start(needs_all=not first.is_resumed)
         _await_ready(service.url)
     except BaseException:
         if service is not None:

@@ -156,5 +156,10 @@ def _import_model_code() -> None:
 def _prepare(job: ServeJob, is_resumed: bool, nodes: Nodes, installed: Installed) -> Plans:
     # By now, Ray Serve may hold the port.
     plans = prepare_models(job, is_running=True, is_resumed=is_resumed, nodes=nodes, installed=installed)
-    check_evaluations(job)
+    try:
+        check_evaluations(job)
+    except LmrayError as error:
+        if not is_resumed:
+            raise
+        logger.warning("%s: a scheduled evaluation cannot run: %s", job.name, error)
     return plans

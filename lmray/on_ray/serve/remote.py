@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -46,7 +47,7 @@ def list_endpoints(address: str | None = None) -> list[EndpointStatus]:
 
 
 def find_endpoint(name: str, address: str | None = None) -> EndpointStatus:
-    """Raises ConfigError, listing the cluster's endpoints, if it has none of that name."""
+    """Raises ConfigError if none of that name runs: with the cause if it has failed, else listing the others."""
     return _find_endpoint(connect(address), name)
 
 
@@ -133,6 +134,12 @@ def _find_endpoint(client: JobSubmissionClient, name: str) -> EndpointStatus:
     endpoints = {endpoint.name: endpoint for endpoint in _list_endpoints(client)}
     if name not in endpoints:
         found = f"is not running on {client.get_address()}"
+        if failure := serve_state.find_failure(name, _query(client, JOBS_PATH), partial(query_dashboard, client)):
+            id, cause = failure
+            found += f", because its job `{id}` failed:\n{indent(cause, '    ')}"
+            logs = shlex.join(["lmray", "jobs", "logs", id, "--address", client.get_address()])
+            raise ConfigError(f"endpoint `{name}`", found, hint=f"`{logs}` shows its log")
+
         allowed = ", ".join(endpoints) or "none is running"
         hint = did_you_mean(name, endpoints) or "`lmray submit CONFIG` starts an endpoint"
         raise ConfigError(f"endpoint `{name}`", found, allowed=allowed, hint=hint)

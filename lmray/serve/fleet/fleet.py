@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any, Protocol, runtime_checkable
 
 from lmray.engines.base import Request, TokenEvent
@@ -71,20 +72,25 @@ class Fleet:
         self.observe: Observer = observe or (lambda request, is_merged: nullcontext(lambda event: None))
         self._min_replicas = min_replicas
         self._clock = clock
-        self._stats_cache = SingleFlightCache(self._fetch_stats, clock=clock)
+        self._stats_caches = {
+            name: SingleFlightCache(partial(self._fetch_stats, name), clock=clock) for name in self._replicas_by_model
+        }
 
     async def ready(self) -> None:
-        """Raises RemoteError while no replica runs, unless a request would start one: the model scales to zero, and its
-        last start did not fail."""
-        stats_by_model = await self._stats_cache.get()
-        for name, stats in stats_by_model.items():
-            if stats:
-                continue
-            replicas = self._replicas_by_model[name]
-            if isinstance(replicas, StartingReplicas):
-                await replicas.check_start()
-            if self._min_replicas > 0:
-                raise RemoteError(name or "endpoint", "no replica is running", hint="wait for one to start")
+        """`check_ready` for the base model and all merged models."""
+        for name in self._replicas_by_model:
+            await self.check_ready(name)
+
+    async def check_ready(self, merged: str | None) -> None:
+        """Raises RemoteError while no replica of a merged model, or of the base model (None), runs, unless a request
+        would start one: the model scales to zero, and its last start did not fail."""
+        if await self._stats_caches[merged].get():
+            return
+        replicas = self._replicas_by_model[merged]
+        if isinstance(replicas, StartingReplicas):
+            await replicas.check_start()
+        if self._min_replicas > 0:
+            raise RemoteError(merged or "endpoint", "no replica is running", hint="wait for one to start")
 
     def get_start_allowance_s(self, within_s: float) -> float:
         """The time to add to the timeout of a request that began `within_s` ago, because a model had to start."""
@@ -98,13 +104,13 @@ class Fleet:
 
     async def stats(self) -> list[dict[str, Any]]:
         """Each replica's engine stats from the last poll, with its time as `seen_s`. Raises LmrayError."""
-        stats_by_model = await self._stats_cache.get()
+        stats_by_model = await self._read_stats()
         return [replica for stats in stats_by_model.values() for replica in stats]
 
     async def get_merged_versions(self) -> dict[str, list[str]]:
         """For each merged model, the `NAME@VERSION`s that its replicas serve; none without replicas. Raises
         LmrayError."""
-        stats_by_model = await self._stats_cache.get()
+        stats_by_model = await self._read_stats()
         versions = {}
         for name in self._merged:
             versions[name] = sorted({replica["version"] for replica in stats_by_model[name]})
@@ -139,16 +145,15 @@ class Fleet:
         """The base model's are under None."""
         return {None: self.replicas, **self._merged}
 
-    async def _fetch_stats(self) -> dict[str | None, list[dict[str, Any]]]:
-        """Asks all replicas for their stats. Returns them by merged model, with the base model's under None."""
-        replicas_by_model = self._replicas_by_model
-        replies = await asyncio.gather(*(replicas.call_all("stats") for replicas in replicas_by_model.values()))
-        seen_s = self._clock()
+    async def _read_stats(self) -> dict[str | None, list[dict[str, Any]]]:
+        """The stats of all replicas by merged model, with the base model's under None."""
+        stats = await asyncio.gather(*(cache.get() for cache in self._stats_caches.values()))
+        return dict(zip(self._stats_caches, stats, strict=True))
 
-        stats_by_model: dict[str | None, list[dict[str, Any]]] = {}
-        for name, stats in zip(replicas_by_model, replies, strict=True):
-            stats_by_model[name] = [{**replica, "seen_s": seen_s} for replica in stats]
-        return stats_by_model
+    async def _fetch_stats(self, merged: str | None) -> list[dict[str, Any]]:
+        stats = await self._replicas_by_model[merged].call_all("stats")
+        seen_s = self._clock()
+        return [{**replica, "seen_s": seen_s} for replica in stats]
 
 
 def _send(replicas: Replicas, attempt: Request) -> AsyncGenerator[TokenEvent, None]:

@@ -134,15 +134,25 @@ class RollingUpdater:
         self._failing: set[str | None] = set()
         """Groups whose last deployment failed."""
 
-    def start(self) -> None:
-        """Starts all groups at once, and blocks until they are ready. Raises RemoteError if they do not start."""
+    def start(self, *, needs_all: bool = True) -> None:
+        """Starts all groups at once, and blocks until they are ready. Raises RemoteError if they do not start. Without
+        `needs_all`, one model is enough; the others stay deployed, for `restart_if_given_up`."""
         with self.lock:
-            groups = [*self.serving.list_groups(), None]
+            groups = self.serving.list_groups()
             self._remove(self._deployments.list_obsolete(self.serving))
-            for group in groups:
+            for group in (*groups, None):
                 self._deployments.put(self.serving, group)
+
+            num_failed = 0
             for group in groups:
-                self._deployments.await_running(self.serving, group)
+                try:
+                    self._deployments.await_running(self.serving, group)
+                except RemoteError as error:
+                    num_failed += 1
+                    if needs_all or num_failed == len(groups) or self.ended():
+                        raise
+                    logger.error("%s", error)
+            self._deployments.await_running(self.serving, None)
             self._deployments.save(self.serving)
 
     def adopt(self) -> None:

@@ -1,17 +1,23 @@
-"""Makes known what a gateway serves: to the store, so that nobody removes it, and to `lmray endpoints status`."""
+"""Makes known what a gateway serves: to the store, so that nobody removes it and the next gateway serves the same, and
+to `lmray endpoints status`."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from lmray.artifacts.artifact import ArtifactRef
 from lmray.artifacts.leases import LeaseHolder
+from lmray.errors import ArtifactError
 from lmray.logs import get_logger
-from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.last_served import LastServed, read_last_adapters, write_last_adapters
+from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
+from lmray.serve.models.rollbacks import Rollbacks
 from lmray.serve.plan import ServePlan, list_stages, list_versions
+from lmray.serve.stage_followers import describe_following
 from lmray.storage.store import open_store
 
 POLL_S = 2.0
@@ -34,7 +40,12 @@ class ServedVersions:
         self._catalogs = catalogs
         self._publish = publish
         self._published: dict[str, Any] | None = None
-        self._lease = LeaseHolder(open_store(plans[0].store, retry=None), plans[0].endpoint, "gateway")
+        self._store = open_store(plans[0].store, retry=None)
+        self._endpoint = plans[0].endpoint
+        self._lease = LeaseHolder(self._store, self._endpoint, "gateway")
+        self._recorded: list[LastServed] | None = None
+        self._has_warned = False
+        self._rollbacks: Mapping[str, str] = {}
         self._stopping = threading.Event()
 
     def start(self) -> None:
@@ -46,23 +57,80 @@ class ServedVersions:
         self._lease.release()
 
     def poll(self) -> None:
-        versions = [version for plan in self._plans for version in list_versions(plan)]
-        adapters: dict[str, Any] = {}
-        for catalog in self._catalogs:
-            errors = catalog.errors
-            for name in catalog.names:
-                entry = catalog.get_entry(name)
-                if entry is None or entry.current is None:
-                    continue
-                versions += [artifact.ref for artifact in (entry.current, entry.canary) if artifact is not None]
-                # Several base models may have an adapter's versions; requests go to the one with the current.
-                if name not in adapters or (adapters[name]["message"] and name not in errors):
-                    adapters[name] = {"version": entry.current.id[:12], "message": errors.get(name, "")}
+        self._hold_versions()
+        if any(not adapter.merged for plan in self._plans for adapter in plan.served):
+            self._record_adapters()
 
-        self._lease.hold(versions, [stage for plan in self._plans for stage in list_stages(plan)])
+        adapters = self._describe_adapters()
         if adapters != self._published:
             self._publish(adapters)
             self._published = adapters
+
+    def _hold_versions(self) -> None:
+        versions = []
+        follows = []
+        for plan, catalog in zip(self._plans, self._catalogs, strict=True):
+            entries = _list_entries(catalog).values()
+            current = [*list_versions(plan), *(entry.current.ref for entry in entries if entry.current)]
+            versions += [*current, *(entry.canary.ref for entry in entries if entry.canary)]
+            if plan.stage or plan.served:
+                follows.append(describe_following(plan, current))
+        self._lease.hold(versions, [stage for plan in self._plans for stage in list_stages(plan)], follows)
+
+    def _record_adapters(self) -> None:
+        """Writes the record if this gateway's versions have changed. The next poll repeats a failed write."""
+        adapters = []
+        for plan, catalog in zip(self._plans, self._catalogs, strict=True):
+            for name, entry in _list_entries(catalog).items():
+                served = catalog.match(name)
+                assert served is not None and entry.current is not None
+                followed = ArtifactRef(name, served.stage)
+                adapters.append(LastServed(f"{plan.model_name}:{name}", str(followed), entry.current.ref))
+        if adapters == self._recorded:
+            return
+
+        try:
+            write_last_adapters(self._store, self._endpoint, [*adapters, *self._read_adapters_that_are_down()])
+        except OSError as error:  # an endpoint can serve from a read-only store
+            if not self._has_warned:
+                logger.warning("%s: its adapters cannot be recorded for the next gateway: %s", self._endpoint, error)
+            self._has_warned = True
+            return
+        self._recorded = adapters
+        self._has_warned = False
+
+    def _read_adapters_that_are_down(self) -> list[LastServed]:
+        """The recorded adapters that this gateway cannot serve. They stay recorded, since the cause may pass."""
+        try:
+            recorded = read_last_adapters(self._store, self._endpoint) or []
+        except ArtifactError as error:
+            logger.warning("%s %s, so it is written anew", error.where, error.found)
+            return []
+
+        bases = dict(self._plans[0].unavailable)
+        names = set[str]()
+        for plan, catalog in zip(self._plans, self._catalogs, strict=True):
+            names.update(f"{plan.model_name}:{name}" for name in catalog.errors if catalog.get_entry(name) is None)
+        return [one for one in recorded if one.model in names or one.model.rpartition(":")[0] in bases]
+
+    def _describe_adapters(self) -> dict[str, Any]:
+        entries: dict[str, CatalogEntry] = {}
+        for catalog in self._catalogs:
+            for name, entry in _list_entries(catalog).items():
+                # Several base models may have an adapter's versions; requests go to the one with the current.
+                if name not in entries or (entries[name].error and not entry.error):
+                    entries[name] = entry
+
+        if any(entry.canary and entry.canary.ref not in self._rollbacks for entry in entries.values()):
+            with suppress(OSError):  # the known rollbacks stay, and the next poll reads again
+                self._rollbacks = Rollbacks(self._store, self._endpoint).reasons
+
+        adapters = {name: _describe_adapter(entry, self._rollbacks) for name, entry in entries.items()}
+        for catalog in self._catalogs:
+            for name, reason in catalog.missing.items():
+                if name not in entries or entries[name] is catalog.get_entry(name):
+                    adapters[name] = {"version": "", "message": f"is not served: {reason}"}
+        return adapters
 
     def _follow(self) -> None:
         refreshed_s = time.monotonic()
@@ -81,3 +149,17 @@ class ServedVersions:
             if any(not adapter.merged for adapter in plan.served):
                 with suppress(OSError):  # requests report that the store is down
                     catalog.refresh()
+
+
+def _list_entries(catalog: AdapterCatalog) -> dict[str, CatalogEntry]:
+    return {name: entry for name in catalog.names if (entry := catalog.get_entry(name)) is not None}
+
+
+def _describe_adapter(entry: CatalogEntry, rollbacks: Mapping[str, str]) -> dict[str, str]:
+    assert entry.current is not None
+    lines = [entry.error] if entry.error else []
+    canary = entry.canary
+    if canary is not None and entry.settings is not None and canary.ref in rollbacks:
+        lines.append(f"its canary {canary.ref} was rolled back: {rollbacks[canary.ref]}")
+        lines.append(f"  hint: `lmray artifacts withdraw {canary.name} {entry.settings.stage}` empties its stage")
+    return {"version": entry.current.id[:12], "message": "\n".join(lines)}

@@ -196,7 +196,8 @@ def record_last_served(serving: EndpointState) -> None:
         if (followed := _get_followed(group)) is not None:
             models.append(LastServed(group.followed_name, str(followed), _to_ref(group.followed_source)))
     if models:
-        write_last_served(open_store(groups[0].base.store, retry=None), serving.job.name, models)
+        plan = groups[0].base
+        write_last_served(open_store(plan.store, retry=None), serving.job.name, models, kept=dict(plan.unavailable))
 
 
 def _get_followed(group: ReplicaGroup) -> ArtifactRef | None:

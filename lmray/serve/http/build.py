@@ -25,6 +25,7 @@ from lmray.serve.http.routing import ModelRouter
 from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.models.kept_adapters import KeptAdapters
 from lmray.serve.models.questions import TrainedQuestions
 from lmray.serve.models.team_models import TeamModels
 from lmray.serve.models.tokenizers import AdapterTokenizers
@@ -66,7 +67,7 @@ def build_inference_app(models: Sequence[ModelReplicas], extension: Extension) -
         load = partial(_load_tokenizers, model.plan, fleet, store=store, fine_tuned=fine_tuned, monitoring=monitoring)
         routed.append(RoutedModel(fleet, _make_settings(model, fleet.catalog), load))
     _load_all(routed)
-    router = ModelRouter(routed, fine_tuned)
+    router = ModelRouter(routed, fine_tuned, unavailable=dict(plan.unavailable))
 
     rate_limiters = RateLimiters(plan.keys, store=store, endpoint=plan.endpoint)
     app = make_routed_app(router, rate_limiters, has_console=extension.has_console(plan))
@@ -90,7 +91,8 @@ def build_inference_app(models: Sequence[ModelReplicas], extension: Extension) -
 
 def _make_fleet(model: ModelReplicas, store: Store, canaries: Canaries) -> Fleet:
     plan = model.plan
-    catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)
+    kept = KeptAdapters(store, plan.endpoint, plan.model_name, is_resumed=plan.is_resumed)
+    catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name, kept=kept)
     catalog.refresh()
     return Fleet(model.replicas, catalog, canaries, merged=model.merged, min_replicas=plan.min_replicas)
 

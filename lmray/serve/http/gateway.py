@@ -112,16 +112,21 @@ class _StatusRoutes:
         self._created = int(time.time())
 
     async def ready(self) -> Response:
-        """200 if a request to any base model would be served, else 503 with the reason. One scaled to zero is ready."""
+        """200 if a request to any model would be served, else 503 with the reason. One scaled to zero is ready."""
         try:
-            await self._router.ready()
-            names = await self._router.list_models(None, with_fine_tuned=False)
+            readiness = await self._router.read_readiness()
         except LmrayError as error:
             return JSONResponse(to_http_error(error).body, 503)
 
-        if self._auth.has_keys:  # this route asks for no key, so it must not reveal the names
-            return JSONResponse({"status": "ready"})
-        return JSONResponse({"status": "ready", "models": list(names)})
+        body: dict[str, Any] = {"status": "ready"}
+        unavailable = [name for name, is_ready in readiness.items() if not is_ready]
+        if unavailable:
+            body["degraded"] = True
+        if not self._auth.has_keys:  # this route asks for no key, so it must not reveal the names
+            body["models"] = [name for name, is_ready in readiness.items() if is_ready]
+            if unavailable:
+                body["unavailable"] = unavailable
+        return JSONResponse(body)
 
     async def metrics_page(self, http: Request) -> Response:
         self._auth.require_metrics(http)

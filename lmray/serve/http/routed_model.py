@@ -92,6 +92,14 @@ class RoutedModel:
         await self.get_tokenizers()
         await self.backend.ready()
 
+    async def check_ready(self, merged: str | None) -> None:
+        """`ready` for only one merged model, or for the base model (None) with its other adapters."""
+        await self.get_tokenizers()
+        if isinstance(self.backend, Fleet):
+            await self.backend.check_ready(merged)
+        else:
+            await self.backend.ready()
+
     def get_start_allowance_s(self, within_s: float) -> float:
         """The time to add to the timeout of a request that began `within_s` ago, because the model had to start."""
         if isinstance(self.backend, Fleet):

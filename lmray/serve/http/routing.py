@@ -12,8 +12,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from lmray.errors import LmrayError, did_you_mean
+from lmray.errors import LmrayError, RemoteError, did_you_mean
 from lmray.protocol.failures import HttpError, error_body
+from lmray.serve.http.readiness import Readiness
 from lmray.serve.http.routed_model import RoutedModel
 from lmray.serve.keys import ApiKey, get_team
 from lmray.serve.models.team_models import PREFIX, TeamModel, TeamModels
@@ -73,17 +74,26 @@ class Route:
 class ModelRouter:
     """Resolves model names among the base models of an endpoint, which are in the job's order."""
 
-    def __init__(self, models: Sequence[RoutedModel], fine_tuned: TeamModels | None = None):
+    def __init__(
+        self, models: Sequence[RoutedModel], fine_tuned: TeamModels | None = None, *, unavailable: Collection[str] = ()
+    ):
+        """`unavailable`: the names of the models that the endpoint started without."""
         self.models = tuple(models)
         self._fine_tuned = fine_tuned
+        self._unavailable = unavailable
+        self._readiness = Readiness(models)
         self._by_name = {model.name: model for model in models}
 
     async def resolve(self, name: str, key: ApiKey | None) -> Route:
         """Finds the route of the model `name`. Raises HttpError (403, 404) for a name that is unknown or that `key` may
-        not use, and the errors of `TeamModels.find_model`."""
+        not use, RemoteError for a model that is `unavailable`, and the errors of `TeamModels.find_model`."""
         route = await self._find(name, get_team(key))
         if route is not None and route.is_allowed(key):
             return route
+
+        plain = name.rpartition(":")[2].partition("@")[0]
+        if plain in self._unavailable and (key is None or key.can_access(plain)):
+            raise RemoteError(plain, "the model could not be started; `lmray endpoints status` says why")
 
         is_fine_tuned = name.startswith(PREFIX)
         names = await self.list_models(key, with_fine_tuned=is_fine_tuned)
@@ -134,19 +144,23 @@ class ModelRouter:
             self._fine_tuned.expire()
 
     async def ready(self) -> None:
-        """Returns as soon as one base model is ready. Raises the first model's LmrayError if none is."""
-        checks = [asyncio.ensure_future(_check_ready(model)) for model in self.models]
-        try:
-            for check in asyncio.as_completed(checks):
-                if await check is None:
-                    return
-        finally:
-            for check in checks:
-                check.cancel()
+        """Returns if a base model or a merged model is ready. Raises the first model's LmrayError if none is."""
+        await self._readiness.check()
 
-        error = checks[0].result()
-        if error is not None:
-            raise error
+    async def read_readiness(self) -> dict[str, bool]:
+        """Each name that the job serves or should serve -> whether a request would be answered. Raises as `ready`."""
+        await self.ready()
+        routes = await self.list_models(None, with_fine_tuned=False)
+        missing = {model: model.catalog.missing for model in self.models if model.catalog is not None}
+
+        readiness = {}
+        for name, route in routes.items():
+            is_missing = route.adapter in missing.get(route.model, ())
+            readiness[name] = not is_missing and self._readiness.is_ready(route.model, route.adapter)
+        for names in (self._unavailable, *missing.values()):
+            for name in names:
+                readiness.setdefault(name, False)
+        return readiness
 
     async def stats(self) -> list[dict[str, Any]]:
         """The stats of all replicas, each with its base `model`. Raises LmrayError if no base model responds."""
@@ -227,15 +241,6 @@ def _rank_route(route: Route) -> tuple[bool, bool]:
     is_unlisted = served is None or served.is_pattern
     is_superseded = entry is not None and entry.is_superseded
     return is_unlisted, is_superseded
-
-
-async def _check_ready(model: RoutedModel) -> LmrayError | None:
-    """The reason why `model` is not ready, or None if it is."""
-    try:
-        await model.ready()
-    except LmrayError as error:
-        return error
-    return None
 
 
 def _format_names(names: Collection[str]) -> str:

@@ -20,6 +20,7 @@ from lmray.config import is_name
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
 from lmray.serve.models.compatibility import AdapterRequirements
+from lmray.serve.models.kept_adapters import KeptAdapters
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.storage.store import KeyListing, Store
 
@@ -63,9 +64,11 @@ class AdapterCatalog:
         *,
         reserved: str = "",
         only: Callable[[], Iterable[str]] | None = None,
+        kept: KeptAdapters | None = None,
         clock: Callable[[], float] = time.monotonic,
     ):
-        """`reserved`: the base model's name, which no adapter may take. `only`: restricts the index to these names."""
+        """`reserved`: the base model's name, which no adapter may take. `only`: restricts the index to these names.
+        `kept`: what the endpoint served before this process started."""
         self._store = store
         self._artifacts = Artifacts(store)
         self._registry = RegistryFollower(store, clock)
@@ -74,6 +77,7 @@ class AdapterCatalog:
         self._merged = tuple(adapter.artifact for adapter in served if adapter.merged)
         self._reserved = reserved
         self._only = only
+        self._kept = kept or KeptAdapters(store)
         self._clock = clock
         self._entries: dict[str, CatalogEntry] = {}
         self.names: tuple[str, ...] = ()
@@ -88,6 +92,19 @@ class AdapterCatalog:
     def errors(self) -> dict[str, str]:
         """Names with a version that cannot be served, and the reason."""
         return {name: entry.error for name, entry in self._entries.items() if entry.error}
+
+    @property
+    def missing(self) -> dict[str, str]:
+        """The adapters that the job names and of which no version is served, each with the reason."""
+        missing = {}
+        for served in self._served:
+            name = served.artifact
+            if served.is_pattern or served.merged or name == self._reserved:
+                continue
+            entry = self._entries.get(name, CatalogEntry(None, None))
+            if entry.current is None or entry.current.id in entry.rejected:
+                missing[name] = entry.error or f"`{ArtifactRef(name, served.stage)}` has no version"
+        return missing
 
     def get_entry(self, name: str) -> CatalogEntry | None:
         """The entry of `name`; None if it is not served."""
@@ -152,6 +169,7 @@ class AdapterCatalog:
             self._refresh()
 
     def _refresh(self) -> None:
+        self._kept.expire()
         if self._only is not None:
             listings = dict.fromkeys(self._only(), self._store)
         elif all(adapter.merged for adapter in self._served):  # nothing in the registry could enter the index
@@ -214,10 +232,16 @@ class AdapterCatalog:
     def _read(self, name: str, served: ServedAdapter, stamp: object, cached: CatalogEntry | None) -> CatalogEntry:
         """Reads the entry of `name`. An incompatible version leaves the previous one in place."""
         current, error = self._find_version(name, served.stage)
-        if error is not None and cached is not None and cached.current is not None:
-            current = cached.current
-            logger.warning("`%s` is still served: %s", current.ref, error)
-        entry = CatalogEntry(stamp, current, error, is_superseded=error is not None)
+        until_s = math.inf
+        if error is not None:
+            own = None if cached is None else cached.current
+            current = self._find_kept(name, served, own)
+            if current is not None:
+                until_s = self._clock() + REJECT_S  # another gateway may record a later version
+                if cached is None or cached.error != error:
+                    logger.warning("`%s` is still served: %s", current.ref, error)
+
+        entry = CatalogEntry(stamp, current, error, until_s=until_s, is_superseded=error is not None)
         if served.canary is None or current is None:
             return entry
         canary, error = self._find_version(name, served.canary.stage)
@@ -226,6 +250,14 @@ class AdapterCatalog:
         if canary.id == current.id:  # promoted; `NAME@STAGE` stays valid
             return replace(entry, settings=served.canary)
         return replace(entry, canary=canary, settings=served.canary)
+
+    def _find_kept(self, name: str, served: ServedAdapter, own: Artifact | None) -> Artifact | None:
+        """The version to serve in place of an incompatible one. `own`: the version that this catalog has."""
+        try:
+            return next(filter(self._is_compatible, self._kept.list_candidates(name, served, own)), own)
+        except (ArtifactError, LookupError, TypeError, AttributeError, ValueError) as error:
+            logger.warning("the earlier versions of `%s` cannot be read: %s", name, error)
+            return own
 
     def _find_version(self, name: str, stage: str | None) -> tuple[Artifact | None, str | None]:
         """The version in `stage` of `name`, or the reason why it is not served; both None for an empty stage."""

@@ -19,6 +19,7 @@ from lmray.logs import get_logger
 from lmray.serve.models.adapter_cache import AdapterCache, CacheLimits, LocalAdapter
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.compatibility import StoredAdapters
+from lmray.serve.models.kept_adapters import KeptAdapters
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.load import ReplicaLoad
@@ -76,9 +77,12 @@ class LiveEngine:
         self._named = tuple(adapter.artifact for adapter in plan.served if not adapter.is_pattern)
         self._planned = {f"{name}@{version[:12]}" for name, version in plan.adapters.items()}
         """Handles of the versions in the plan, in the form of an artifact's `ref`."""
+        if plan.is_resumed:  # an adapter that no longer loads must not keep its base model and the others down
+            self._planned.clear()
         self._pins = Pins(store, plan.endpoint)
+        kept = KeptAdapters(store, plan.endpoint, plan.model_name, is_resumed=plan.is_resumed)
         self._catalog = AdapterCatalog(
-            store, plan.served, requirements, reserved=plan.model_name, only=self._pinned_names
+            store, plan.served, requirements, reserved=plan.model_name, only=self._pinned_names, kept=kept
         )
         self._pinned: set[str] = set()
 

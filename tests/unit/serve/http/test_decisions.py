@@ -187,7 +187,7 @@ def test_a_canary_answers_with_its_own_temperature_and_codes(endpoint, canary, p
 @pytest.mark.parametrize("is_broken", [True, False])
 def test_the_current_version_takes_over_from_a_canary_that_is_broken_or_lacks_a_choice(endpoint, is_broken):
     current = endpoint.register(with_temperature(1.0))
-    canary = endpoint.register(with_temperature(0.5, choices=("it", "new", "law")), "staging")
+    canary = endpoint.register(with_temperature(0.5, choices=("it", "new", "hr" if is_broken else "law")), "staging")
     endpoint.rejected = canary if is_broken else ""
     response = endpoint.ask(choose("it", "hr"))
     assert read_probabilities(response)["it"] == pytest.approx(0.75)

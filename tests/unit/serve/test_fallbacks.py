@@ -1,0 +1,158 @@
+"""What an endpoint starts with after its stages have moved to versions that it cannot serve."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.errors import ArtifactError, RemoteError
+from lmray.job import ServeJob
+from lmray.models.loading.source import find_model
+from lmray.serve.fallbacks import keep_planned_models
+from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
+from lmray.serve.fleet.stages import record_last_served
+from lmray.serve.last_served import LastServed, read_last_served, write_last_adapters
+from lmray.serve.plan import ServePlan
+from lmray.serve.prepare import plan_promotion, prepare_models
+from lmray.storage.store import open_store
+from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from tests.unit.serve.deployments import FakeDeployments, merging_job, serving_of
+
+pytestmark = pytest.mark.integration
+
+
+class Registry:
+    """Promotes real versions to production."""
+
+    def __init__(self, root: Path, base: Path):
+        self.root = root
+        self.base = base
+        self.store = open_store(str(root / "store"))
+        self.artifacts = Artifacts(self.store)
+        self.seed = 0
+
+    def promote(self, name: str, kind: str = "adapter") -> Artifact:
+        self.seed += 1
+        folder = self.root / str(self.seed)
+        if kind in ("model", "broken"):
+            tiny_model_folder(folder, seed=self.seed)
+            if kind == "broken":
+                (folder / "config.json").write_text("{")
+            version = self.artifacts.register(name, folder, base={}, kind="model")
+        else:
+            tiny_adapter_folder(self.base, folder, seed=self.seed)
+            digest = find_model(str(self.base)).digest if kind == "adapter" else "f" * 64
+            version = self.artifacts.register(name, folder, base={"source": str(self.base), "digest": digest})
+        return self.artifacts.promote(version.ref, "production")
+
+    def make_job(self, *adapters: str, merged: bool = False, **sources: str) -> ServeJob:
+        served = [{"artifact": name, "stage": "production", "merged": merged} for name in adapters]
+        models: list[Any] = [{"name": "base", "model": {"source": str(self.base)}, "adapters": served}]
+        models += [{"name": name, "model": {"source": source}} for name, source in sources.items()]
+        tree = {"name": "e", "models": models, "engine": {"name": "native", "max_length": 64}}
+        return ServeJob.model_validate(tree | {"storage": self.store.location})
+
+
+@pytest.fixture
+def registry(tmp_path, tiny_model) -> Registry:
+    return Registry(tmp_path, tiny_model)
+
+
+def start(job: ServeJob, **options: Any) -> dict[str, ServePlan]:
+    plans = prepare_models(job, is_running=True, **options)
+    record_last_served(EndpointState(keep_planned_models(job, plans), plans, dict.fromkeys(plans, 1)))
+    return plans
+
+
+@pytest.mark.parametrize("merged", [False, True])
+def test_resume_without_a_record_goes_by_the_history_but_a_first_submission_fails(registry, merged):
+    registry.promote("faq")
+    registry.promote("faq")
+    registry.promote("other")
+    registry.promote("full", "model")
+    job = registry.make_job("faq", "other", merged=merged, full="artifact:full@production")
+    running = prepare_models(job, is_running=True)
+
+    registry.promote("faq", "model")
+    registry.promote("faq", "adapter of another base")
+    registry.promote("full", "broken")
+    with pytest.raises(ArtifactError, match="faq@"):
+        start(job)
+    assert start(job, is_resumed=True) == running
+
+
+def test_recorded_adapter_outlasts_a_resume_and_an_update_but_excuses_no_typo(registry):
+    served = registry.promote("faq")
+    job = registry.make_job("faq")
+    running = start(job)
+    write_last_adapters(registry.store, "e", [LastServed("base:faq", "faq@production", served.ref)])
+
+    registry.promote("faq")  # while the endpoint is down
+    registry.promote("faq", "model")
+    assert start(job, is_resumed=True) == running
+    updated = start(job.changed({"engine.max_length": 32}), previous=(job, running))
+    assert updated["base"].adapters == {"faq": served.id}
+    with pytest.raises(ArtifactError, match="typo"):
+        start(registry.make_job("faq", "typo"))
+
+    registry.artifacts.withdraw("faq", "production")
+    with pytest.raises(ArtifactError, match="faq@production"):
+        start(job)
+
+
+def test_resume_leaves_out_what_is_broken_until_an_update_finds_it_mended(registry):
+    registry.promote("faq", "model")
+    registry.promote("other")
+    job = registry.make_job("faq", "other", merged=True, full="artifact:full@production")
+    plans = start(job, is_resumed=True)
+    assert (list(plans), list(plans["base"].merged)) == (["base"], ["other"])
+    causes = dict(plans["base"].unavailable)
+    assert "is a model" in causes["faq"] and "unknown name" in causes["full"]
+
+    reduced = keep_planned_models(job, plans)
+    promoted = plan_promotion(reduced, plans, "other", f"artifact:{registry.promote('other').ref}")
+    assert dict(promoted["base"].unavailable) == causes
+
+    registry.promote("faq")
+    registry.promote("full", "model")
+    assert start(job, previous=(reduced, plans)) == start(job)
+
+
+@pytest.mark.parametrize("content", [b"", b"{}", b'[{"model": "full", "follows": "full", "version": 1}]'])
+def test_corrupt_record_stops_only_the_models_that_need_it(registry, content):
+    registry.promote("full", "model")
+    registry.store.put("endpoints/e/last-served.json", content)
+    with pytest.raises(ArtifactError, match="corrupt"):
+        read_last_served(registry.store, "e")
+
+    [plan] = start(registry.make_job(full="artifact:full@production"), is_resumed=True).values()
+    assert "last-served.json" in dict(plan.unavailable)["full"]
+
+
+def test_model_that_is_down_keeps_its_place_in_the_record(registry):
+    served = {registry.promote(name, "model").ref for name in ("one", "two")}
+    job = registry.make_job(one="artifact:one@production", two="artifact:two@production")
+    start(job)
+    [key] = registry.store.list("artifacts/two/versions")
+    registry.store.put(key, b"{")
+    assert list(start(job, is_resumed=True)) == ["base", "one"]
+    assert {model.version for model in read_last_served(registry.store, "e")} == served
+
+
+def test_resume_needs_the_replicas_of_only_one_model(tmp_path):
+    deployments = FakeDeployments()
+    rollout = RollingUpdater(deployments, serving_of(merging_job(str(tmp_path))), ended=lambda: False)
+    deployments.fails = {"fn@1"}
+    with pytest.raises(RemoteError):
+        rollout.start()
+
+    rollout.start(needs_all=False)
+    deployments.given_up = {"fn"}
+    assert rollout.restart_if_given_up("fn")
+
+    deployments.fails.add("tiny")
+    with pytest.raises(RemoteError):
+        rollout.start(needs_all=False)
