@@ -9,11 +9,12 @@ from pathlib import Path
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
-from lmray.models.chat import ChatSettings, check_same_chat
+from lmray.models.chat import check_same_chat
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
 from lmray.models.loading.source import ResolvedModel, check_readable
 from lmray.models.rope import RopeScaling, check_same_scaling
+from lmray.models.saved import SavedModel
 from lmray.models.vision.processor import ImageProcessor
 from lmray.storage.files import folder_digests, sha256_json
 from lmray.storage.store import open_store
@@ -48,15 +49,10 @@ def find_adapter(
         return ResolvedAdapter(adapter, match_adapter_to_base(folder, base.folder), sha256_json(folder_digests(folder)))
     artifacts = Artifacts(open_store(storage))
     artifact = artifacts.find(adapter)
-    where = f"artifact `{artifact.ref}`"
-    if artifact.kind != "adapter":
-        hint = f"use it as a model: `artifact:{adapter}`"
-        raise ArtifactError(where, f"is a {artifact.kind}", allowed="adapter", hint=hint)
-    if artifact.base.get("digest") != base.digest:
-        allowed = f"{artifact.base.get('source')} with digest {str(artifact.base.get('digest'))[:12]}"
-        raise ArtifactError(where, f"was trained on a base model other than `{base.source}`", allowed=allowed)
-    check_same_scaling(where, RopeScaling.from_record(artifact.base), rope_scaling)
-    check_same_chat(where, ChatSettings.from_record(artifact.base), base.chat)
+    saved = SavedModel.from_artifact(artifacts, artifact)
+    saved.check_adapter_of(base.source, base.digest, hint=f"use it as a model: `artifact:{adapter}`")
+    check_same_scaling(str(saved), saved.base.rope_scaling, rope_scaling)
+    check_same_chat(str(saved), saved.base.chat, base.chat)
     return ResolvedAdapter(artifact.ref, match_adapter_to_base(artifacts.checkout(artifact), base.folder), artifact.id)
 
 

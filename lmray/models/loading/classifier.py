@@ -106,19 +106,25 @@ def _make_config(config: Any) -> Any:
     return changed
 
 
-def load_classifier(folder: Path, *, device: str) -> Any:
-    """Loads a one-output classifier; in float32 without native bf16. Raises ArtifactError if `folder` has none."""
+def load_classifier(folder: Path, *, device: str, dtype: str = "auto", trust_remote_code: bool = False) -> Any:
+    """Loads a one-output classifier; with `auto` in its own dtype, or in float32 without native bf16. Raises
+    ArtifactError if `folder` has none."""
     with quiet():
         try:
             model = AutoModelForSequenceClassification.from_pretrained(
-                folder, dtype="auto", use_safetensors=True, local_files_only=True, use_kernels=False
+                folder,
+                dtype=dtype,
+                use_safetensors=True,
+                local_files_only=True,
+                trust_remote_code=trust_remote_code,
+                use_kernels=False,
             )
         except Exception as error:  # a corrupt file can raise anything
             raise make_load_error(folder, error) from None
     if model.config.num_labels != 1 or not is_classifier(model.config):
         hint = "`method: reward` trains one"
         raise ArtifactError(f"model folder {folder}", "does not contain a reward model with a single output", hint=hint)
-    has_native_bf16 = resolve_dtype("auto", device)[0] == "bfloat16"
-    if not has_native_bf16 and get_bnb_type(model.config):
+    keeps_dtype = dtype != "auto" or resolve_dtype("auto", device)[0] == "bfloat16"
+    if not keeps_dtype and get_bnb_type(model.config):
         model = model.dequantize()  # `transformers` refuses to cast a quantized model
-    return (model if has_native_bf16 else model.float()).eval().to(device)
+    return (model if keeps_dtype else model.float()).eval().to(device)

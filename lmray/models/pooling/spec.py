@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
@@ -83,11 +83,15 @@ def get_pooling_task(config: Any) -> PoolingTask | None:
 
 def find_pooling_task(folder: Path) -> PoolingTask | None:
     """What the model in `folder` can be loaded as; None for a model that only generates."""
-    config = read_file(folder, "config.json")
+    return infer_pooling_task(read_file(folder, "config.json"), list_modules(folder))
+
+
+def infer_pooling_task(config: Mapping[str, Any], modules: Collection[str]) -> PoolingTask | None:
+    """`find_pooling_task` from a model's config and the class names in its `modules.json`."""
     is_classifier = any(name.endswith("ForSequenceClassification") for name in config.get("architectures", ()))
     if is_classifier and _count_labels(config) == 1:  # also beside the modules of the embedder that it was tuned from
         return "rerank"
-    if "Pooling" in list_modules(folder):
+    if "Pooling" in modules:
         return "embed"
     return "rerank" if is_classifier else None
 

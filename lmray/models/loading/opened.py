@@ -1,0 +1,119 @@
+"""A saved model whose files are on this machine, and the ways from there to a model in memory or to a merged folder.
+
+Imports of model code are local: an endpoint's driver and gateway open a model without torch.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from lmray.errors import ArtifactError
+from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.loading.hub_models import fetch_weights
+from lmray.models.merge_rounding import MergeRounding
+from lmray.models.rope import RopeScaling
+from lmray.models.saved import SavedModel
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
+
+@dataclass(frozen=True)
+class OpenedModel:
+    """The result of `open_saved_model`. Weights on the Hub or in a bucket are downloaded when they are first needed."""
+
+    saved: SavedModel
+    folder: Path
+    """A full model in safetensors: the saved one, or an adapter's base with the chat settings of its training."""
+    digest: str
+    """Digest of the weights in `folder`."""
+    adapter: Path | None = None
+
+    @property
+    def rope_scaling(self) -> RopeScaling | None:
+        """The scaling to apply to the config in `folder`. A full model has its own in that config already."""
+        return self.saved.base.rope_scaling if self.adapter else None
+
+    def load(self, dtype: str = "auto", *, device: str = "cpu") -> PreTrainedModel:
+        """The model with the head of its task, in eval mode. An adapter is attached to its base, which is quantized as
+        in training. Raises what `load_model` raises."""
+        from lmray.models.loading.adapter_keys import match_adapter_keys
+        from lmray.models.loading.classifier import load_classifier
+        from lmray.models.loading.load import load_model
+        from lmray.models.precision import resolve_dtype
+
+        trust_remote_code = self.saved.trust_remote_code
+        if self.saved.task == "reward":
+            folder = fetch_weights(self.folder)
+            return load_classifier(folder, device=device, dtype=dtype, trust_remote_code=trust_remote_code)
+
+        dtype, _ = resolve_dtype(dtype, device)
+        if pooling := self.saved.pooling:
+            return load_model(self.folder, dtype, device=device, trust_remote_code=trust_remote_code, pooling=pooling)
+        if self.adapter is None:
+            return self.load_language_model(dtype, device=device)
+        base = self.load_language_model(dtype, device=device, quantization=self.saved.base.quantization)
+        return attach_adapter(base, match_adapter_keys(self.adapter, base))
+
+    def load_language_model(self, dtype: str, *, device: str, quantization: str | None = None) -> PreTrainedModel:
+        """The model in `folder` without the adapter, which an engine attaches in its own way. Raises what `load_model`
+        raises, also for a model that generates no text."""
+        from lmray.models.loading.load import load_model
+
+        return load_model(
+            self.folder,
+            dtype,
+            quantization=quantization,
+            device=device,
+            trust_remote_code=self.saved.trust_remote_code,
+            rope_scaling=self.rope_scaling,
+        )
+
+    def load_tokenizer(self, *, chat: bool = True) -> PreTrainedTokenizerBase:
+        """Raises ArtifactError if the tokenizer is missing or, with `chat`, has no chat template."""
+        from lmray.models.loading.tokenizer import load_tokenizer
+
+        return load_tokenizer(self.folder, chat=chat, trust_remote_code=self.saved.trust_remote_code)
+
+    def write_merged(
+        self,
+        target: Path,
+        *,
+        dtype: str = "auto",
+        final_dtype: str | None = None,
+        progress: ProgressCallback = ignore_progress,
+    ) -> MergeRounding:
+        """Writes a full model in `dtype` to `target`, with the adapter merged in; see `write_merged`."""
+        from lmray.models.loading.merge_to_disk import write_merged
+
+        return write_merged(
+            self.folder,
+            self.adapter,
+            target,
+            dtype=dtype,
+            final_dtype=final_dtype,
+            rope_scaling=self.rope_scaling,
+            trust_remote_code=self.saved.trust_remote_code,
+            progress=progress,
+        )
+
+
+def attach_adapter(model: Any, folder: Path, name: str = "default") -> Any:
+    """`model`, which may have other adapters, with the one in `folder`. Raises ArtifactError if they do not match."""
+    import torch
+    from peft import PeftModel
+
+    device = str(model.device)  # or PEFT loads it onto any visible GPU
+    try:
+        if isinstance(model, PeftModel):
+            model.load_adapter(str(folder), name, torch_device=device)
+            return model
+        return PeftModel.from_pretrained(model, str(folder), adapter_name=name, torch_device=device).eval()
+    except torch.OutOfMemoryError:
+        raise
+    except (ValueError, KeyError, TypeError, RuntimeError) as error:
+        lines = str(error).strip().splitlines() or [type(error).__name__]
+        hint = "pass the base model it was trained on as `--model` or `model.source`"
+        raise ArtifactError(f"adapter in {folder}", f"does not match the model: {lines[0][:200]}", hint=hint) from None

@@ -1,0 +1,208 @@
+"""What a stored model is: its task, the form of its weights, and the base model that it was trained on.
+
+The description is read from an artifact's record or a folder, and from a few JSON files. It needs neither weights nor
+torch. `open_saved_model` in `lmray.models.loading.source` brings the files to this machine.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.config import dump
+from lmray.errors import ArtifactError
+from lmray.models.chat import DECISION_FILE, DEFAULT_CHAT, ChatSettings
+from lmray.models.pooling.layout import MODULES
+from lmray.models.pooling.spec import TOKENIZER, PoolingTask, infer_pooling_task
+from lmray.models.rope import RopeScaling
+from lmray.storage.files import read_json
+
+ModelTask = Literal["generate", "decide", "reward", "embed", "rerank"]
+WeightForm = Literal["adapter", "full", "compressed", "gguf"]
+ReadJson = Callable[[str], Any]
+"""Returns the content of one of a model's JSON files, by its name."""
+
+CONFIG = "config.json"
+ADAPTER_CONFIG = "adapter_config.json"
+BASE_NAME_KEY = "base_model_name_or_path"
+"""The key in an adapter's config under which PEFT names the base model."""
+CHAT_SETTINGS_FILE = "chat_settings.json"
+"""File in an exported adapter with the chat settings of its training; absent if those were the base model's own."""
+BFLOAT16_DIGESTS = "bfloat16_digests.json"
+"""File in the cached conversion of a GGUF file to another dtype: the digests that its weight files have in bfloat16."""
+TEMPLATE_FILES = ("chat_template.jinja", "chat_template.json")
+_CORRUPT_HINT = "copy or download it again"
+
+
+@dataclass(frozen=True)
+class SavedBase:
+    """The model that a saved model was trained on. An adapter needs it; for a full model it is only lineage."""
+
+    source: str | None = None
+    """None if it is unknown, as for a full model that was trained elsewhere."""
+    revision: str | None = None
+    digest: str | None = None
+    """Digest of its weights. Only an artifact records it."""
+    chat: ChatSettings = DEFAULT_CHAT
+    rope_scaling: RopeScaling | None = None
+    prompts: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """An embedder's `model.prompts`."""
+    quantization: str | None = None
+    """`nf4` or `int8`, if an adapter was trained for quantized weights."""
+    merge_source: str | None = None
+    """The model that an adapter is merged into in place of `source`: its job's `output.merge_base`."""
+
+    @classmethod
+    def from_artifact(cls, artifact: Artifact) -> SavedBase:
+        record = artifact.base
+        return cls(
+            source=record.get("source"),
+            revision=record.get("revision"),
+            digest=record.get("digest"),
+            chat=ChatSettings.from_record(record),
+            rope_scaling=RopeScaling.from_record(record),
+            prompts=record.get("prompts") or {},
+            quantization=artifact.origin.get("quantization"),  # in `base`, it would change the ids of versions
+            merge_source=record.get("merge_base"),
+        )
+
+    @classmethod
+    def from_adapter_folder(cls, folder: Path) -> SavedBase:
+        """Raises ArtifactError for a corrupt file."""
+        config = read_json(folder / ADAPTER_CONFIG, hint=_CORRUPT_HINT)
+        if not isinstance(config, dict):
+            return cls()
+
+        chat = DEFAULT_CHAT
+        if (path := folder / CHAT_SETTINGS_FILE).is_file():
+            try:
+                chat = ChatSettings.from_record(read_json(path, hint=_CORRUPT_HINT))
+            except (ValueError, TypeError, AttributeError):
+                raise ArtifactError(str(path), "has no valid chat settings", hint=_CORRUPT_HINT) from None
+
+        source = config.get(BASE_NAME_KEY) or None
+        is_hub_id = isinstance(source, str) and source.count("/") == 1 and not Path(source).exists()
+        revision = config.get("revision") if is_hub_id else None
+        return cls(source, revision, chat=chat, rope_scaling=RopeScaling.from_folder(folder))
+
+    def to_model_section(self) -> dict[str, Any]:
+        """The `model:` section of a job that runs this base model, unquantized."""
+        fields = {
+            "source": self.source,
+            "revision": self.revision,
+            "rope_scaling": self.rope_scaling and dump(self.rope_scaling),
+            "prompts": dict(self.prompts),
+        }
+        return {name: value for name, value in fields.items() if value} | self.chat.to_record()
+
+
+@dataclass(frozen=True)
+class SavedModel:
+    """An adapter or a full model, in the registry or in a folder."""
+
+    location: Artifact | Path
+    task: ModelTask
+    weights: WeightForm
+    base: SavedBase
+    storage: str | None = None
+    """The store that holds the artifact, and in which a base model `artifact:NAME` is looked up."""
+    trust_remote_code: bool = False
+    """Whether the Python code of the model or of its base may run. The user says so; no stored file does."""
+
+    @classmethod
+    def from_artifact(cls, artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bool = False) -> SavedModel:
+        """Reads no file of an adapter, and up to three small ones of a full model. Raises ArtifactError if one of those
+        is corrupt."""
+
+        def read(name: str) -> Any:
+            return json.loads(artifacts.read_file(artifact, name) or b"")
+
+        is_adapter = artifact.kind == "adapter"
+        task, weights = _classify(f"artifact `{artifact.ref}`", artifact.files, read, is_adapter=is_adapter)
+        base = SavedBase.from_artifact(artifact)
+        return cls(artifact, task, weights, base, artifacts.store.location, trust_remote_code)
+
+    @classmethod
+    def from_folder(cls, folder: Path, *, storage: str | None = None, trust_remote_code: bool = False) -> SavedModel:
+        """Raises ArtifactError if `folder` holds neither an adapter nor a model, or a corrupt config."""
+        where = f"model folder {folder}"
+        if not is_saved_folder(folder):
+            raise ArtifactError(where, "contains no model", allowed=f"a folder with {CONFIG} or {ADAPTER_CONFIG}")
+
+        def read(name: str) -> Any:
+            return read_json(folder / name, hint=_CORRUPT_HINT)
+
+        names = {path.name for path in folder.iterdir()}
+        is_adapter = ADAPTER_CONFIG in names
+        task, weights = _classify(where, names, read, is_adapter=is_adapter)
+        base = SavedBase.from_adapter_folder(folder) if is_adapter else SavedBase()
+        return cls(folder, task, weights, base, storage, trust_remote_code)
+
+    def __str__(self) -> str:
+        """How an error names the model."""
+        if isinstance(self.location, Artifact):
+            return f"artifact `{self.location.ref}`"
+        return f"adapter in {self.location}" if self.is_adapter else f"model folder {self.location}"
+
+    @property
+    def is_adapter(self) -> bool:
+        return self.weights == "adapter"
+
+    @property
+    def is_language_model(self) -> bool:
+        """Whether it predicts tokens, as a decision model does too."""
+        return self.task in ("generate", "decide")
+
+    @property
+    def pooling(self) -> PoolingTask | None:
+        return self.task if self.task in ("embed", "rerank") else None
+
+    def check_adapter_of(self, source: str, digest: str, *, hint: str) -> None:
+        """Raises ArtifactError, with `hint`, unless this is an adapter of `source`, whose weights have `digest`."""
+        if not self.is_adapter:
+            raise ArtifactError(str(self), "is a model", allowed="adapter", hint=hint)
+        if self.base.digest != digest:
+            found = f"was trained on `{self.base.source}` ({str(self.base.digest)[:12]})"
+            raise ArtifactError(str(self), found, allowed=f"adapters of `{source}` ({digest[:12]})", hint=hint)
+
+
+def is_saved_folder(folder: Path) -> bool:
+    """Whether `folder` has the config of an adapter or of a model."""
+    return (folder / ADAPTER_CONFIG).is_file() or (folder / CONFIG).is_file()
+
+
+def _classify(where: str, names: Collection[str], read: ReadJson, *, is_adapter: bool) -> tuple[ModelTask, WeightForm]:
+    """The task and the form of the weights of a model with the files `names`."""
+    language_task = "decide" if DECISION_FILE in names else "generate"
+    if is_adapter:  # the methods that train another head merge their adapter
+        return language_task, "adapter"
+    try:
+        config = {key: value for key, value in read(CONFIG).items() if value is not None}
+        return _find_head_task(config, names, read) or language_task, _find_weight_form(config, names)
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise ArtifactError(where, f"has a corrupt config: {error}", hint=_CORRUPT_HINT) from None
+
+
+def _find_head_task(config: Mapping[str, Any], names: Collection[str], read: ReadJson) -> ModelTask | None:
+    """None for a language model."""
+    modules = read(MODULES) if MODULES in names else []
+    task = infer_pooling_task(config, [module["type"].rpartition(".")[2] for module in modules])
+    if task != "rerank":
+        return task
+
+    # Both are classifiers. A reward model reads a conversation, and a reranker plain text.
+    if any(name in names for name in TEMPLATE_FILES):
+        return "reward"
+    return "reward" if TOKENIZER in names and read(TOKENIZER).get("chat_template") else "rerank"
+
+
+def _find_weight_form(config: Mapping[str, Any], names: Collection[str]) -> WeightForm:
+    has_safetensors = any(".safetensors" in name for name in names)
+    if not has_safetensors and any(name.endswith(".gguf") for name in names):
+        return "gguf"
+    is_compressed = config.get("quantization_config", {}).get("quant_method") == "compressed-tensors"
+    return "compressed" if is_compressed else "full"
