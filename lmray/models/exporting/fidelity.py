@@ -17,14 +17,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
-from gguf import GGUFReader, ReaderTensor, dequantize
 
 from lmray.errors import ArtifactError
-from lmray.heartbeat import HEARTBEAT
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.exporting.gguf_writer import make_name_map, reorder_rows
+from lmray.models.loading.gguf import make_weight_readers
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.quantization import get_embedding_ids, list_quantized_layers
@@ -225,20 +222,9 @@ def _read_decompressed(compressor: Any, stored: dict[str, torch.Tensor], scheme:
 @torch.no_grad()
 def load_dequantized(model: Any, file: Path, *, lazy: LazyModel | None = None) -> None:
     """Replaces the weights of `model` by those of its GGUF `file`; with `lazy`, they are read when they are used."""
-    stored = {tensor.name: tensor for tensor in GGUFReader(file).tensors}
-    names = make_name_map(model.config)
-    for name, parameter in model.named_parameters():
-        tensor = stored[names.get_name(name, try_suffixes=(".weight", ".bias")) or name]
-        rows = reorder_rows(torch.arange(len(parameter)), name.rpartition(".")[0], model.config)
-        read = partial(_read_dequantized, file, tensor, rows.argsort())
+    for name, read in make_weight_readers(model, file).items():
+        parameter = model.get_parameter(name)
         if lazy is None:
             parameter.data = read().to(parameter.dtype)
         else:
             lazy.set_reader(parameter, read)
-
-
-def _read_dequantized(file: Path, tensor: ReaderTensor, rows: torch.Tensor) -> torch.Tensor:
-    """The `rows` of `tensor`. Not from the reader's memory map, whose pages would stay in this process's memory."""
-    HEARTBEAT.beat(f"reading {tensor.name}")
-    data = np.fromfile(file, tensor.data.dtype, tensor.data.size, offset=tensor.data_offset).reshape(tensor.data.shape)
-    return torch.from_numpy(dequantize(data[rows.numpy()], tensor.tensor_type))

@@ -17,7 +17,7 @@ from gguf.quants import quantize
 
 from lmray.errors import ArtifactError
 from lmray.models.architectures import get_architecture
-from lmray.models.exporting.gguf_layout import make_name_map, reorder_rows
+from lmray.models.gguf_layout import make_name_map, reorder_rows
 from lmray.models.loading.adapter_folder import BaseLayout, check_adapter_folder, describe_base
 from lmray.models.lora_format import PREFIX, get_scale
 

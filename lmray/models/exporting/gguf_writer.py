@@ -27,9 +27,9 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.architectures import get_architecture, list_model_types
-from lmray.models.exporting.gguf_layout import interleave_rope_rows as interleave_rope_rows
-from lmray.models.exporting.gguf_layout import make_name_map, reorder_rows
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program, quantize_file
+from lmray.models.gguf_layout import interleave_rope_rows as interleave_rope_rows
+from lmray.models.gguf_layout import make_name_map, reorder_rows
 from lmray.models.loading.lazy_model import LazyModel, load_lazy_model, split_rows
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.unloaded_weights import find_unloaded_weights

@@ -1,5 +1,8 @@
 """Converts a GGUF file to a safetensors model folder.
 
+An artifact or an export has the model's own config, generation config and tokenizer beside the file, and only its
+weights are read from the file. A file alone is left to `transformers`, which rebuilds all that from its metadata.
+
 `transformers` does not read a GGUF file's RoPE scaling, so it is recovered here: from metadata keys for `linear` and
 `yarn`, and from a tensor of frequency divisors for `llama3`. Shapes: P frequencies of a head.
 """
@@ -9,52 +12,133 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from gguf import GGUFReader
+from gguf import GGUFReader, ReaderTensor, dequantize
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from lmray.errors import ArtifactError
+from lmray.heartbeat import HEARTBEAT
+from lmray.logs import get_logger
+from lmray.models.architectures import get_architecture
 from lmray.models.chat import DECISION_FILE
+from lmray.models.gguf_layout import make_name_map, reorder_rows
+from lmray.models.loading.lazy_model import Reader
+from lmray.models.loading.load import load_empty_model
+from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.quiet import quiet
-from lmray.storage.files import replace_folder
+from lmray.models.saved import BFLOAT16_DIGESTS
+from lmray.storage.files import replace_folder, sha256_file, write_json
+
+logger = get_logger(__name__)
 
 
 def convert_gguf(gguf: Path, folder: Path) -> None:
-    """Writes the file `gguf` as a model folder, atomically: weights in bfloat16, tokenizer and chat template.
-
-    `transformers` refuses to save a model loaded from GGUF, whose config marks it as quantized, so the weights move
-    into a new model without `quantization_config`.
-    """
+    """Writes the file `gguf` as a model folder, atomically: weights, tokenizer and chat template. The weights get the
+    dtype of the config beside the file, or else bfloat16."""
+    has_tokenizer = all((gguf.parent / name).is_file() for name in ("tokenizer.json", "tokenizer_config.json"))
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".gguf-") as scratch, quiet():
-        loaded = AutoModelForCausalLM.from_pretrained(
-            gguf.parent, gguf_file=gguf.name, dtype=torch.bfloat16, use_kernels=False
-        )
-        if all((gguf.parent / name).is_file() for name in ("tokenizer.json", "tokenizer_config.json")):
-            # As in an artifact. Given `gguf_file`, transformers takes this vocabulary too, but then has neither the
-            # special tokens nor the chat template.
-            tokenizer = AutoTokenizer.from_pretrained(gguf.parent)
-        else:
-            tokenizer = AutoTokenizer.from_pretrained(gguf.parent, gguf_file=gguf.name)
-        config_fields = loaded.config.to_dict()
-        config_fields.pop("quantization_config", None)
-        config_fields.pop("_name_or_path", None)
-        if (rope := config_fields.get("rope_parameters") or {}).get("rope_type") == "default":
-            config_fields["rope_parameters"] = rope | _read_rope_scaling(gguf, rope["rope_theta"])
-        config = type(loaded.config).from_dict(config_fields)
-        with torch.device("meta"):
-            model = type(loaded)(config)
-        model.load_state_dict(loaded.state_dict(), assign=True)
-        model.tie_weights()
         target = Path(scratch) / "model"
-        model.save_pretrained(target)
+        model = _find_described_model(gguf) if has_tokenizer else None
+        if model is None:
+            _load_from_metadata(gguf).save_pretrained(target)
+        else:
+            _write_described_model(model, gguf, target)
+
+        if has_tokenizer:
+            # Given `gguf_file`, transformers takes this vocabulary too, but then has neither the special tokens nor
+            # the chat template.
+            tokenizer = AutoTokenizer.from_pretrained(gguf.parent, trust_remote_code=False)
+        else:
+            tokenizer = AutoTokenizer.from_pretrained(gguf.parent, gguf_file=gguf.name, trust_remote_code=False)
         tokenizer.save_pretrained(target)
         if (gguf.parent / DECISION_FILE).is_file():
             shutil.copyfile(gguf.parent / DECISION_FILE, target / DECISION_FILE)
         replace_folder(target, folder)
         shutil.rmtree(target)
+
+
+def make_weight_readers(model: Any, file: Path) -> dict[str, Reader]:
+    """For each weight of `model`, by name, a function that reads it from the GGUF `file`, dequantized. Raises
+    ArtifactError unless the file has exactly the model's weights."""
+    stored = {tensor.name: tensor for tensor in GGUFReader(file).tensors if not tensor.name.startswith("rope_")}
+    names = make_name_map(model.config)
+    readers: dict[str, Reader] = {}
+    for name, parameter in model.named_parameters():
+        tensor = stored.pop(names.get_name(name, try_suffixes=(".weight", ".bias")) or name, None)
+        if tensor is None or tensor.shape.tolist()[::-1] != list(parameter.shape):  # GGUF lists the last axis first
+            raise ArtifactError(str(file), f"has no `{name}` of the shape {list(parameter.shape)}")
+        rows = reorder_rows(torch.arange(len(parameter)), name.rpartition(".")[0], model.config)
+        readers[name] = partial(_read_dequantized, file, tensor, rows.argsort())
+    if stored:
+        raise ArtifactError(str(file), f"has `{min(stored)}`, which the model lacks")
+    return readers
+
+
+def _read_dequantized(file: Path, tensor: ReaderTensor, rows: torch.Tensor) -> torch.Tensor:
+    """The `rows` of `tensor`. Not from the reader's memory map, whose pages would stay in this process's memory."""
+    HEARTBEAT.beat(f"reading {tensor.name}")
+    data = np.fromfile(file, tensor.data.dtype, tensor.data.size, offset=tensor.data_offset).reshape(tensor.data.shape)
+    return torch.from_numpy(dequantize(data[rows.numpy()], tensor.tensor_type))
+
+
+def _find_described_model(gguf: Path) -> Any | None:
+    """The model of the config beside `gguf`, on the meta device. None without a config that fits the file's weights,
+    and if the folder has safetensors: then the config is theirs."""
+    if not (gguf.parent / "config.json").is_file() or any(gguf.parent.glob("*.safetensors*")):
+        return None
+    try:
+        model = load_empty_model(gguf.parent)
+        if not get_architecture(model.config.model_type).gguf or hasattr(model.config, "quantization_config"):
+            return None
+        make_weight_readers(model, gguf)
+    except ArtifactError as error:
+        logger.warning("the config beside %s is not used: %s %s", gguf.name, error.where, error.found)
+        return None
+    return model
+
+
+def _write_described_model(model: Any, gguf: Path, target: Path) -> None:
+    """Writes the empty `model` with the weights in `gguf`, and with the generation config beside that file."""
+    dtype = model.dtype
+    readers = make_weight_readers(model, gguf)
+    model.load_state_dict({name: read().bfloat16() for name, read in readers.items()}, assign=True, strict=False)
+    model.tie_weights()
+    model.save_pretrained(target)
+
+    # Run keys and adapters know a GGUF model by the digests of these files, so another dtype keeps those digests.
+    if dtype != torch.bfloat16:
+        digests = {path.name: sha256_file(path) for path in target.glob("*.safetensors")}
+        shutil.rmtree(target)
+        target.mkdir()
+        ModelWriter(model, dtype).write(target, lambda name, _rank: readers[name]())
+        write_json(target / BFLOAT16_DIGESTS, digests)
+
+    if (generation_config := gguf.with_name("generation_config.json")).is_file():
+        shutil.copyfile(generation_config, target / generation_config.name)
+
+
+def _load_from_metadata(gguf: Path) -> Any:
+    """The model in bfloat16. `transformers` refuses to save a model loaded from GGUF, whose config marks it as
+    quantized, so the weights move into a new model without `quantization_config`."""
+    loaded = AutoModelForCausalLM.from_pretrained(
+        gguf.parent, gguf_file=gguf.name, dtype=torch.bfloat16, use_kernels=False
+    )
+    config_fields = loaded.config.to_dict()
+    config_fields.pop("quantization_config", None)
+    config_fields.pop("_name_or_path", None)
+    if (rope := config_fields.get("rope_parameters") or {}).get("rope_type") == "default":
+        config_fields["rope_parameters"] = rope | _read_rope_scaling(gguf, rope["rope_theta"])
+    config = type(loaded.config).from_dict(config_fields)
+    with torch.device("meta"):
+        model = type(loaded)(config)
+    model.load_state_dict(loaded.state_dict(), assign=True)
+    model.tie_weights()
+    return model
 
 
 def _read_rope_scaling(path: Path, rope_theta: float) -> dict[str, Any]:

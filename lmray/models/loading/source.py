@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -27,12 +27,13 @@ from lmray.models.builtin import BUILTIN_MODELS, BuiltinModel
 from lmray.models.chat import DECISION_FILE, DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.bucket_models import open_bucket_model, open_registered_model
 from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
+from lmray.models.loading.opened import OpenedModel
 from lmray.models.merge_rounding import MergeRounding
-from lmray.models.rope import RopeScaling
+from lmray.models.saved import BFLOAT16_DIGESTS, SavedBase, SavedModel
 from lmray.models.spec import ModelSpec
 from lmray.storage.bucket_store import is_bucket_url
 from lmray.storage.cache_use import mark_in_use
-from lmray.storage.files import build_once, sha256_file, sha256_json, write_atomic
+from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_atomic
 from lmray.storage.store import open_store
 from lmray.storage.wheels import fetch_wheel
 
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
 
 WEIGHTS = (".gguf", ".safetensors")
 PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
+GGUF_COMPANIONS = ("*config.json", "tokenizer.json", "*.jinja")
+"""The files beside a GGUF file on which its conversion depends."""
 CONVERTED = "converted-2"
 """The cache subfolder of converted models; bump its number when the conversion changes."""
 MERGED = "merged-4"
@@ -82,6 +85,11 @@ class ResolvedModel:
         from lmray.models.vision.processor import ImageProcessor
 
         return ImageProcessor.find(self.folder, trust_remote_code=trust_remote_code)
+
+    def open(self, *, trust_remote_code: bool = False) -> OpenedModel:
+        """The model as `open_saved_model` gives it. Raises ArtifactError for a corrupt config."""
+        saved = SavedModel.from_folder(self.folder, trust_remote_code=trust_remote_code)
+        return OpenedModel(saved, self.folder, self.digest)
 
     def with_chat(self, chat: ChatSettings, *, trust_remote_code: bool = False) -> ResolvedModel:
         """The same weights with `chat` applied. Raises what `build_chat_folder` raises."""
@@ -132,8 +140,9 @@ def _infer_chat(
     chats = set[ChatSettings]()
     for adapter in named:
         with suppress(ArtifactError):  # reported when the adapter itself is resolved
-            artifact = artifacts.find(adapter)
-            chats |= {ChatSettings.from_record(artifact.base)} if artifact.base.get("digest") == model.digest else set()
+            base = SavedBase.from_artifact(artifacts.find(adapter))
+            if base.digest == model.digest:
+                chats.add(base.chat)
     return chats.pop() if len(chats) == 1 else DEFAULT_CHAT
 
 
@@ -184,26 +193,69 @@ def _is_path(source: str) -> bool:
     return Path(source).expanduser().exists() or source.startswith(("/", "./", "../", "~"))
 
 
+def open_saved_model(saved: SavedModel, *, for_merge: bool = False) -> OpenedModel:
+    """Brings the files of `saved` to this machine, converts a GGUF file, and finds an adapter's base model.
+
+    Args:
+        for_merge: gives an adapter the model that its job named as `output.merge_base`, if it did.
+
+    Raises what `find_model` raises, and ArtifactError if an adapter's base model is unknown or has changed.
+    """
+    folder = _checkout(saved)
+    if saved.is_adapter:
+        base = _resolve_base(saved, for_merge=for_merge)
+        return OpenedModel(saved, base.folder, base.digest, adapter=folder)
+
+    if saved.weights == "gguf":
+        file, *others = sorted(folder.glob("*.gguf"))
+        if others:
+            raise ArtifactError(str(saved), "has several GGUF files", hint=f"name one of them, such as {file}")
+        folder = _from_path(file)
+
+    # The registry has verified an artifact's weights, so they need no hashing.
+    files = saved.location.files if isinstance(saved.location, Artifact) else {}
+    known = {name: files[name]["sha256"] for name in files if "/" not in name and name.endswith(".safetensors")}
+    return OpenedModel(saved, folder, _compute_weights_digest(folder, known))
+
+
+def _checkout(saved: SavedModel) -> Path:
+    """A local folder with the files of `saved`. A full model's safetensors stay in their bucket until they are read."""
+    if isinstance(saved.location, Path):
+        return saved.location
+    artifact = saved.location
+    store = open_store(saved.storage)
+    has_shards = saved.weights in ("full", "compressed")
+    if has_shards and is_bucket_url(store.location) and not get_checkout_folder(artifact).is_dir():
+        return open_registered_model(store.location, artifact)
+    return Artifacts(store).checkout(artifact)
+
+
+def _resolve_base(saved: SavedModel, *, for_merge: bool) -> ResolvedModel:
+    base = saved.base
+    find = partial(find_model, storage=saved.storage, trust_remote_code=saved.trust_remote_code, weights=False)
+    if for_merge and base.merge_source is not None:
+        model = find(base.merge_source)
+    elif base.source is None:
+        hint = "import it with that model: `lmray artifacts add FOLDER --name NAME --base MODEL`"
+        raise ArtifactError(str(saved), "does not name its base model", hint=hint)
+    else:
+        model = find(base.source, base.revision)
+        if base.digest is not None and model.digest != base.digest:
+            allowed = f"{base.digest[:12]}, the base of {saved}"
+            raise ArtifactError(f"model `{base.source}`", f"has digest {model.digest[:12]}", allowed=allowed)
+    return model.with_chat(base.chat, trust_remote_code=saved.trust_remote_code)
+
+
 def find_base(artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bool = False) -> ResolvedModel:
-    """The base model of `artifact`, with the chat settings it was trained with. A Hub model's weights are downloaded on
-    load. Raises ArtifactError if the base model has changed."""
-    base = artifact.base
-    storage = artifacts.store.location
-    model = find_model(
-        base["source"], base.get("revision"), storage=storage, trust_remote_code=trust_remote_code, weights=False
-    )
-    if model.digest != base["digest"]:
-        allowed = f"{base['digest'][:12]}, the base of artifact `{artifact.ref}`"
-        raise ArtifactError(f"model `{base['source']}`", f"has digest {model.digest[:12]}", allowed=allowed)
-    return model.with_chat(ChatSettings.from_record(base), trust_remote_code=trust_remote_code)
+    """The base model of `artifact`, as `open_saved_model` finds it."""
+    saved = SavedModel.from_artifact(artifacts, artifact, trust_remote_code=trust_remote_code)
+    return _resolve_base(saved, for_merge=False)
 
 
 def find_merge_base(artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bool = False) -> ResolvedModel:
     """The model that the adapter `artifact` is merged into: the one that its job named, else as `find_base`."""
-    if (source := artifact.base.get("merge_base")) is None:
-        return find_base(artifacts, artifact, trust_remote_code=trust_remote_code)
-    model = find_model(source, storage=artifacts.store.location, trust_remote_code=trust_remote_code, weights=False)
-    return model.with_chat(ChatSettings.from_record(artifact.base), trust_remote_code=trust_remote_code)
+    saved = SavedModel.from_artifact(artifacts, artifact, trust_remote_code=trust_remote_code)
+    return _resolve_base(saved, for_merge=True)
 
 
 def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool) -> ResolvedModel:
@@ -211,27 +263,18 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
     from its inputs, because machines round differently."""
     artifact = artifacts.find(source.removeprefix(ARTIFACT_PREFIX))
     pinned = f"{ARTIFACT_PREFIX}{artifact.ref}"
-    if artifact.gguf_file is not None:
-        folder = _from_path(artifacts.checkout(artifact) / artifact.gguf_file)
-        return ResolvedModel(pinned, None, folder, _compute_weights_digest(folder), (artifact.ref,))
-    if artifact.kind == "model":
-        if is_bucket_url(artifacts.store.location) and not get_checkout_folder(artifact).is_dir():
-            folder = open_registered_model(artifacts.store.location, artifact)
-        else:
-            folder = artifacts.checkout(artifact)
-        verified = {name: entry["sha256"] for name, entry in artifact.files.items() if "/" not in name}
-        known = {name: digest for name, digest in verified.items() if name.endswith(".safetensors")}
-        return ResolvedModel(pinned, None, folder, _compute_weights_digest(folder, known), (artifact.ref,))
-    from lmray.models.loading.merge_to_disk import changes_tied_embeddings, write_merged
+    saved = SavedModel.from_artifact(artifacts, artifact, trust_remote_code=trust_remote_code)
+    opened = open_saved_model(saved, for_merge=True)
+    if opened.adapter is None:
+        return ResolvedModel(pinned, None, opened.folder, opened.digest, (artifact.ref,))
 
-    base = find_merge_base(artifacts, artifact, trust_remote_code=trust_remote_code)
-    adapter = artifacts.checkout(artifact)
-    scaling = RopeScaling.from_record(artifact.base)
-    version = MERGED_UNTIED if changes_tied_embeddings(base.folder, adapter) else MERGED_VERSION
-    digest = sha256_json([version, base.digest, artifact.files])
+    from lmray.models.loading.merge_to_disk import changes_tied_embeddings
+
+    unties = changes_tied_embeddings(opened.folder, opened.adapter, trust_remote_code=trust_remote_code)
+    digest = sha256_json([MERGED_UNTIED if unties else MERGED_VERSION, opened.digest, artifact.files])
 
     def merge(target: Path) -> None:
-        rounding = write_merged(base.folder, adapter, target, rope_scaling=scaling, trust_remote_code=trust_remote_code)
+        rounding = opened.write_merged(target)
         rounding.save(target)
 
     folder = build_once(cache_root() / "models" / MERGED / digest, merge)
@@ -269,6 +312,9 @@ def _from_path(path: Path) -> Path:
     name = f"gguf-3-{_hash_files([path])[path.name][:16]}"
     if path.with_name(DECISION_FILE).is_file():  # it goes into the converted folder
         name += f"-{sha256_file(path.with_name(DECISION_FILE))[:8]}"
+    if path.with_name("config.json").is_file():  # so do the model's own configs and its tokenizer
+        beside = {file.name: sha256_file(file) for pattern in GGUF_COMPANIONS for file in path.parent.glob(pattern)}
+        name += f"-{sha256_json(beside)[:16]}"
     return _convert_cached(path, name)
 
 
@@ -356,7 +402,10 @@ def _compute_weights_digest(folder: Path, known: Mapping[str, str] | None = None
     _check_complete(folder, names)
     for path in weights:
         check_readable(path)
-    digests = {**known, **_hash_files([path for path in weights if path.name not in known])}
+    if folder.parent.name == CONVERTED and (folder / BFLOAT16_DIGESTS).is_file():
+        digests = read_json(folder / BFLOAT16_DIGESTS, hint=f"remove {folder}, which is then converted again")
+    else:
+        digests = {**known, **_hash_files([path for path in weights if path.name not in known])}
     return sha256_json([digests[name] for name in sorted(digests)])
 
 
