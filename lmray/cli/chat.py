@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from lmray.cli.chat_backends import ChatBackend, connect_endpoint, open_local_backend
-from lmray.cli.output import AsJson, clean_stdout, emit, print_stderr
+from lmray.cli.output import AsJson, TrustRemoteCode, clean_stdout, emit, print_stderr
 from lmray.errors import ConfigError, DataError, LmrayError, did_you_mean
 
 if TYPE_CHECKING:
@@ -58,6 +58,7 @@ def chat(
     temperature: Annotated[float, typer.Option(min=0.0, max=2.0, help="Sampling temperature; 0 is greedy.")] = 0.0,
     as_json: AsJson = False,
     image: ImageFiles = None,
+    trust_remote_code: TrustRemoteCode = False,
 ) -> None:
     """Chat with a model, or send it a single prompt. Type /help in a chat to see its commands."""
     prompt = message if message is not None or sys.stdin.isatty() else sys.stdin.read().rstrip("\n")
@@ -67,7 +68,7 @@ def chat(
         raise ConfigError("--json", "needs a single prompt", hint="pass MESSAGE, or pipe it to stdin")
     sampling = {"max_tokens": max_tokens, "temperature": temperature}
     images = [_read_image_part(path, "--image") for path in image or ()]
-    with clean_stdout(as_json), _open_backend(target, model, api_key_file, sampling) as backend:
+    with clean_stdout(as_json), _open_backend(target, model, api_key_file, sampling, trust_remote_code) as backend:
         conversation = Conversation(backend, backend.default_model, system, images=images)
         if prompt is None:
             conversation.run_interactive()
@@ -91,13 +92,13 @@ def _read_image_part(path: Path, where: str) -> dict[str, Any]:
 
 
 def _open_backend(
-    target: str, model: str | None, key_file: Path | None, sampling: dict[str, Any]
+    target: str, model: str | None, key_file: Path | None, sampling: dict[str, Any], trust_remote_code: bool
 ) -> AbstractContextManager[ChatBackend]:
     if target.startswith(("http://", "https://")):
         return nullcontext(connect_endpoint(target, model, key_file, **sampling))
     if model or key_file:
         raise ConfigError(f"chat {target}", "--model and --api-key-file apply only to endpoints", hint="pass a URL")
-    return open_local_backend(target, **sampling)
+    return open_local_backend(target, trust_remote_code=trust_remote_code, **sampling)
 
 
 @dataclass

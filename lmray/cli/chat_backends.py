@@ -6,19 +6,19 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lmray.cli.output import print_stderr
-from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
+from lmray.errors import CapacityError, ConfigError, RemoteError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
     from lmray.engines.base import Engine
-    from lmray.models.loading.source import ResolvedModel
+    from lmray.models.loading.opened import OpenedModel
     from lmray.protocol.images import ImageReader
     from lmray.serve.client import ChatDelta
 
@@ -69,44 +69,40 @@ def _read_key(path: Path | None) -> str | None:
 
 
 @contextmanager
-def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
+def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampling: Any) -> Iterator[ChatBackend]:
     """Backend that runs `MODEL[:ADAPTER]` on the native engine, on a GPU if there is one."""
     import torch
 
     from lmray.engines.native import Native
-    from lmray.models.chat import DECISION_FILE, ChatSettings
-    from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
-    from lmray.models.loading.source import find_model
+    from lmray.models.loading.load import get_stop_token_ids
     from lmray.models.precision import resolve_dtype
-    from lmray.models.rope import RopeScaling, get_max_positions
+    from lmray.models.rope import get_max_positions
     from lmray.protocol.sampling_defaults import read_sampling_defaults
     from lmray.resources.cuda import check_cuda
 
     source, ref = _split_target(target)
-    model = find_model(source)
-    adapter, base = _checkout_adapter(ref, model) if ref else (None, {})
-    if ((adapter or model.folder) / DECISION_FILE).is_file():
+    model = _open_target(source, ref, trust_remote_code=trust_remote_code)
+    if model.saved.task == "decide":
         print_stderr(
             f"warning: {target} was trained to answer at /v1/decisions, so its chat may be nonsense; "
             "`lmray new train --generate` trains one that writes its labels"
         )
-    model = model.with_chat(ChatSettings.from_record(base))
     device = "cuda" if torch.cuda.is_available() else "cpu"
     try:
         check_cuda()
     except CapacityError as error:
         print_stderr(f"running on the CPU: {error}")
     dtype, _ = resolve_dtype("auto", device)
-    loaded: Any = load_model(model.folder, dtype, device=device, rope_scaling=RopeScaling.from_record(base))
-    tokenizer = load_tokenizer(model.folder)
+    loaded = model.load_language_model(dtype, device=device)
+    tokenizer = model.load_tokenizer()
     max_length = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
     config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
     stops = get_stop_token_ids(loaded, tokenizer)
     engine = config.start(loaded, stop_token_ids=stops, threads=len(os.sched_getaffinity(0)), tokenizer=tokenizer)
     with asyncio.Runner() as runner:
         try:
-            if adapter is not None:
-                runner.run(engine.add_adapter(ref, adapter))
+            if model.adapter is not None:
+                runner.run(engine.add_adapter(ref, model.adapter))
             print_stderr(f"{target}: {model.folder}, {device}")
             fields = read_sampling_defaults(model.folder) | sampling  # as at an endpoint
             local = _LocalBackend(engine, tokenizer, source, fields, _make_image_reader())
@@ -187,18 +183,22 @@ def _split_target(target: str) -> tuple[str, str]:
     return prefix + source, ref
 
 
-def _checkout_adapter(ref: str, base: ResolvedModel) -> tuple[Path, Mapping[str, Any]]:
-    """The folder and base-model record of adapter `ref`. Raises ArtifactError if its base model is not `base`."""
+def _open_target(source: str, ref: str, *, trust_remote_code: bool) -> OpenedModel:
+    """The model `source`, with the adapter `ref` if that is given. Raises ArtifactError if they do not match."""
     from lmray.artifacts.artifact import Artifacts
+    from lmray.models.loading.source import find_model, open_saved_model
+    from lmray.models.saved import SavedModel
     from lmray.storage.store import open_store
 
+    model = find_model(source, trust_remote_code=trust_remote_code, weights=False)
+    if not ref:
+        return model.open(trust_remote_code=trust_remote_code)
+
     registry = Artifacts(open_store())
-    artifact = registry.find(ref)
-    if artifact.kind != "adapter":
-        hint = f"lmray chat artifact:{ref}"
-        raise ArtifactError(f"artifact `{artifact.ref}`", f"is a {artifact.kind}", allowed="adapter", hint=hint)
-    if artifact.base.get("digest") != base.digest:
-        problem = f"was trained on `{artifact.base.get('source')}`"
-        hint = f"lmray chat {artifact.base.get('source')}:{ref}"
-        raise ArtifactError(f"artifact `{artifact.ref}`", problem, allowed=f"adapters of `{base.source}`", hint=hint)
-    return registry.checkout(artifact), artifact.base
+    saved = SavedModel.from_artifact(registry, registry.find(ref), trust_remote_code=trust_remote_code)
+    suggested = saved.base.source if saved.is_adapter else "artifact"
+    saved.check_adapter_of(model.source, model.digest, hint=f"lmray chat {suggested}:{ref}")
+
+    # The user's copy of the base model may lie elsewhere than the one that was trained on.
+    base = replace(saved.base, source=model.source, revision=model.revision)
+    return open_saved_model(replace(saved, base=base))

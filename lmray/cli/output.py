@@ -21,6 +21,10 @@ import typer
 from lmray.errors import ConfigError, LmrayError
 from lmray.redaction import redact_urls
 
+TrustRemoteCode = Annotated[
+    bool,
+    typer.Option("--trust-remote-code", help="Let the model's own Python code run. Only if you trust its authors."),
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object on stdout.")]
 Address = Annotated[
     str | None,

@@ -9,6 +9,8 @@ from typing import Annotated, ClassVar
 from pydantic import Field
 
 from lmray.config import HoldsPath
+from lmray.errors import ArtifactError
+from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.source import find_model
 from lmray.rewards.base import Reward, RewardFn, RewardInput, score_in_batches
 
@@ -23,18 +25,25 @@ class Model(Reward):
     reads_prompt_as_text: ClassVar[bool] = True
 
     def check(self, *, storage: str | None) -> None:
-        find_model(self.source, storage=storage, weights=False)
+        self._open(storage)
+
+    def _open(self, storage: str | None) -> OpenedModel:
+        opened = find_model(self.source, storage=storage, weights=False).open()
+        if opened.saved.task != "reward":
+            allowed = "a sequence classifier with one output and a chat template"
+            hint = "`method: reward` trains one"
+            raise ArtifactError(f"model `{self.source}`", "does not contain a reward model", allowed=allowed, hint=hint)
+        return opened
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         import torch
 
         from lmray.data.tokenization.tokenize import tokenize_example
-        from lmray.models.loading.classifier import get_classifier_pad_id, load_classifier
-        from lmray.models.loading.load import load_tokenizer
+        from lmray.models.loading.classifier import get_classifier_pad_id
 
-        folder = find_model(self.source, storage=storage).folder
-        tokenizer = load_tokenizer(folder)
-        model = load_classifier(folder, device=device)
+        opened = self._open(storage)
+        tokenizer = opened.load_tokenizer()
+        model = opened.load(device=device)
         padding = get_classifier_pad_id(model.config)
         # A classifier has no generation config, so the tokens that end a turn are in its config.
         eos = getattr(model.config.get_text_config(), "eos_token_id", None)

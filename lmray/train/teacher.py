@@ -25,7 +25,6 @@ from lmray.heartbeat import HEARTBEAT
 from lmray.methods.base import TeacherConfig
 from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import LazyLogits, supervised_lazy_logits
-from lmray.models.loading.load import load_model
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import uses_dynamic_rope
 from lmray.models.tensor_cache import TensorCache
@@ -57,10 +56,9 @@ class Teacher:
     def load(cls, prepared: PreparedTeacher, *, dtype: str, device: str) -> Teacher:
         """Raises the errors of `load_model`."""
         config = prepared.config
-        folder = prepared.model.folder
-        quantization = prepared.config.spec.quantization
-        trust_remote_code = prepared.trust_remote_code
-        model = load_model(folder, dtype, quantization=quantization, device=device, trust_remote_code=trust_remote_code)
+        quantization = config.spec.quantization
+        opened = prepared.model.open(trust_remote_code=prepared.trust_remote_code)
+        model = opened.load_language_model(dtype, device=device, quantization=quantization)
         settings = [prepared.digest, dtype, quantization, prepared.num_tokens, config.top_k, config.temperature]
         cache = TopKCache(data_cache_root() / "teachers" / VERSION / sha256_json([transformers.__version__, settings]))
         kept = cache if config.is_cached else None

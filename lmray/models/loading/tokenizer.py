@@ -56,7 +56,10 @@ def has_template(folder: Path, *, trust_remote_code: bool = False) -> bool:
 
 def make_load_error(folder: Path, error: Exception) -> ArtifactError:
     if "trust_remote_code" in str(error):
-        hint = "`model.trust_remote_code: true` runs it on every worker; set it only if you trust its authors"
+        hint = (
+            "only if you trust its authors: `model.trust_remote_code: true` in a job runs it on every worker; "
+            "`lmray artifacts export`, `chat` and `evaluate` take `--trust-remote-code`"
+        )
         return ArtifactError(f"model folder {folder}", "needs its own Python code (remote code)", hint=hint)
     found = f"cannot be loaded: {(str(error).strip().splitlines() or [type(error).__name__])[0][:200]}"
     return ArtifactError(f"model folder {folder}", found, hint="download or convert it again")

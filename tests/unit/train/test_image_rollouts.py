@@ -24,6 +24,7 @@ from lmray.train.reporting.compare import RunComparison, write_comparison
 from lmray.train.reporting.report import write_report
 from lmray.train.rollouts import buffer
 from lmray.train.rollouts.worker import RolloutSampler
+from tests.pooling_models import copy_with
 from tests.unit.evaluate.plain_vision import IMAGES, PlainModel, list_digests, write_image_rows
 
 REWARD = {"name": "regex", "pattern": "[aeiou01234]"}
@@ -89,8 +90,10 @@ def test_image_token_is_never_sampled(job, tmp_path):
 
 
 @pytest.mark.parametrize("reward", [{"name": "endpoint", "url": "http://127.0.0.1:1"}, {"name": "model"}])
-def test_plan_refuses_a_reward_that_would_miss_the_image(reward, job, model):
-    reward = reward | ({"source": str(model)} if reward["name"] == "model" else {})
+def test_plan_refuses_a_reward_that_would_miss_the_image(reward, job, tiny_model, tmp_path):
+    if reward["name"] == "model":
+        config = {"architectures": ["LlamaForSequenceClassification"], "num_labels": 1}
+        reward = reward | {"source": str(copy_with(tiny_model, tmp_path / "reward", {"config.json": config}))}
     with pytest.raises(DataError, match=rf"rows.jsonl:1.*`{reward['name']}` takes only text"):
         prepare_training(job(method=GRPO | {"rewards": [reward]}))
 
