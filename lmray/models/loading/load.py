@@ -30,6 +30,7 @@ from lmray.models.loading.quantization import (
     disable_cpu_repacking,
     get_bnb_type,
     is_compressed,
+    keep_int8_scales,
     keep_stored_quantization,
     make_quantization_config,
     request_dequantization,
@@ -92,6 +93,8 @@ def load_model(
     )
 
     disable_cpu_repacking(model)
+    if quantization == "int8" and device == "cpu":
+        keep_int8_scales(model)
     if decompresses and keep_compressed:
         model.hf_quantizer.compressor.remove_decompression_hook(model)
     elif decompresses:  # the hook of compressed-tensors does so only in the outermost forward pass

@@ -63,6 +63,19 @@ def _list_skipped_modules(config: Any) -> list[str] | None:
     return [*head, *kind.find_parts(model).non_language]
 
 
+def keep_int8_scales(model: torch.nn.Module) -> None:
+    """Lets DoRA run on 8-bit layers on a CPU. There `peft` replaces a weight by a copy whenever it reads it, and the
+    layer would then overwrite its scales with those of the copy, which has none."""
+    for module in model.modules():
+        if type(module).__name__ == "Linear8bitLt":
+            module.register_forward_pre_hook(_restore_int8_scales)
+
+
+def _restore_int8_scales(layer: Any, _inputs: object) -> None:
+    if layer.weight.CB is not None and layer.weight.SCB is None:
+        layer.weight.SCB = layer.state.SCB
+
+
 def disable_cpu_repacking(model: torch.nn.Module) -> None:
     """Stops `bitsandbytes` from repacking 4-bit weights. On CPUs with AVX512-BF16 it would do so permanently in eval
     mode, after which they compute in bfloat16 and block gradients."""

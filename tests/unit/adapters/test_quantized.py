@@ -174,3 +174,13 @@ def test_missing_bitsandbytes_is_rejected(job, monkeypatch):
     with pytest.raises(ConfigError, match=r"needs the library `bitsandbytes`") as caught:
         make_plan(job())
     assert "lmray[quant]" in str(caught.value)
+
+
+@needs_library
+@pytest.mark.slow
+def test_dora_learns_on_int8_as_on_the_original_weights(job, tmp_path):
+    quantized = job(model__quantization="int8", adapter__use_dora=True)
+    original = job("original", model__quantization=None, adapter__use_dora=True)
+    run_here(quantized, tmp_path / "scratch")
+    run_here(original, tmp_path / "scratch")
+    assert curve(quantized) == pytest.approx(curve(original), rel=2 / 127)
