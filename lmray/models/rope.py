@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from copy import deepcopy
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -115,6 +116,17 @@ class RopeScaling(Config):
             length = int(length * self.factor)
         text.max_position_embeddings = length
 
+    def check_savable(self, config: Any) -> None:
+        """Raises ConfigError unless `config`, which is not scaled yet, could be saved with the scaling and read back.
+        `transformers` validates a config only then, and some architectures allow no scaling but their own."""
+        scaled = deepcopy(config)
+        self.apply(scaled)
+        problem = _find_save_problem(scaled)
+        if problem is not None and _find_save_problem(config) is None:
+            found = f"a `{config.model_type}` model cannot be saved with `{self.rope_type}`: {problem}"
+            hint = "set `model.rope_scaling=null`, and take a model with a longer context if you need one"
+            raise ConfigError("model.rope_scaling", found, hint=hint)
+
     def save(self, folder: Path) -> None:
         """Saves it in an adapter's folder, since the weights alone do not record it."""
         write_json(folder / ROPE_SCALING_FILE, self.model_dump(mode="json", exclude_none=True))
@@ -146,6 +158,19 @@ def check_same_scaling(adapter: str, trained: RopeScaling | None, scaling: RopeS
     hint = f"set `model.rope_scaling: {{{trained}}}`" if trained else "remove `model.rope_scaling`"
     found = f"was trained with RoPE scaling {trained or 'off'}"
     raise ArtifactError(adapter, found, allowed=f"RoPE scaling {scaling or 'off'}, as set by the job", hint=hint)
+
+
+def _find_save_problem(config: Any) -> str | None:
+    try:
+        if hasattr(config, "validate"):
+            config.validate()
+        restored = type(config).from_dict(config.to_dict())
+    except Exception as error:  # each architecture has validators of its own, which may raise anything
+        return " ".join(str(error.__cause__ or error).split())
+
+    saved_type = _get_rope_parameters(config.get_text_config()).get("rope_type")
+    restored_type = _get_rope_parameters(restored.get_text_config()).get("rope_type")
+    return None if restored_type == saved_type else f"it would be read back as `{restored_type}`"
 
 
 def _get_rope_parameters(text: Any) -> Mapping[str, Any]:

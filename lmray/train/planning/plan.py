@@ -375,6 +375,9 @@ def _build_plan(
     check_virtual_tokens(job)
     check_reference(job)
     check_pruning(job)
+    is_adapter_begun = previous is not None and job.result_folder == "adapter"  # it can finish, and be served unmerged
+    if job.model.rope_scaling is not None and not is_adapter_begun:
+        job.model.rope_scaling.check_savable(prepared.load_config(job))
 
     schedule = compute_schedule(job, count_sequences(prepared), previous)
     shape = compute_shape(job, prepared, schedule.steps, dtype=dtype, attention=attention)
