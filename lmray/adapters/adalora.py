@@ -110,6 +110,20 @@ class Adalora(PeftAdapter):
         return self.orth_reg_weight * torch.stack(norms).mean()
 
     def after_step(self, model: Any, step: int) -> None:
+        import torch
+
+        config: Any = get_attached_config(model)
+        last_allocation = config.total_step - config.tfinal
+        weights = self.trainable_parameters(model)
+        singular_values = {name: weight for name, weight in weights.items() if "lora_E" in name}
+        if step < last_allocation:
+            if all(weight.grad is None for weight in singular_values.values()):
+                return  # a step without rows says nothing about the importance of a rank
+            for weight in weights.values():
+                if weight.grad is None:  # its layer did not run, like a vision tower in a step without images
+                    weight.grad = torch.zeros_like(weight)
+        elif not config.rank_pattern and not model.base_model.rankallocator.ipt:
+            return  # no step has measured any importance, so all ranks stay
         model.base_model.update_and_allocate(step)
 
     def resume_state(self, model: Any) -> dict[str, torch.Tensor]:

@@ -143,6 +143,8 @@ class Policy:
         """What `record` got in the current micro-batch, and in the real ones of the step."""
         self._metric_totals: dict[str, float] = {}
         """The sums of those over all ranks."""
+        self._is_step_empty = False
+        """Whether the current step has nothing to learn from, as in GRPO when each prompt's rewards are all equal."""
 
         self.needs_cu_seqlens = is_padding_free(parallel.model)
         # Dynamic RoPE depends on an example's length, so padding must not count as a part of the last example.
@@ -419,11 +421,12 @@ class Policy:
         returns the mean: a scalar on the device."""
         count = self._count_over_ranks(micro_batches)
         self._metric_sums = {name: [] for name in self.objective.token_metrics}
-        if not count:  # nothing to learn from, as in GRPO when each prompt's rewards are all equal
+        use_averaged_weights(self.parallel.optimizer, average=False)
+        self._is_step_empty = not count
+        if self._is_step_empty:
             return self._sum_over_ranks([])
 
         self.model.train()
-        use_averaged_weights(self.parallel.optimizer, average=False)
 
         if self.objective.baseline is not None:
             # Dummies run too, since a forward pass may be collective, but stay out of the sum.
@@ -488,10 +491,12 @@ class Policy:
         penalty = self.adapter.regularization_loss(self.model) if self.adapter else None
         if penalty is not None:
             self.scaler.scale(penalty).backward()
+        elif self._is_step_empty:
+            return self._skip_update(step, on_update)
 
         # The scale is taken before `update` changes it, and as a tensor, because `get_scale` waits for the device.
         scale = self.scaler.scale(self._one)
-        # A step whose count was zero may have no gradient at all, and `update` fails if it has checked none.
+        # `update` fails if it has checked no gradient.
         if self.scaler.is_enabled() and any(weight.grad is not None for weight in self.model.parameters()):
             self.scaler.unscale_(optimizer)
             self.scaler.update()
@@ -509,6 +514,13 @@ class Policy:
         # Between steps the model holds a schedule-free optimizer's averaged weights, which are evaluated and saved.
         use_averaged_weights(optimizer, average=True)
         return loss_value, grad_norm, scale_value
+
+    def _skip_update(self, step: int, on_update: Callable[[], None] | None) -> tuple[float, float, float]:
+        """`_update_weights` without any gradient: the optimizer takes no step, but schedules by step go on."""
+        self._metric_totals = {}
+        self._after_update(step, on_update)
+        use_averaged_weights(self.parallel.optimizer, average=True)
+        return 0.0, 0.0, self.scaler.get_scale()
 
     def _after_update(self, step: int, on_update: Callable[[], None] | None) -> None:
         """Notifies the caller and the adapter, and frees the optimizer state of parameters that are now frozen."""
