@@ -65,12 +65,12 @@ class TargetResolver:
         """Replaces the targets of `config` by full names. A trained part in which they match nothing gets all its
         linear layers. `all-linear` leaves routers out. `has_parameters`: the job sets `target_parameters`, so that PEFT
         must not take a name such as `up_proj` for the experts."""
-        if self.rule == "peft" and not has_parameters:
-            return
         is_all_linear = config.target_modules == ALL_LINEAR
-        has_exceptions = (self.experts and (has_parameters or is_all_linear)) or (
-            is_all_linear and self._is_forbidden(config, "out_proj")
-        )
+        # The rules must differ only for experts and towers: the plan of any other model records no rule for its run.
+        has_forbidden = is_all_linear and self._is_forbidden(config, "out_proj")
+        if self.rule == "peft" and not (has_parameters or has_forbidden):
+            return
+        has_exceptions = has_forbidden or (self.experts and (has_parameters or is_all_linear))
         if not (self.parts.non_language or has_exceptions):
             return
         self._resolve_modules_to_save(config)

@@ -39,6 +39,7 @@ from lmray.evaluate.task_choice import choose_tasks
 from lmray.job import TrainJob, decode_job
 from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_eval_split, choose_hyperparameters
 from lmray.models.chat import ChatSettings
+from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.loading.load import has_template, load_config, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import get_max_positions
@@ -253,10 +254,14 @@ def choose_data_settings(
     return {
         "max_length": max_length,
         "evaluate": {"tasks": ["loss", *tasks], **(limits if tasks else {})},
-        "packing": len(examples.train) >= MIN_PACKED_EXAMPLES,
+        "packing": len(examples.train) >= MIN_PACKED_EXAMPLES and _can_pack(model),
         "split": choose_eval_split(len(examples.train) - examples.findings.get("generated", 0)),
         "by_prompt": len({hash_prompt(example, None) for example in islice(real, SAMPLE_SIZE)}) > 1,
     }
+
+
+def _can_pack(model: ResolvedModel) -> bool:
+    return probe_packing_support(load_config(model.folder)).is_isolated_with("auto")
 
 
 def derive_name(source: str) -> str:
