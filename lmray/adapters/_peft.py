@@ -55,7 +55,7 @@ class PeftAdapter(Adapter):
         import torch
         from peft import get_peft_model
 
-        from lmray.models.precision import upcast_to_float32
+        from lmray.models.precision import allow_mixed_norms, upcast_to_float32
 
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
@@ -71,6 +71,7 @@ class PeftAdapter(Adapter):
         if is_resolved:  # PEFT shortens them to suffixes, which it would take for experts when it loads the adapter
             get_attached_config(adapted).target_modules = targets  # type: ignore[attr-defined]
         upcast_to_float32(self.trainable_parameters(adapted).values())
+        allow_mixed_norms(adapted)
         return adapted
 
     def find_warnings(self, adapted: torch.nn.Module) -> list[str]:
@@ -86,14 +87,17 @@ class PeftAdapter(Adapter):
         save_tensors(_unshare(self.to_saved_state(model, self._state(model, state))), folder / WEIGHTS)
 
     def load(self, model: torch.nn.Module, folder: Path) -> None:
-        from safetensors.torch import load_file
-
         from lmray.models.tensors import check_same_shapes
 
         path = folder / WEIGHTS
-        saved = load_file(path)
+        saved = self._read_weights(model, path)
         check_same_shapes(path, saved, self.to_saved_state(model, self._state(model)))
         self._set_state(model, self.from_saved_state(model, saved))
+
+    def _read_weights(self, model: Any, path: Path) -> dict[str, torch.Tensor]:
+        from safetensors.torch import load_file
+
+        return load_file(path)
 
     def config_json(self, model: Any = None) -> dict[str, Any]:
         """`config`, or the config for `model`, as written to `adapter_config.json`."""

@@ -36,10 +36,11 @@ class FullModelAdapter(Adapter):
         return [parameter for name, parameter in model.named_parameters() if resolver.is_allowed(name)]
 
     def _unfreeze(self, model: torch.nn.Module, parameters: list[torch.nn.Parameter]) -> torch.nn.Module:
-        from lmray.models.precision import upcast_to_float32
+        from lmray.models.precision import allow_mixed_norms, upcast_to_float32
 
         if self.master_weights == "auto":
             upcast_to_float32(parameters)
+            allow_mixed_norms(model)
         for parameter in parameters:
             parameter.requires_grad_(True)
         return model

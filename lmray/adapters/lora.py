@@ -7,18 +7,20 @@ quantization error (LoftQ, arXiv 2310.08659; one iteration, see `_loftq`).
 Differs from the papers in: nothing; by default B is zero and A is Kaiming uniform, as in `peft`.
 
 PiSSA and OLoRA subtract B_0 A_0 from W, and LoftQ uses it to offset the quantization error. These are saved as [A, A_0]
-and [B, -B_0], of twice the rank, so that the adapter applies to the original W.
+and [B, -B_0], of twice the rank, so that the adapter applies to the original W. In a layer that is narrower than
+the rank, PiSSA and OLoRA find smaller factors. Those are saved with zeros appended, since vLLM takes only one rank.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, PrivateAttr, model_validator
 
-from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
+from lmray.adapters._peft import ADAPTER_NAME, WEIGHTS, PeftAdapter
 from lmray.adapters.base import ALL_LINEAR
 from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
@@ -62,8 +64,8 @@ class Lora(PeftAdapter):
     `pissa_niter_16`: the same with 16 iterations of randomized SVD. `olora`: from its QR decomposition. `loftq`: from
     the quantization error of `model.quantization: nf4`."""
     init_from: Annotated[str | None, OmitDefaultFromRunKey()] = None
-    """`NAME@VERSION` of a registered adapter with these settings, whose weights the run starts from. The reference
-    model of `dpo`, `kto` and `grpo` is still the base model."""
+    """`NAME@VERSION` of a registered adapter with this rank and scale, whose weights the run starts from. The job
+    may train more layers than it has. The reference model of `dpo`, `kto` and `grpo` is still the base model."""
     modules_to_save: tuple[str, ...] = ()
     """Modules that are fully trained and saved with the adapter, such as `lm_head`."""
     layers_to_transform: tuple[int, ...] | None = None
@@ -219,7 +221,7 @@ class Lora(PeftAdapter):
 
         if not self._has_nonzero_init:
             return self._apply_freeze_a(super().attach(model, seed=seed))
-        if next(model.parameters()).device.type == "meta":  # nothing to decompose; the shapes are the same
+        if next(model.parameters()).device.type == "meta":  # nothing to decompose; no factor will be larger
             adapted: Any = self.model_copy(update={"init_lora_weights": True}).attach(model, seed=seed)
             if self.init_modifies_base:
                 _check_tied_embeddings(adapted, self.init_lora_weights)
@@ -275,10 +277,25 @@ class Lora(PeftAdapter):
         if not self._has_nonzero_init:
             return state
         initial = model.initial_factors
-        return {
+        doubled = {
             name: torch.cat(_pair_with_initial(name, tensor.cpu(), initial[name]), dim=_get_rank_dim(name))
             for name, tensor in state.items()
         }
+        return _pad_narrow_factors(model, doubled)
+
+    def _read_weights(self, model: Any, path: Path) -> dict[str, torch.Tensor]:
+        saved = super()._read_weights(model, path)
+        if self._has_nonzero_init:  # the checkpoints of earlier releases are not padded
+            return _pad_narrow_factors(model, saved)
+        return saved
+
+    def list_shapes(self, model: torch.nn.Module) -> dict[str, list[int]]:
+        """The shapes of the adapter's weights by their saved names. `model` may be on the meta device."""
+        return {name: list(tensor.shape) for name, tensor in self._state(model).items()}
+
+    def load_subset(self, model: torch.nn.Module, folder: Path) -> None:
+        """Loads an adapter that has some of the weights of `list_shapes`. The others keep their initial values."""
+        self._set_state(model, self._state(model) | self._read_weights(model, folder / WEIGHTS))
 
     def from_saved_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
         """The trained factors. If the saved initial factors differ from the model's, they replace them; for PiSSA and
@@ -287,7 +304,11 @@ class Lora(PeftAdapter):
 
         if not self._has_nonzero_init:
             return state
-        halves = {name: tensor.chunk(2, dim=_get_rank_dim(name)) for name, tensor in state.items()}
+        halves = {}
+        for name, tensor in state.items():
+            dim = _get_rank_dim(name)
+            rank = model.initial_factors[name].shape[dim]
+            halves[name] = tensor.split(rank, dim=dim)[:2]  # any further parts are padding
         initial = {name: _pair_with_initial(name, *pair)[1] for name, pair in halves.items()}
         if any(not torch.equal(initial[name], tensor) for name, tensor in model.initial_factors.items()):
             if self.init_modifies_base:
@@ -299,12 +320,27 @@ class Lora(PeftAdapter):
 
 
 def _get_rank_dim(name: str) -> int:
-    return 0 if "lora_A" in name else 1
+    return 0 if "lora_A" in name or "lora_embedding_A" in name else 1
+
+
+def _pad_narrow_factors(model: Any, doubled: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Appends zeros to the `doubled` factors of narrow layers, up to the rank that the saved config states."""
+    from torch.nn.functional import pad
+
+    padded = dict(doubled)
+    for name, initial in model.initial_factors.items():
+        dim = _get_rank_dim(name)
+        rank = initial.shape[dim]
+        layer = model.get_submodule(name.partition(".lora_")[0])
+        missing = 2 * (layer.r[ADAPTER_NAME] - rank)
+        if missing > 0 and name in doubled and doubled[name].shape[dim] == 2 * rank:
+            padded[name] = pad(doubled[name], (0, missing) if dim else (0, 0, 0, missing))
+    return padded
 
 
 def _pair_with_initial(name: str, trained: torch.Tensor, initial: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """(A, A_0) or (B, -B_0)."""
-    return trained, initial if "lora_A" in name else -initial
+    return trained, initial if _get_rank_dim(name) == 0 else -initial
 
 
 def _add_updates(model: torch.nn.Module, sign: int) -> None:

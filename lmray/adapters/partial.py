@@ -29,7 +29,8 @@ class Partial(FullModelAdapter):
 
     @model_validator(mode="after")
     def _check_exclusive(self):
-        if self.train_layers and "last_n" in self.model_fields_set:
+        # The default passes, because a stored or changed job spells out all its fields.
+        if self.train_layers and self.last_n != type(self).model_fields["last_n"].default:
             raise ValueError("sets both `last_n` and `train_layers`; hint: set only one")
         return self
 

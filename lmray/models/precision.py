@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -109,3 +110,18 @@ def upcast_to_float32(parameters: Iterable[torch.nn.Parameter]) -> None:
     """Makes `parameters` float32 master weights; `mixed_precision` still computes in the model's dtype."""
     for parameter in parameters:
         parameter.data = parameter.data.float()
+
+
+def allow_mixed_norms(model: torch.nn.Module) -> None:
+    """Lets a LayerNorm run of whose weight and bias only one is a float32 master weight. On a GPU, autocast casts both
+    to float32; on a CPU it casts neither."""
+    for module in model.modules():
+        if type(module) is torch.nn.LayerNorm and len({weight.dtype for weight in module.parameters()}) > 1:
+            module.forward = partial(_run_mixed_norm, module)
+
+
+def _run_mixed_norm(norm: torch.nn.LayerNorm, hidden: torch.Tensor) -> torch.Tensor:
+    dtype = torch.promote_types(norm.weight.dtype, norm.bias.dtype)
+    weight = norm.weight.to(dtype)
+    bias = norm.bias.to(dtype)
+    return torch.nn.functional.layer_norm(hidden, norm.normalized_shape, weight, bias, norm.eps)

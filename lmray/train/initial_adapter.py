@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, cast
 
+from safetensors import safe_open
+
+from lmray.adapters._peft import WEIGHTS
+from lmray.adapters.lora import Lora
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -44,8 +48,32 @@ def check_initial_adapter(job: TrainJob, model_digest: str) -> None:
             raise ConfigError(f"adapter.{name}", found, hint=f"`adapter.{name}={json.dumps(theirs)}`")
 
 
+def check_initial_weights(job: TrainJob, adapted: Any) -> None:
+    """Raises ConfigError unless each of its weights has a place in `adapted`, which may be on the meta device. The job
+    may train more, such as other layers or a reward head: those start as they would without it."""
+    if (artifact := find_initial_adapter(job)) is None:
+        return
+    folder = Artifacts(open_store(job.storage)).checkout(artifact)
+    with safe_open(folder / WEIGHTS, framework="pt") as file:
+        names = sorted(file.keys())
+        stored = {name: file.get_slice(name).get_shape() for name in names}
+
+    own = cast(Lora, job.adapter).list_shapes(adapted)
+    for name, shape in stored.items():
+        if own.get(name) == shape:
+            continue
+        found = f"`{artifact.ref}` has `{name.removeprefix('base_model.model.')}`"
+        if name in own:
+            found += f" in the shape {shape}, and this job in {own[name]}"
+        else:
+            found += ", which this job does not train"
+        hint = f"train on top of it instead: `model.source=artifact:{artifact.ref} {FIELD}=null`"
+        raise ConfigError(FIELD, found, allowed="an adapter on the job's layers, or on some of them", hint=hint)
+
+
 def load_initial_adapter(job: TrainJob, adapted: Any) -> None:
     """Sets the adapter's weights in `adapted`, before it is sharded."""
     if (artifact := find_initial_adapter(job)) is not None:
         assert not any(parameter.is_meta for parameter in adapted.parameters() if parameter.requires_grad)
-        job.adapter.load(adapted, Artifacts(open_store(job.storage)).checkout(artifact))
+        check_initial_weights(job, adapted)
+        cast(Lora, job.adapter).load_subset(adapted, Artifacts(open_store(job.storage)).checkout(artifact))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -14,6 +15,7 @@ from lmray.models.kinds import get_model_kind
 from lmray.models.shape import ModelShape, read_shape
 from lmray.models.vision.spec import VisionSpec
 from lmray.storage.files import sha256_json
+from lmray.train.initial_adapter import check_initial_weights
 from lmray.train.planning.prepare import PreparedTraining
 
 _SHAPES: dict[str, ModelShape] = {}
@@ -35,7 +37,7 @@ def compute_shape(
         warnings = list[str]()
         shape = read_shape(
             prepared.model.folder,
-            lambda model: _attach(job, model, steps, warnings),
+            lambda model: _attach(job, model, steps, prepared.model.token_ids, warnings),
             with_head=job.method.with_head,
             trust_remote_code=job.model.trust_remote_code,
             rope_scaling=job.model.rope_scaling,
@@ -46,11 +48,12 @@ def compute_shape(
     return _SHAPES[key]
 
 
-def _attach(job: TrainJob, model: Any, steps: int, warnings: list[str]) -> Any:
+def _attach(job: TrainJob, model: Any, steps: int, token_ids: Sequence[int], warnings: list[str]) -> Any:
     if job.model.vision != VisionSpec() and not get_model_kind(model.config).takes_images:
         found = f"is set, but `{job.model.source}` has no vision tower"
         raise ConfigError("model.vision", found, hint="remove it")
-    adapted = resolve_adapter(job, steps).attach(model, seed=0)
+    adapted = resolve_adapter(job, steps).with_tokens(token_ids).attach(model, seed=0)
+    check_initial_weights(job, adapted)
     warnings += job.adapter.find_warnings(adapted)
     job.method.check(adapted, steps=steps)
     return adapted

@@ -6,17 +6,22 @@ import math
 
 import pytest
 import torch
+from peft import PeftModel
 from safetensors.torch import load_file
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.adapters.lora import Lora
 from lmray.artifacts.artifact import Artifacts
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, ConfigError
 from lmray.models.exporting.export import export
 from lmray.models.loading.classifier import load_classifier
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.families import write_image_rows
-from lmray.testing.jobs import curve, run_here, tiny_job
+from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
+from lmray.testing.tiny import tiny_tokenizer
+from lmray.train.planning.plan import make_plan
+from lmray.train.scaffold import MIN_PACKED_EXAMPLES, draft_data
 
 pytestmark = pytest.mark.slow
 
@@ -85,3 +90,71 @@ def test_a_run_that_started_with_pefts_own_targets_resumes_with_them(job, name, 
     run_here(job(name), tmp_path / "scratch")
     assert curve(job(name)) == pytest.approx(curve(straight), abs=1e-6)
     assert any(expected in key for key in load_file(run_folder(job(name)) / "adapter" / "adapter_model.safetensors"))
+
+
+@pytest.mark.parametrize("init", ["pissa", "pissa_niter_2", "olora"])
+def test_a_rank_above_a_layers_width_loads_in_peft_and_resumes(family, init, tmp_path, monkeypatch):
+    folder = family("qwen3_5_moe")  # the gate of its shared expert has one output
+    adapter = Lora(r=8, lora_alpha=2, use_rslora=True, init_lora_weights=init)
+    trained = adapter.attach(load_model(folder, "float32"), seed=0)
+    for weight in adapter.trainable_parameters(trained).values():
+        weight.data *= 1.1
+    adapter.save(trained, tmp_path / "padded")
+    with monkeypatch.context() as patch:  # as in earlier versions
+        patch.setattr("lmray.adapters.lora._pad_narrow_factors", lambda _, doubled: doubled)
+        adapter.save(trained, tmp_path / "unpadded")
+
+    models = [PeftModel.from_pretrained(load_model(folder, "float32"), tmp_path / "padded")]
+    for name in ("padded", "unpadded"):
+        models.append(adapter.attach(load_model(folder, "float32"), seed=1))
+        adapter.load(models[-1], tmp_path / name)
+    ids = torch.tensor([[5, 6, 7, 8]])
+    expected = trained(input_ids=ids).logits
+    for model in models:
+        assert (model(input_ids=ids).logits - expected).norm() < 1e-5 * expected.norm()
+
+
+@pytest.mark.parametrize("adapter", [{"name": "lora", "bias": "all"}, {"name": "partial", "train_layers": ["*.bias"]}])
+def test_the_biases_of_layer_norms_train_in_bfloat16(job, adapter, tmp_path):
+    evaluate = {"tasks": ["loss", "f1"], "max_new_tokens": 2}
+    changes = {"adapter": adapter, "train__gradient_checkpointing": True, "data__eval": {"split": 0.2}}
+    wide = job("gpt2", evaluate=evaluate, **changes)
+    narrow = wide.changed({"name": "narrow", "model.dtype": "bfloat16"})
+    run_here(wide, tmp_path / "scratch")
+    run_here(narrow, tmp_path / "scratch")
+    assert curve(narrow) == pytest.approx(curve(wide), rel=torch.finfo(torch.bfloat16).eps)
+
+
+@pytest.mark.parametrize("rope_type", ["linear", "dynamic", "yarn", "llama3"])
+def test_rope_scaling_that_cannot_be_saved_is_refused_by_the_plan(job, rope_type):
+    scaling = {"rope_type": rope_type, "factor": 2}
+    make_plan(job("qwen3_moe", model__rope_scaling=scaling))
+    with pytest.raises(ConfigError, match="phi3") as caught:
+        make_plan(job("phi3", model__rope_scaling=scaling))
+    assert caught.value.where == "model.rope_scaling"
+
+
+def test_a_dense_mamba_hybrid_is_not_packed_and_trains_the_planned_weights(tmp_path):
+    config = AutoConfig.for_model(
+        "falcon_h1",
+        vocab_size=len(tiny_tokenizer()),
+        num_hidden_layers=1,
+        hidden_size=16,
+        intermediate_size=16,
+        num_attention_heads=2,
+        num_key_value_heads=2,
+        mamba_d_ssm=16,
+        mamba_n_heads=2,
+        mamba_d_state=4,
+        mamba_chunk_size=8,
+    )
+    model = tmp_path / "model"
+    AutoModelForCausalLM.from_config(config).save_pretrained(model)
+    tiny_tokenizer().save_pretrained(model)
+    rows = write_jsonl(tmp_path / "rows.jsonl", tiny_rows(MIN_PACKED_EXAMPLES))
+    assert not draft_data([str(rows)], str(model)).values["packing"]
+
+    trained = tiny_job(model, rows, tmp_path / "store", train__max_steps=1, data__eval=None)
+    planned = run_here(trained, tmp_path / "scratch").metrics["model.trainable_parameters"]
+    saved = load_file(run_folder(trained) / "adapter" / "adapter_model.safetensors")
+    assert sum(weight.numel() for weight in saved.values()) == planned
