@@ -170,9 +170,13 @@ def list_metrics(job: Tree) -> tuple[str, ...]:
 def _list_validation_metrics(job: Tree) -> tuple[str, ...]:
     """The validation metrics that a training job ends with."""
     output = job.get("output")
-    if isinstance(output, Mapping) and output.get("quantize"):
-        return ("eval.loss",)  # the method's metrics are those of the unquantized model, which is not the result
-    return _list_method_metrics(job)
+    if not (isinstance(output, Mapping) and output.get("quantize")):
+        return _list_method_metrics(job)
+
+    args = job.get("evaluate")
+    if isinstance(args, Mapping) and args.get("engine"):  # the method's metrics need the result on one device
+        return ("eval.loss",)
+    return tuple(dict.fromkeys(("eval.loss", *_list_method_metrics(job))))
 
 
 def _list_method_metrics(job: Any) -> tuple[str, ...]:

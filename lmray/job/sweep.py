@@ -282,7 +282,10 @@ class SweepJob(Job):
 
 def get_default_objectives(job: TrainJob) -> dict[str, str]:
     """The main validation metric of the job's method, with its direction. Raises ValueError if that is unknown."""
-    name = "eval.loss" if job.quantize else list_validation_metrics(job.method)[0]
+    name = list_validation_metrics(job.method)[0]
+    # An online method does not learn the answers whose loss this is, and its rows may have none.
+    if job.quantize and (job.method.rollout_config is None or job.evaluate.engine is not None):
+        name = "eval.loss"
     mode = get_metric(name).better
     if not mode:
         hint = f'call `lmray.plugins.register_metric("{name}", better="min")` in its module'

@@ -28,6 +28,7 @@ from lmray.rewards.base import Reward
 if TYPE_CHECKING:
     import torch
 
+    from lmray.data.base import Example
     from lmray.data.batching.batch import Batch
     from lmray.ops.distillation import SoftTargets
 
@@ -307,6 +308,20 @@ class Method(ComponentConfig):
     def objective(self) -> Objective:
         """The loss that each optimizer step minimizes."""
         raise NotImplementedError
+
+    @property
+    def has_own_metrics(self) -> bool:
+        """Whether it validates by rollouts or by its objective's `eval_metrics`, rather than by the per-token loss."""
+        return self.rollout_config is not None or self.objective().eval_metrics is not None
+
+    def has_reference(self, example: Example) -> bool:
+        """Whether the completion of a validation row is a good answer, with which tasks may compare the model's."""
+        kind = get_data_kind(self)
+        if kind == "unpaired":
+            return example.label is not False
+        if kind == "prompts":
+            return example.accepted is not None or not example.has_empty_completion
+        return True
 
     def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
         """The settings that are part of the formula of the validation metric `metric`. A sweep ranks by it only trials

@@ -38,6 +38,7 @@ METRICS = {
     "train.steps": Metric("steps", "Optimizer steps completed."),
     "train.best_step": Metric("", "Optimizer step with the lowest validation loss."),
     "train.unquantized_loss": Metric("nats/token", "The last validation loss before `output.quantize`.", "min"),
+    "train.baseline": Metric("", "The objective's baseline at a validation: for KTO, the step's KL estimate."),
     "train.averaged_steps": Metric("steps", "Optimizer steps whose weights are in the evaluated or saved average."),
     "train.samples": Metric("rows", "Training examples seen so far."),
     "train.epoch": Metric("epochs", "Passes over the training data so far."),
@@ -250,6 +251,8 @@ METRIC_PATTERNS = {
 
 UNKNOWN_METRIC = Metric("", "Reported by a plug-in.")
 _PLUGIN_METRICS: dict[str, Metric] = {}
+UNQUANTIZED_PREFIX = "train.unquantized_"
+"""Replaces `eval.` in the validation metrics that a model had before `output.quantize`."""
 
 
 def register_metric(name: str, *, better: Literal["min", "max", ""], unit: str = "", help: str = "") -> None:
@@ -263,6 +266,8 @@ def get_metric(name: str) -> Metric:
     key = "eval." + name.removeprefix("base.") if name.startswith("base.") else name
     if key in METRICS:
         return METRICS[key]
+    if key.startswith(UNQUANTIZED_PREFIX):
+        return get_metric("eval." + key.removeprefix(UNQUANTIZED_PREFIX))
     patterns = (*METRIC_PATTERNS.items(), *_PLUGIN_METRICS.items())
     return next((entry for pattern, entry in patterns if fnmatchcase(key, pattern)), UNKNOWN_METRIC)
 

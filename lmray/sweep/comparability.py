@@ -23,6 +23,7 @@ from lmray.sweep.probes import list_probes, make_probe_job, make_space_error, sp
 from lmray.sweep.trial_jobs import resolve_trial_job
 from lmray.tasks.base import Task
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.validation_digests import ValidationDigests, hash_validation
 
 SECTIONS = ("model", "data", "method", "evaluate")
@@ -52,6 +53,8 @@ class Probe:
     """Whether the digests are those of a sample of large data, and so compare only with those of another."""
     has_completions: bool
     """Whether a task can score completions for its validation rows."""
+    has_references: bool = True
+    """Whether any of its validation rows has a reference answer."""
 
 
 def check_comparable(sweep: SweepJob, job: TrainJob, tried: Iterable[Mapping[str, Any]] = ()) -> None:
@@ -65,8 +68,10 @@ def check_comparable(sweep: SweepJob, job: TrainJob, tried: Iterable[Mapping[str
 
     for metric in (*sweep.objectives, *sweep.constraints):
         for probe in probes:
-            if metric.startswith("eval.") and not _is_reported(probe.job, metric):
+            if metric.startswith("eval.") and not _is_reported(probe, metric):
                 found = f"trials of `{probe.job.method.name}` do not report `{metric}`"
+                if not probe.has_references:
+                    found += ", and no validation row has a reference answer"
                 raise ConfigError("objectives", found, hint=_suggest(sweep, probes, metric, is_stored=bool(earlier)))
 
         mismatch = find_mismatch(probes, metric)
@@ -86,8 +91,7 @@ def prepare_probes(job: TrainJob, points: Sequence[Mapping[str, Any]]) -> list[P
         inputs = repr([dump(trial.model), dump(trial.data), get_data_kind(trial.method), trial.method.pooling])
         if inputs not in by_inputs:
             by_inputs[inputs] = _prepare_probe(values, trial)
-        same = by_inputs[inputs]
-        probes.append(Probe(values, trial, same.digests, same.is_sample, same.has_completions))
+        probes.append(replace(by_inputs[inputs], values=values, job=trial))
     return probes
 
 
@@ -98,7 +102,8 @@ def _prepare_probe(values: Mapping[str, Any], job: TrainJob) -> Probe:
         raise make_space_error(values, error) from None
 
     has_completions = all(example.messages and example.completion for example in prepared.examples.eval)
-    return Probe(values, job, hash_validation(prepared), bool(prepared.examples.samples), has_completions)
+    is_sample = bool(prepared.examples.samples)
+    return Probe(values, job, hash_validation(prepared), is_sample, has_completions, bool(prepared.references))
 
 
 def find_mismatch(probes: Sequence[Probe], metric: str) -> tuple[Probe, Probe, str] | None:
@@ -174,7 +179,7 @@ def choose_metric(job: TrainJob, probes: Sequence[Probe]) -> tuple[str, str | No
     for metric in candidates:
         is_likelihood = get_metric(metric).unit == "nats/token"  # it favors the trial that moved least
         is_score = get_metric(metric).better == "max" and "*" not in metric and not is_likelihood
-        is_common = all(_is_reported(probe.job, metric) for probe in probes)
+        is_common = all(_is_reported(probe, metric) for probe in probes)
         if is_score and is_common and find_mismatch(probes, metric) is None:
             return metric, None
 
@@ -194,11 +199,14 @@ def _suggest(sweep: SweepJob, probes: Sequence[Probe], metric: str, *, is_stored
     """What to change in a sweep whose trials cannot be ranked by `metric`."""
     job = sweep.job
     main = list_validation_metrics(job.method)[0]
-    if all(_is_reported(probe.job, main) for probe in probes) and find_mismatch(probes, main) is None:
+    if all(_is_reported(probe, main) for probe in probes) and find_mismatch(probes, main) is None:
         choice = (main, None)
     else:
         choice = choose_metric(job, probes)
 
+    is_lost = any(probe.job.quantize and not _is_reported(probe, metric) for probe in probes)
+    if choice is None and is_lost and job.evaluate.engine is not None:
+        return f"with `job.evaluate.engine=null`, quantized trials report `{main}`"
     if choice is None:
         hint = "take that key out of `space`"
         if any(probe.digests.identities.isdisjoint(probes[0].digests.identities) for probe in probes):
@@ -217,11 +225,14 @@ def _suggest(sweep: SweepJob, probes: Sequence[Probe], metric: str, *, is_stored
     return f"{hint}; then run it with `--restart`" if is_stored else hint
 
 
-def _is_reported(job: TrainJob, metric: str) -> bool:
+def _is_reported(probe: Probe, metric: str) -> bool:
+    job = drop_unscorable_tasks(probe.job, has_references=probe.has_references)
     if _find_task(job, metric) is not None:
         return True
-    if job.quantize:  # the quantized model is evaluated by its loss; the method's metrics are another model's
-        return metric == "eval.loss"
+    if job.quantize and metric == "eval.loss":
+        return probe.has_references
+    if job.quantize and job.evaluate.engine is not None:  # the method's metrics need the result on one device
+        return False
     return metric in list_validation_metrics(job.method)
 
 

@@ -14,6 +14,7 @@ from lmray.job.graph import list_metrics
 from lmray.job.space import with_values
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
 from lmray.methods._pruning import PruningMethod
+from lmray.methods.base import list_validation_metrics
 from lmray.methods.prune import Prune
 from lmray.metrics.names import get_metric
 from lmray.models.loading.load import load_config
@@ -176,10 +177,11 @@ def _find_refused_schemes(job: TrainJob, models: Sequence[Mapping[str, Any]]) ->
 def _choose_compression_metric(job: TrainJob, models: Sequence[Mapping[str, Any]]) -> tuple[str, str | None]:
     """The score of the job's tasks, else the loss if that compares between `models`, else a score with the task to
     add for it."""
-    job = job.changed({QUANTIZE_KEY: "merged"})  # a quantized result has none of the method's own metrics
+    job = job.changed({QUANTIZE_KEY: "merged"})
+    own = list_validation_metrics(job.method)
     for metric in list_metrics(dump(job)):
         is_score = metric.startswith("eval.") and "*" not in metric and get_metric(metric).better == "max"
-        if is_score and metric != SPEED_METRIC:
+        if is_score and metric not in (SPEED_METRIC, *own):
             return metric, None
 
     probes = prepare_probes(job, models)

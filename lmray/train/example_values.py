@@ -28,6 +28,21 @@ def write_example_values(run: Path, step: int, values: ExampleValues) -> None:
         write_atomic(run / EXAMPLE_METRICS, json.dumps({"step": step, "metrics": others}))
 
 
+def set_quantized_values(run: Path, values: ExampleValues | None) -> None:
+    """Stores the `values` of a quantized result, which readers then get. None: the result is not quantized. Those of
+    training stay in the file, because the run may be finished again with another `output.quantize`."""
+    path = run / EXAMPLE_METRICS
+    if not path.is_file():
+        return
+
+    stored = json.loads(path.read_bytes())
+    previous = stored.pop("quantized", None)
+    if values is not None:
+        stored["quantized"] = values
+    if values != previous:
+        write_atomic(path, json.dumps(stored))
+
+
 def read_example_values(run: Path, metric: str) -> np.ndarray | None:
     """(N, 2) the sums and counts behind the validation metric `metric` of the run in the folder `run`. None if it has
     stored none, as for the scores of tasks, which `lmray.evaluate.scores` reads."""
@@ -36,5 +51,5 @@ def read_example_values(run: Path, metric: str) -> np.ndarray | None:
         return None
 
     stored = json.loads(path.read_bytes())
-    values = stored["losses"] if metric == "eval.loss" else stored["metrics"].get(metric)
+    values = stored["losses"] if metric == "eval.loss" else stored.get("quantized", stored["metrics"]).get(metric)
     return np.array(values, dtype=float) if values else None

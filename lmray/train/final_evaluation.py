@@ -15,7 +15,7 @@ from lmray.context import RunContext
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.decisions import pose_question
 from lmray.engines._native.loading import load_model_for_engine
-from lmray.errors import LmrayError
+from lmray.errors import ConfigError, LmrayError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.engine import generate_on_engine, run_workload_on_engine
@@ -31,14 +31,17 @@ from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import load_empty_model, save_tokenizer
 from lmray.models.loading.merge_to_disk import PRUNING_FILE
 from lmray.models.pooling.spec import save_layout
+from lmray.resources.hardware import is_out_of_memory
 from lmray.tasks.base import Task
-from lmray.train.interrupts import layer_abort_points, throttle
+from lmray.train.example_values import ExampleValues, set_quantized_values
+from lmray.train.interrupts import StepAbortedError, layer_abort_points, throttle
 from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
 from lmray.train.out_of_memory import EVALUATING, SAVING, catch_oom, describe_saved_model
 from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.quantization import QuantizedResult
 from lmray.train.record import EXAMPLE_LOSSES
+from lmray.train.result_validation import validate_model
 from lmray.train.trainer import Trainer
 
 
@@ -82,8 +85,16 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     """Evaluates the saved `tuned` model and, if the job asks, the `base` model."""
     job = trainer.job
     ctx = trainer.ctx
+    own_metrics: dict[str, float] = {}
+    values = None
+    if job.quantize and job.method.has_own_metrics and trainer.prepared.eval_sequences:
+        with naming_saved_model(job, ctx):
+            own_metrics, values = _validate_quantized(trainer, trained)
+        free_memory()
+    _write(ctx, partial(set_quantized_values, ctx.folder, values))
     if not job.evaluate.tasks:
-        return {}
+        return {"tuned": TargetResult(own_metrics, ())} if own_metrics else {}
+
     with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
         results = _judge(trainer, _evaluate_targets(trainer, trained))
     _write(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
@@ -92,7 +103,33 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
         _write(ctx, partial(question.save, ctx.folder / job.result_folder))
     if job.quantize:  # it has the losses of the unquantized model, which a sweep would prefer to these scores
         (ctx.folder / EXAMPLE_LOSSES).unlink(missing_ok=True)
+    results["tuned"] = replace(results["tuned"], metrics=own_metrics | results["tuned"].metrics)
     return results
+
+
+def _validate_quantized(trainer: Trainer, trained: TrainedModel) -> tuple[dict[str, float], ExampleValues]:
+    """The method's own metrics for the quantized model. If this rank alone cannot compute them, there are none, and a
+    warning says why: they are not worth the result of a long run."""
+    job = trainer.job
+    was_held_whole = trainer.plan.loading == "whole" and not job.model.quantization
+    if job.evaluate.engine is not None and not was_held_whole:
+        reason = "they need the whole model on one device, which `evaluate.engine` is set to avoid"
+    else:
+        try:
+            return validate_model(trainer, trained.load)
+        except StepAbortedError:
+            raise EvaluationStoppedError from None
+        except ConfigError as error:
+            reason = f"{error.where}: {error.found}"
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            reason = f"they need more memory than `{trainer.ctx.device}` has"
+
+    warning = f"the result lacks the metrics of `{job.method.name}`, and has only `train.unquantized_*`: {reason}"
+    trainer.ctx.retry.log(f"run `{job.name}`: warning: {warning}")
+    trainer.warnings.append(warning)
+    return {}, {}
 
 
 @contextmanager
@@ -106,8 +143,7 @@ def naming_saved_model(job: TrainJob, ctx: RunContext) -> Iterator[None]:
 
 
 def get_held_out(prepared: PreparedTraining) -> EvalData:
-    rows = prepared.chosen_sequences or prepared.eval_sequences
-    return EvalData(prepared.examples.eval, rows, prepared.examples.train, prepared.pooler)
+    return EvalData(prepared.scored_examples, prepared.reference_sequences, prepared.examples.train, prepared.pooler)
 
 
 def make_decision_target(trainer: Trainer, label: str, logprobs_fn: LogprobsFn | None = None) -> DecisionTarget:
@@ -150,7 +186,7 @@ def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, Targ
     prepared = trainer.prepared
     ctx = trainer.ctx
     tasks = job.evaluate.tasks
-    examples = prepared.examples.eval
+    examples = prepared.scored_examples
     if any(task.generates or task.needs == "choices" for task in tasks):
         _write(ctx, partial(save_thumbnails, sample_evenly(examples, job.evaluate.max_examples), ctx.folder))
     unsharded = list_unsharded_tasks(job, plan.loading)
@@ -248,7 +284,7 @@ def _judge(trainer: Trainer, results: Mapping[str, TargetResult]) -> dict[str, T
         ctx.report_progress(activity, done, total)
         check_stop(ctx)
 
-    examples = trainer.prepared.examples.eval
+    examples = trainer.prepared.scored_examples
     with HEARTBEAT.suspend("waiting for the judge"):
         return judge_targets(
             results,
@@ -273,6 +309,8 @@ def open_result_cache(trainer: Trainer, label: str) -> ResultCache:
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
     key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
     key += [trainer.job.quantization_settings] if label == "tuned" and trainer.job.quantize else []
+    if trainer.prepared.reference_examples is not None:  # earlier releases cached the outputs of all rows
+        key.append("references")
     key += make_processor_key(trainer.prepared.tokenizer)
     hint = f"once {path} can be written, the same command resumes"
     return ResultCache(path, key, write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint))

@@ -68,6 +68,7 @@ from lmray.train.planning.identity import load_stored_plan, resume_defaults, res
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.quantization import add_quantized_loss, check_quantizer
+from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.planning.statistics import compute_statistics
 from lmray.train.pooling import PoolingBatchSource
 from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT, VALIDATION
@@ -151,7 +152,7 @@ def train(
         if part is None:  # a federated round saves no final result
             check_worker_disk(job, planned, ctx)
     job = resume_recovery(resume_defaults(job, planned.fields), planned.model)
-    job = add_quantized_loss(job)
+    job = drop_unscorable_tasks(add_quantized_loss(job), has_references=bool(prepared.references))
     planned = _check_kernels(job, planned, prepared, ctx)
     if part is not None:
         until = part.end_step

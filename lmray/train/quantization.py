@@ -233,7 +233,7 @@ def export_quantized(
                 source, written, scheme, sequences, where=where, hint=REFUSED_HINT, device=device, progress=progress
             )
             facts |= asdict(fidelity)
-        if compare and prepared and prepared.eval_sequences:
+        if compare and prepared and prepared.reference_sequences:
             facts |= _measure_losses(source, written, prepared, device, progress)
         write_json(written / FIDELITY_FILE, facts)
         move_folder(written, target)
@@ -273,7 +273,7 @@ def _measure_losses(
         model = load_model(folder, "float32" if device == "cpu" else "bfloat16", device=device)
         return held_out_loss(
             model,
-            prepared.chosen_sequences or prepared.eval_sequences,
+            prepared.reference_sequences,
             batch_size=1,
             pad_token_id=get_pad_token_id(prepared.tokenizer),
             device=device,

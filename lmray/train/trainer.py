@@ -49,6 +49,8 @@ from lmray.train.planning.schedule import count_epoch_samples
 from lmray.train.policy import MicroBatches, StepReport
 from lmray.train.prefetch import Prefetcher
 
+BASELINE_METRIC = "train.baseline"
+
 
 class Trainer:
     """Trains the policy of `collator`, resuming from the run's last checkpoint if there is one.
@@ -376,6 +378,8 @@ class Trainer:
                     metrics, self._example_values = evaluate_objective(self._collator, self.prepared.eval_sequences)
                 else:
                     metrics = {"eval.loss": self._evaluate_loss()}
+        if self.policy.objective.baseline is not None:  # a quantized result is validated against the same one
+            metrics[BASELINE_METRIC] = float(self.policy.baseline)
         return metrics | {"eval.seconds": time.perf_counter() - started}
 
     @contextmanager

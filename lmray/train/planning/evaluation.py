@@ -62,7 +62,7 @@ def plan_generation(
 ) -> tuple[list[GenerationWork], str | None]:
     """The work of each target's completions, and a warning if their limit is needlessly high."""
     args = job.evaluate
-    lengths = measure_lengths(prepared.tokenizer, prepared.examples.eval, args)
+    lengths = measure_lengths(prepared.tokenizer, prepared.scored_examples, args)
     if lengths is None:
         return [], None
     if job.method.rollout_config:  # an online method does not teach the references, and may reward long answers

@@ -58,6 +58,7 @@ from lmray.storage.files import sha256_json
 from lmray.train.initial_adapter import check_initial_adapter
 from lmray.train.planning.kernels import check_packing_support
 from lmray.train.planning.pooling import prepare_pooling
+from lmray.train.planning.references import drop_unscorable_tasks, select_references, select_scored
 from lmray.train.planning.row_counts import count_rows
 from lmray.train.planning.teacher import PreparedTeacher, prepare_teacher
 
@@ -86,7 +87,7 @@ class PreparedTraining:
     num_duplicates: int = 0
     """Rows excluded from training and search because they are also in the validation set."""
     chosen_sequences: PackedDataset | None = None
-    """The chosen completions of validation pairs, for tasks; None if the validation data is not paired."""
+    """The validation completions that are reference answers, such as the chosen side of pairs. None: all are."""
     packing_support: PackingSupport = field(default_factory=PackingSupport)
     """The model's means of isolating packed examples."""
     row_counts: Mapping[str, Any] = field(default_factory=dict)
@@ -98,6 +99,23 @@ class PreparedTraining:
     """Turns the texts of an embedder or a reranker into tokens; None for other models."""
     question: Question | None = None
     """The question of the training data's decisions, if it has any."""
+    reference_examples: Sequence[Example] | None = None
+    """The validation rows that have a reference answer. None: all."""
+    task_examples: Sequence[Example] | None = None
+    """The validation rows on which the job's tasks score answers. None: all."""
+
+    @property
+    def references(self) -> Sequence[Example]:
+        return self.examples.eval if self.reference_examples is None else self.reference_examples
+
+    @property
+    def reference_sequences(self) -> PackedDataset:
+        """The tokens of `references`, on which the task `loss` is computed."""
+        return self.eval_sequences if self.chosen_sequences is None else self.chosen_sequences
+
+    @property
+    def scored_examples(self) -> Sequence[Example]:
+        return self.examples.eval if self.task_examples is None else self.task_examples
 
     @cached_property
     def pooler(self) -> Pooler | None:
@@ -162,7 +180,9 @@ def _prepare(job: TrainJob) -> PreparedTraining:
 
     data_kind = get_data_kind(job.method)
     examples = read_job_examples(job, takes_images=model.find_image_processor(trust_remote_code=trust_remote_code))
-    check_tasks(job.evaluate.tasks, examples.eval)
+    references = select_references(job, examples.eval)
+    scored = select_scored(job, examples.eval, references)
+    check_tasks(drop_unscorable_tasks(job, has_references=bool(references)).evaluate.tasks, scored)
     _check_rewards(job, examples)
 
     # The tokenizer is loaded after the data, because its chat template depends on what the rows contain.
@@ -181,10 +201,24 @@ def _prepare(job: TrainJob) -> PreparedTraining:
     teacher = prepare_teacher(job, tokenizer, config, has_images=examples.has_images)
 
     if data_kind in ("pairs", "unpaired"):
-        return _prepare_preferences(model, tokenizer, examples, options, data_kind=data_kind, support=support)
-    return _prepare_examples(
-        job, model, tokenizer, examples, options, support=support, teacher=teacher, replay_rows=replay_rows
-    )
+        prepared = _prepare_preferences(model, tokenizer, examples, options, data_kind=data_kind, support=support)
+    else:
+        prepared = _prepare_examples(
+            job, model, tokenizer, examples, options, support=support, teacher=teacher, replay_rows=replay_rows
+        )
+
+    if len(references) == len(examples.eval):
+        return prepared
+    sequences = _select_reference_sequences(job, prepared)
+    return replace(prepared, chosen_sequences=sequences, reference_examples=references, task_examples=scored)
+
+
+def _select_reference_sequences(job: TrainJob, prepared: PreparedTraining) -> PackedDataset:
+    table = prepared.eval.examples
+    has_reference = np.fromiter(map(job.method.has_reference, prepared.examples.eval), bool)
+    if get_data_kind(job.method) in ("pairs", "unpaired"):  # each row has two sides in the table
+        return select_chosen(table.filter(has_reference[table.sources // 2]))
+    return make_unpacked(table.filter(has_reference[table.sources]))
 
 
 def _prepare_preferences(

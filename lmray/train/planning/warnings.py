@@ -16,6 +16,7 @@ from lmray.train.planning.placement import Planner
 from lmray.train.planning.precision import find_precision_warnings
 from lmray.train.planning.pruning import find_pruning_warnings
 from lmray.train.planning.recurrent import find_recurrent_warnings
+from lmray.train.planning.references import find_reference_warnings
 from lmray.train.planning.rollouts import find_rollout_warnings
 
 
@@ -36,6 +37,7 @@ def find_warnings(
         *find_calibration_warnings(job, planner.prepared, planner.shape),
         *find_pruning_warnings(job, planner.shape),
         *find_rollout_warnings(job, planner.shape, rows_per_step),
+        *find_reference_warnings(job, has_references=bool(planner.prepared.references)),
         *find_data_warnings(data),
     )
 

@@ -82,9 +82,6 @@ class RolloutBuffer(TrainerCallback):
         self._collator = collator
         self._collector = RolloutCollector(job, prepared.tokenizer, collator.policy, self.ctx)
         self.dispatcher = self._collector.dispatcher
-        if config.max_staleness and self.dispatcher is None:
-            found = "needs rollout workers, and this run was started without them"
-            raise ConfigError("method.max_staleness", found, allowed="0", hint="run it as a job of kind `train`")
         self._steps_per_round = config.steps_per_round(plan.rows_per_step)
         self._num_stored_rounds = 2 + (job.train.save_steps + MAX_SAVE_DELAY_STEPS) // self._steps_per_round
         self._sampler = ShuffleSampler(len(prepared.sequences), job.train.seed)
@@ -160,6 +157,11 @@ class RolloutBuffer(TrainerCallback):
             result = compute(batch.to(self.ctx.device))
             if number < len(micro_batches.real_batches):
                 yield batch, result
+
+    def on_train_begin(self, state: TrainerState, control: TrainerControl) -> None:
+        if self._config.max_staleness and self.dispatcher is None:
+            found = "needs rollout workers, and this run was started without them"
+            raise ConfigError("method.max_staleness", found, allowed="0", hint="run it as a job of kind `train`")
 
     def on_step_end(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
         """Adds a round's metrics to its first step, and the base model's to step 1."""

@@ -1,0 +1,60 @@
+"""Which validation rows have a reference answer, and which tasks can be scored without any."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from lmray.config.plugins import get_plugin
+from lmray.data.base import Example
+from lmray.job import TrainJob
+from lmray.methods.base import get_data_kind
+from lmray.tasks.base import Task
+from lmray.tasks.judge import Judge
+
+
+def select_references(job: TrainJob, examples: Sequence[Example]) -> Sequence[Example]:
+    """The validation `examples` whose completion the job's method takes for a good answer."""
+    if all(map(job.method.has_reference, examples)):
+        return examples  # they stay on disk
+    return list(filter(job.method.has_reference, examples))
+
+
+def select_scored(job: TrainJob, examples: Sequence[Example], references: Sequence[Example]) -> Sequence[Example]:
+    """The rows on which tasks score answers. All tasks read the same answers, so one that compares them with a
+    reference narrows the rows for all."""
+    compares = any(task.needs != "loss" and _needs_references(job, task) for task in job.evaluate.tasks)
+    return references if compares and references else examples
+
+
+def list_unscorable_tasks(job: TrainJob, *, has_references: bool) -> list[Task]:
+    if has_references or job.data.eval is None:
+        return []
+    return [task for task in job.evaluate.tasks if _needs_references(job, task)]
+
+
+def drop_unscorable_tasks(job: TrainJob, *, has_references: bool) -> TrainJob:
+    """`job` without the tasks that would reward an empty or an undesirable answer."""
+    unscorable = list_unscorable_tasks(job, has_references=has_references)
+    if not unscorable:
+        return job
+    tasks = tuple(task for task in job.evaluate.tasks if task not in unscorable)
+    return job.model_copy(update={"evaluate": job.evaluate.model_copy(update={"tasks": tasks})})
+
+
+def find_reference_warnings(job: TrainJob, *, has_references: bool) -> Iterator[str]:
+    missing = "a desirable completion" if get_data_kind(job.method) == "unpaired" else "a reference answer"
+    for task in list_unscorable_tasks(job, has_references=has_references):
+        if task.needs == "loss" and job.quantize:  # `add_quantized_loss` adds it to any such job
+            continue
+        yield f"the task `{task.name}` is left out, because no validation row has {missing}"
+
+
+def _needs_references(job: TrainJob, task: Task) -> bool:
+    if task.needs not in ("answers", "choices"):
+        return task.needs == "loss"
+
+    # A judge, or a plug-in that reads other columns, copes with a missing answer, but would trust a bad one.
+    has_bad_answers = get_data_kind(job.method) != "prompts"
+    if isinstance(task, Judge):
+        return task.against == "reference" or (task.show_reference and has_bad_answers)
+    return has_bad_answers or not get_plugin(type(task))

@@ -1,0 +1,129 @@
+"""A method's own validation metrics for a model other than the one in training: a merged or quantized result.
+
+The code is that of a validation during training, with the same rows and seeds. Runs on rank 0 alone, which holds one
+model at a time: the reference model goes first, and only its outputs are kept.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import cast
+
+import torch
+
+from lmray.context import LocalContext, RunContext
+from lmray.data.batching.batch import Batch
+from lmray.errors import ConfigError
+from lmray.metrics.events import read_events
+from lmray.models.loading.load import get_pad_token_id
+from lmray.ops.distillation import SoftTargets
+from lmray.sharding.single import Single
+from lmray.train.example_values import ExampleValues
+from lmray.train.interrupts import StepAbortedError, throttle
+from lmray.train.micro_batches import MicroBatchCollator
+from lmray.train.model import free_memory, load_base_model
+from lmray.train.objective_metrics import evaluate_objective
+from lmray.train.policy import Policy
+from lmray.train.rollouts.buffer import RolloutBuffer
+from lmray.train.teacher import Teacher
+from lmray.train.trainer import BASELINE_METRIC, Trainer
+
+
+@dataclass
+class _ReferenceOutputs:
+    """The reference model's outputs, in the order in which a pass over the validation rows asks for them."""
+
+    is_recording: bool
+    outputs: deque[torch.Tensor | SoftTargets] = field(default_factory=deque)
+
+    def get(self, compute: Callable[[], torch.Tensor | SoftTargets]) -> torch.Tensor | SoftTargets:
+        if self.is_recording:
+            self.outputs.append(compute())
+            return self.outputs[-1]
+        if not self.outputs:
+            raise ConfigError("method", "its metrics read the reference model on other rows than the validation rows")
+        return self.outputs.popleft()
+
+
+class _FrozenPolicy(Policy):
+    """A policy without an adapter, which therefore cannot act as its own reference model."""
+
+    def __init__(self, model: torch.nn.Module, trainer: Trainer, reference: _ReferenceOutputs):
+        device = trainer.ctx.device
+        teacher = None
+        if trainer.prepared.teacher is not None:
+            teacher = Teacher.load(trainer.prepared.teacher, dtype=trainer.plan.dtype, device=device)
+
+        # A parallel model must have an optimizer. This one has no state, and takes no step.
+        parallel = Single().parallelize(model.eval(), lambda whole: torch.optim.SGD(whole.parameters()), device)
+        super().__init__(parallel, trainer.job.method.objective(), max_grad_norm=0.0, teacher=teacher, device=device)
+        self._reference = reference
+
+    def token_logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
+        compute = super().token_logprobs
+        if not reference:
+            return compute(batch)
+        return cast(torch.Tensor, self._reference.get(lambda: compute(batch, reference=True)))
+
+    def reference_targets(self, batch: Batch) -> SoftTargets:
+        compute = super().reference_targets
+        return cast(SoftTargets, self._reference.get(lambda: compute(batch)))
+
+
+def validate_model(trainer: Trainer, load: Callable[[], torch.nn.Module]) -> tuple[dict[str, float], ExampleValues]:
+    """The method's metrics for the model that `load` returns, and the values of single rows behind them. Raises
+    ConfigError if they cannot be computed in this process, and StepAbortedError if the run is asked to stop."""
+    job = trainer.job
+    prepared = trainer.prepared
+    ctx = _make_single_rank_context(trainer.ctx)
+    baseline = _read_baseline(trainer)
+    reference = _ReferenceOutputs(is_recording=job.method.needs_reference and job.method.rollout_config is None)
+
+    def check_stop() -> None:
+        if ctx.is_stop_requested():
+            raise StepAbortedError("stop")
+
+    def validate(model: torch.nn.Module) -> tuple[dict[str, float], ExampleValues]:
+        policy = _FrozenPolicy(model, trainer, reference)
+        policy.baseline = baseline
+        policy.abort_check = throttle(check_stop)
+        pad_token_id = get_pad_token_id(prepared.tokenizer)
+        collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=trainer.micro_batch)
+        if job.method.rollout_config is None:
+            return evaluate_objective(collator, prepared.eval_sequences)
+
+        buffer = RolloutBuffer(job, trainer.plan, prepared, collator)
+        metrics = buffer.evaluate()
+        return metrics, buffer.example_values
+
+    if reference.is_recording:
+        validate(load_base_model(job, trainer.plan, prepared, ctx.device))
+        reference.is_recording = False
+        free_memory()
+    return validate(load())
+
+
+def _make_single_rank_context(ctx: RunContext) -> RunContext:
+    """`ctx` without the other ranks, which have left, and without rollout workers, which hold the base model."""
+    return LocalContext(
+        ctx.folder,
+        scratch=ctx.scratch,
+        device=ctx.device,
+        threads=ctx.threads,
+        stop=ctx.is_stop_requested,
+        retry=ctx.retry,
+    )
+
+
+def _read_baseline(trainer: Trainer) -> float:
+    """The objective's baseline at the step whose weights are the result. An earlier attempt may have taken it."""
+    if trainer.job.method.objective().baseline is None:
+        return 0.0
+
+    step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step
+    for event in read_events(trainer.ctx.folder / "events.jsonl"):
+        if event["step"] == step and BASELINE_METRIC in event:
+            return event[BASELINE_METRIC]
+    raise ConfigError("method", f"the release that trained this run did not record `{BASELINE_METRIC}`")

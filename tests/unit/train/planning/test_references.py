@@ -1,0 +1,61 @@
+"""Tasks compare answers only with the completions that the job's method takes for good ones."""
+
+from __future__ import annotations
+
+import pytest
+
+from lmray.errors import ConfigError
+from lmray.job import SweepJob
+from lmray.sweep.comparability import check_comparable
+from lmray.testing.jobs import run_here, tiny_job, write_jsonl
+from lmray.train.final_evaluation import get_held_out
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
+
+GRPO = {"name": "grpo", "rewards": [{"name": "regex", "pattern": "a"}], "num_prompts": 2, "max_completion_length": 2}
+
+
+@pytest.fixture
+def make_job(tiny_model, tmp_path):
+    def write(name, method, are_good):
+        rows = []
+        for index, is_good in enumerate(are_good):
+            row = {"prompt": f"{name} {index}", "completion": "good" if is_good else ""}
+            if method == "kto":
+                row |= {"completion": row["completion"] or "bad", "label": is_good}
+            rows.append(row)
+        return write_jsonl(tmp_path / f"{name}.jsonl", rows)
+
+    def make(method, are_good):
+        job = tiny_job(tiny_model, write("train", method, [True, False] * 2), tmp_path / "store", method=method)
+        validation = {"sources": [{"source": str(write("eval", method, are_good))}], "split": None, "by": None}
+        evaluate = {"tasks": ["loss", "f1"], "max_new_tokens": 2}
+        return job.changed({"data.eval": validation, "evaluate": evaluate, "train.max_steps": 1})
+
+    return make
+
+
+@pytest.mark.parametrize("method", ["kto", GRPO], ids=["kto", "grpo"])
+def test_tasks_read_the_rows_with_a_reference_and_the_method_reads_all(make_job, method):
+    prepared = prepare_training(make_job(method, [False, True, False, True, True]))
+    held_out = get_held_out(prepared)
+    assert [example.completion for example in held_out.examples] == ["good"] * 3
+    texts = [prepared.tokenizer.decode(example.input_ids) for row in held_out.rows for example in row]
+    assert ["good" in text for text in texts] == [True] * 3
+    assert len(prepared.examples.eval) == 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["kto", GRPO], ids=["kto", "grpo"])
+def test_without_references_tasks_are_left_out_and_rank_no_sweep(make_job, method, tmp_path):
+    job = make_job(method, [False, False])
+    assert any("`f1`" in warning for warning in make_plan(job).warnings)
+    metrics = run_here(job, tmp_path / "scratch").metrics
+    assert job.method.objective().metric_for_best in metrics and not {"eval.loss", "eval.f1"} & set(metrics)
+
+    job = job.changed({"output": {"artifact": "tuned", "quantize": "merged"}})
+    space = {"adapter.r": {"choice": [2, 4]}}
+    sweep = SweepJob.model_validate({"name": "ranks", "job": job, "space": space, "objectives": {"eval.loss": "min"}})
+    with pytest.raises(ConfigError, match=r"eval\.loss") as caught:
+        check_comparable(sweep, job)
+    assert job.method.objective().metric_for_best in caught.value.hint
