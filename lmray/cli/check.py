@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args, get_
 import typer
 
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, format_yaml
+from lmray.cli.retraining import make_checked_command, suggest_retraining
 from lmray.cli.run import ConfigArgument
 from lmray.components import COMPONENT_TYPES, PLUGIN_TYPES
 
@@ -53,6 +54,7 @@ def check(
         job = load(config, *(overrides or ()))
         job = resolve_auto_gpus(job, on_cluster=wants_cluster(cluster))
         with (
+            suggest_retraining(job, make_checked_command(config, overrides or ())),
             use_pool(partial(open_data_pool, job) if full else None),
             sample_large_data(enabled=not full),
             name_owner_in_refusals(job),

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
         BatchJob,
         EvaluateJob,
         FederateJob,
+        Job,
         PipelineJob,
         Resources,
         ServeJob,
@@ -384,11 +385,30 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
             lines += ["", f"{name}: checked once the steps it depends on have finished"]
             continue
         resolved = step_job(job, name)
-        report = CHECKS[resolved.kind](resolved, cluster=cluster, examples=0)
+        report = _check_step(resolved, cluster=cluster)
         _prefix_limit_hint(report, f"steps.{name}.job")
         values[name] = report.value
         lines += ["", f"{name}:", *(f"  {line}" for line in report.lines)]
     return CheckReport({"steps": values}, lines)
+
+
+def _check_step(job: Job, *, cluster: bool) -> CheckReport:
+    """A pipeline restarts a step whose run has other data or settings, so that run is no reason to refuse it."""
+    from lmray.job import TrainJob
+    from lmray.runs.archive import is_run_conflict
+
+    try:
+        return CHECKS[job.kind](job, cluster=cluster, examples=0)
+    except LmrayError as error:
+        if not is_run_conflict(error):
+            raise
+        reason = f"{error.where} {error.found}"
+
+    report = CheckReport({}, [])
+    if isinstance(job, TrainJob):
+        report = check_train(job, cluster=cluster, examples=0, trial=True)
+    report.lines.insert(0, f"repeated   {reason}")
+    return report
 
 
 def _estimate_generation(

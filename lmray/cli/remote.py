@@ -22,7 +22,9 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from lmray.cli.output import Address, can_ask, clean_stdout, confirm, print_stderr
+from lmray.cli.retraining import RUNTIME_ENV_FILE, make_submit_command
 from lmray.errors import ConfigError
+from lmray.launcher.command_line import COMMAND_VARIABLE
 from lmray.units import human_bytes
 
 CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
@@ -95,6 +97,10 @@ def add_address(function: Callable[..., None], paths: Paths | None = None) -> Ca
         if address is not None and context.invoked_subcommand is None:
             transfer = Transfer()
             arguments = _rebuild_arguments(context, _place_files(values, paths or Paths(), transfer))
+            if paths is not None and paths.job is not None:
+                options = ["--upload"] if transfer.inputs else []
+                submit = make_submit_command(str(values[paths.job]), values.get("overrides") or (), address, options)
+                transfer.variables[COMMAND_VARIABLE] = submit.encode()
             run_on_cluster(arguments, address, transfer)
         if has_context:
             values["context"] = context
@@ -132,8 +138,12 @@ def add_runtime_env(function: Callable[..., None]) -> Callable[..., None]:
             raise ConfigError("--runtime-env", "has no effect on this machine", hint="add --address http://HOST:8265")
         from lmray.on_ray.runtime_env import use_runtime_env
 
-        with use_runtime_env(runtime_env):
-            function(**values)
+        token = RUNTIME_ENV_FILE.set(runtime_env)
+        try:
+            with use_runtime_env(runtime_env):
+                function(**values)
+        finally:
+            RUNTIME_ENV_FILE.reset(token)
 
     option = inspect.Parameter("runtime_env", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=RuntimeEnvFile)
     _set_parameters(command, [*signature.parameters.values(), option])

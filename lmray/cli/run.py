@@ -22,13 +22,16 @@ from lmray.cli.output import (
     emit,
     exit_on_error,
     format_table,
+    print_stderr,
 )
 from lmray.cli.owners import confirm_restart
+from lmray.cli.retraining import explain_new_labels, make_run_command, suggest_retraining
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from lmray.context import Result
+    from lmray.launcher.command_line import CommandLine
     from lmray.launcher.supervisor import ExitInfo
     from lmray.launcher.tracker import JobTracker
     from lmray.on_ray.jobs.queue import Submission
@@ -52,8 +55,9 @@ def run(
     """Run a job to completion: on the cluster at RAY_ADDRESS, else on this machine.
 
     An endpoint reloads its job file on SIGUSR1, without dropping a request; see also `lmray endpoints`."""
-    arguments = (config, tuple(overrides or ()), restart, as_json)
     current = _find_submission()
+    command = make_run_command(config, overrides or (), current, restart=restart)
+    arguments = (config, tuple(overrides or ()), restart, as_json, command)
     if current is None:
         tree = _read_job_tree(*arguments[:2])
         if can_ask() and not yes:
@@ -73,13 +77,21 @@ def run(
     _exit_like_driver(exit_info, tracker, as_json=as_json)
 
 
-def run_job_file(config: str, overrides: Sequence[str], restart: bool, as_json: bool) -> NoReturn:
+def run_job_file(
+    config: str, overrides: Sequence[str], restart: bool, as_json: bool, command: CommandLine | None = None
+) -> NoReturn:
     """What the driver of `lmray run` does."""
     from lmray.job import load
 
     read_job = partial(load, config, *overrides)
     with clean_stdout(as_json):
-        result = run_to_completion(read_job(), reload_job=read_job, restart=restart)
+        job = read_job()
+        with suggest_retraining(job, command):
+            result = run_to_completion(job, reload_job=read_job, restart=restart)
+
+        failures = result.details.get("failed")  # a pipeline returns the errors of its steps
+        if failures and (error := explain_new_labels(job, command, "\n".join(failures))):
+            print_stderr(f"error: {error}")
     print_result_and_exit(result, as_json=as_json)
 
 

@@ -9,7 +9,9 @@ import typer
 
 from lmray.cli.output import Address, AsJson, Overrides, Yes, can_ask, emit, print_stderr
 from lmray.cli.owners import confirm_restart_on_cluster
+from lmray.cli.retraining import make_submit_command
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit
+from lmray.launcher.command_line import submit_as
 
 if TYPE_CHECKING:
     from lmray.on_ray.jobs.submission import Run
@@ -47,7 +49,13 @@ def submit(
         print_stderr(f"note: {needs}; none are sent from here")
     if can_ask() and not yes:
         confirm_restart_on_cluster(dump(job), address, restart=restart)
-    run = submit_job(job, address=address, **options)
+
+    flags = {"--upload": upload, "--restart": restart, "--wait": wait, "--follow": follow}
+    typed = [flag for flag, is_set in flags.items() if is_set]
+    if retries is not None:
+        typed.append(f"--retries={retries}")
+    with submit_as(make_submit_command(config, overrides or (), address, typed)):
+        run = submit_job(job, address=address, **options)
     print_submitted(run, address)
     if follow:
         print_logs(run)

@@ -55,10 +55,13 @@ def _without_missing_trackers(tree: Any) -> Any:
 def check_same(what: str, stored: Job | None, job: Job, *, ignore: Collection[str]) -> None:
     """Raises ConfigError at `what` if `job` would compute something else than `stored`; the dotted keys in `ignore` may
     differ."""
-    if stored is not None and (
-        changed := sorted(_find_differences(dump_for_run_key(stored), dump_for_run_key(job), "", ignore))
-    ):
+    if stored is not None and (changed := list_differences(stored, job, ignore=ignore)):
         raise ConfigError(what, f"already exists with a different {', '.join(changed)}", hint=RESTART_HINT)
+
+
+def list_differences(stored: Job, job: Job, *, ignore: Collection[str]) -> list[str]:
+    """The dotted keys that `check_same` refuses."""
+    return sorted(_find_differences(dump_for_run_key(stored), dump_for_run_key(job), "", ignore))
 
 
 def _find_differences(before: Any, now: Any, key: str, but: Collection[str]) -> Iterator[str]:

@@ -5,13 +5,13 @@ The same model and data read from another location count as unchanged.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from lmray.errors import ConfigError
 from lmray.runs.archive import RESTART_HINT
+from lmray.runs.changes import describe_edit, describe_fields, describe_rows, join_some
 from lmray.storage.files import read_json
 
 DIGESTED_PARTS = ("model", "data")
@@ -34,21 +34,30 @@ def check_same_plan(
     `run_key`, `fields` (those that affect the result), `model` and `data` with a `digest`, and `extra_keys`."""
     if is_same_plan(stored, current, extra_keys=extra_keys):
         return
-    old = stored["fields"]
-    new = current["fields"]
-    keys = sorted({*old, *new})
-    changed = [f"{key}: {old.get(key)} -> {new.get(key)}" for key in keys if old.get(key) != new.get(key)]
-    changed += [f"{part} digest" for part in DIGESTED_PARTS if stored[part]["digest"] != current[part]["digest"]]
+    data = _describe_data(stored, current)
+    changed = [*data, *describe_fields(stored["fields"], current["fields"])]
+    if stored["model"]["digest"] != current["model"]["digest"]:
+        changed.append("model digest")
     changed += [key for key in extra_keys if stored[key] != current[key]]
-    if changed == ["data digest"] and new.get("method.name") in POOLING_METHODS:
-        reasons = "its columns or lists are now read differently, or a reranker's rows are now split by query"
-        changed = [f"data digest; the data changed, {reasons}"]
-    elif changed == ["data digest"] and re.search(r"\.(xlsx|[ct]sv)\b", str(new), re.IGNORECASE):
-        changed = ["data digest; the file changed, or its cells or header are now read as a spreadsheet shows them"]
+
     only_longer = all(change.startswith(DURATION_FIELDS) for change in changed)
     hint = (only_longer and _further_training_hint(current["name"], folder)) or RESTART_HINT
-    problem = "already exists with different settings: " + "; ".join(changed)
+    problem = f"already exists with different {'data' if data else 'settings'}: {join_some(changed)}"
     raise ConfigError(f"run `{current['name']}`", problem, hint=hint)
+
+
+def _describe_data(stored: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+    if stored["data"]["digest"] == current["data"]["digest"]:
+        return []
+    formats = current["data"].get("formats", ())
+    if changes := describe_rows(stored["data"].get("formats", ()), formats):
+        return changes
+
+    # The digest also covers how the rows are mapped, split and tokenized, so a setting may explain it.
+    settings = describe_fields(stored["fields"], current["fields"])
+    if any(change.startswith(DIGESTED_PARTS) for change in settings):
+        return []
+    return [describe_edit(formats)]
 
 
 def _further_training_hint(name: str, folder: Path) -> str | None:

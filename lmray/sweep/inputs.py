@@ -12,6 +12,7 @@ from lmray.errors import ConfigError
 from lmray.job import SweepJob, TrainJob
 from lmray.methods.base import get_data_kind
 from lmray.runs.archive import RESTART_HINT
+from lmray.runs.changes import describe_edit, describe_fields, describe_rows, join_some
 from lmray.storage.files import read_json
 from lmray.sweep.comparability import describe_measure, find_difference
 from lmray.sweep.record import Trial
@@ -62,9 +63,33 @@ def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
     current = {"model": prepared.model.digest, "data": prepared.digest, "teacher": teacher}
 
     changed = [f"{part} digest" for part, digest in stored.items() if current[part] not in (digest, UNKNOWN)]
+    if changed == ["data digest"]:
+        formats = prepared.examples.formats
+        raise _make_data_error(sweep, describe_rows(_read_formats(run), formats) or [describe_edit(formats)])
     if changed:
         found = f"already exists with a different {', '.join(changed)}, so new trials would not compare with its own"
         raise ConfigError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
+
+
+def explain_other_sources(stored: SweepJob, sweep: SweepJob, folder: Path, others: Sequence[str]) -> ConfigError:
+    """The refusal of a sweep whose data sources differ from those `stored` in `folder`, as an uploaded file's path
+    does after any edit. `others` are the other keys that differ."""
+    examples = prepare_training(sweep.job).examples
+    changes = list(describe_fields(dump(stored.job.data), dump(sweep.job.data), "job.data"))
+    plan = min(folder.glob(f"trials/*/{PLAN}"), default=None)
+    if plan is not None and not examples.samples:
+        changes = describe_rows(_read_formats(plan.parent), examples.formats) + changes
+    changes = changes or ["its files were edited, or have another path"]
+    return _make_data_error(sweep, [*changes, *(f"{key} changed" for key in others)])
+
+
+def _read_formats(run: Path) -> Sequence[str]:
+    return read_json(run / PLAN, hint=RESTART_HINT)["data"].get("formats", ())
+
+
+def _make_data_error(sweep: SweepJob, changes: Sequence[str]) -> ConfigError:
+    found = f"already exists with different data: {join_some(changes)}"
+    return ConfigError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
 
 class InputGuard:

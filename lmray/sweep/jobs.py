@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
+from lmray.data.mappings.decision import UNKNOWN_LABEL
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import CALIBRATION_KEY, check_space, counts_calibration_tokens, value_of
-from lmray.job.stored import check_same, load_stored_job
+from lmray.job.stored import check_same, list_differences, load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
 from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS
 from lmray.resources.spec import ONE_WORKER
@@ -48,6 +48,8 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
         ignore.remove("space")  # their trials differ in tasks and subsets
     elif sweep.is_learning_curve:
         ignore.append("objectives")
+    if stored is not None:
+        _check_sources(stored, sweep, folder, ignore)
     check_same(f"sweep `{sweep.name}`", stored, sweep, ignore=ignore)
     if stored is not None and counts_calibration_tokens(stored.job) and not counts_calibration_tokens(sweep.job):
         raise ConfigError(f"sweep `{sweep.name}`", f"already exists without `job.{CALIBRATION_KEY}`", hint=RESTART_HINT)
@@ -59,8 +61,11 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
 
     # A finished sweep is only looked up. It may be one that would be refused today, or whose files are gone.
     if stored is not None and (folder / RESULT_FILE).is_file() and _asks_the_same(stored, sweep):
-        with suppress(ArtifactError, DataError):
+        try:
             _check_inputs(sweep, folder, trials)
+        except (ArtifactError, DataError) as error:
+            if UNKNOWN_LABEL in str(error):  # the files are there, and are not those that the trials have read
+                raise
         return
 
     _check_inputs(sweep, folder, trials)
@@ -73,6 +78,15 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     guard = InputGuard(sweep, folder)
     for trial in trials:
         guard.check(trial)
+
+
+def _check_sources(stored: SweepJob, sweep: SweepJob, folder: Path, ignore: Sequence[str]) -> None:
+    from lmray.sweep.inputs import explain_other_sources
+
+    changed = list_differences(stored, sweep, ignore=ignore)
+    if "job.data.train" in changed or "job.data.eval.sources" in changed:
+        TrialStore(sweep).pull()
+        raise explain_other_sources(stored, sweep, folder, [key for key in changed if not key.startswith("job.data.")])
 
 
 def _check_batch_size(sweep: SweepJob) -> None:

@@ -117,7 +117,9 @@ class Records(Generic[R]):
     def remove(self, record: R) -> None:
         self.store.remove(self._key(record.team, record.id))
 
-    def iterate(self, team: str, query: PageQuery | None = None) -> Iterator[R]:
+    def iterate(
+        self, team: str, query: PageQuery | None = None, *, on_corrupt: Callable[[CheckpointError], None] = logger.error
+    ) -> Iterator[R]:
         """The team's records after the cursor of `query`, by default all, newest first. Reads them on demand."""
         query = query or PageQuery()
         keys = self._newest_keys.iterate(f"{get_team_folder(self.endpoint, team)}/{self.cls.folder}")
@@ -128,7 +130,7 @@ class Records(Generic[R]):
                 if (record := self.find(team, id)) is not None:
                     yield record
             except CheckpointError as error:
-                logger.error("%s", error)
+                on_corrupt(error)
 
     def make_not_found(self, id: str, *, param: str | None = None) -> HttpError:
         return HttpError(404, error_body(f"no such {self.cls.label}: `{id}`", code="not_found", param=param))

@@ -125,8 +125,8 @@ def scaffold_train_job(
     machines: Sequence[Machine] = (),
     **options: Any,
 ) -> Scaffold:
-    """A job file that trains `model` on `sources`, or `vision_model` if they have images. It is named `name`, with a
-    number appended if another run has that name. With `generate=False`, a table of labels becomes decisions. `options`
+    """A job file that trains `model` on `sources`, or `vision_model` if they have images. Its artifact is `name`, and
+    so is its run, with a number if that is taken. With `generate=False`, a label table becomes decisions. `options`
     are the sources' reader fields. `machines` are a cluster's nodes with their speed, to plan for instead of this
     machine. Raises DataError for unusable data and ArtifactError for an unusable model."""
     if vision_model is not None and any(has_images(source, **options) for source in sources):
@@ -156,7 +156,10 @@ def scaffold_train_job(
         summary.append(f"warning    one worker cannot train this {place}: {error.found}; {error.hint}")
         summary.append("           `lmray check FILE resources.workers=8 --address URL` plans it for a cluster")
     summary += [f"warning    {line}" for line in plan.warnings]
-    return Scaffold(_render_file(values | {"name": plan.name}, chosen), (*draft.notes, *summary))
+    if plan.name != name:
+        summary.append(f"name       run `{name}` has other data or settings, so this run is `{plan.name}`")
+        summary.append(f"           its result is a new version of artifact `{name}`; `--name` starts another artifact")
+    return Scaffold(_render_file(values | {"run_name": plan.name}, chosen), (*draft.notes, *summary))
 
 
 def _choose_micro_batch(max_micro_batch: int | None, *, on_gpu: bool) -> int:
@@ -356,7 +359,7 @@ def render_train_job(values: Mapping[str, Any], chosen: Hyperparameters | None, 
 
 
 def _render_file(values: Mapping[str, Any], chosen: Hyperparameters | None) -> str:
-    return fill_template(HEAD, **values) + render_train_job(values, chosen)
+    return fill_template(HEAD, name=values.get("run_name", values["name"])) + render_train_job(values, chosen)
 
 
 def _has_splits(source: DataSource) -> bool:
@@ -390,7 +393,7 @@ def _plan_with_free_name(
     """The job and its plan, with a number appended to its name if another run has it."""
     for number in count(1):
         name = values["name"] if number == 1 else f"{values['name'][:60]}-{number}"
-        job = _decode({**values, "name": name}, chosen)
+        job = _decode({**values, "run_name": name}, chosen)
         try:
             previous = load_stored_plan(job, prepared, run_folder(job))
         except ConfigError:

@@ -17,6 +17,8 @@ from lmray.data.values import parse_bool
 from lmray.errors import DataError, did_you_mean
 
 MAX_LISTED = 10
+UNKNOWN_LABEL = "is not a choice"
+"""Marks the error of a row with another label. Errors of rows are collected and passed on as text."""
 _make_question = lru_cache(maxsize=16)(Question)
 """All rows share one question, so that its digest is computed once."""
 
@@ -69,7 +71,12 @@ class Decision(Mapping):
     def to_prompt_example(self, row: DataRow) -> Example:
         raise DataError(row.where, "is read as a decision, which has no completions to sample", hint="`method: sft`")
 
-    def _read_label(self, row: DataRow) -> str:
+    def find_unknown_label(self, row: DataRow) -> str | None:
+        """The row's label, if it is none of the choices."""
+        label = self._parse_label(row)
+        return label if label and label not in self.question.labels else None
+
+    def _parse_label(self, row: DataRow) -> str:
         """Empty for a row without a label, which is dropped and counted like any without a completion."""
         cell = read_column(row, self.label)
         if cell is None:
@@ -83,7 +90,14 @@ class Decision(Mapping):
         flag = parse_bool(label)  # spreadsheets write `TRUE`
         if flag is not None and flag in self.choices:
             return format_choice(flag)
+        return label
+
+    def _read_label(self, row: DataRow) -> str:
+        label = self._parse_label(row)
+        labels = self.question.labels
+        if not label or label in labels:
+            return label
 
         allowed = ", ".join(labels[:MAX_LISTED]) + (", ..." if len(labels) > MAX_LISTED else "")
         hint = did_you_mean(label, labels) or "add it to the mapping's `choices`"
-        raise DataError(row.locate(self.label), f"`{label[:80]}` is not a choice", allowed=allowed, hint=hint)
+        raise DataError(row.locate(self.label), f"`{label[:80]}` {UNKNOWN_LABEL}", allowed=allowed, hint=hint)

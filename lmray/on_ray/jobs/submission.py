@@ -27,6 +27,7 @@ from lmray.config.decode import dump_for_hash
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import Job, ServeJob
+from lmray.launcher.command_line import COMMAND_KEY, SUBMITTING
 from lmray.launcher.input_files import format_job
 from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
@@ -283,6 +284,8 @@ def last_result(logs: str) -> dict[str, Any] | None:
 def _make_metadata(job: Job, retries: int) -> dict[str, str]:
     """Ray shows metadata in plain text, like `env_vars`: no secrets here."""
     tags = {"lmray.kind": job.kind, "lmray.name": job.name, "lmray.version": lmray.__version__}
+    if command := SUBMITTING.get():
+        tags[COMMAND_KEY] = command.encode()
     return {**tags, RETRIES_KEY: str(retries), **job.request_resources().to_metadata()}
 
 

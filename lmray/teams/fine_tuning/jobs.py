@@ -15,7 +15,7 @@ from typing import Any
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.config.places import DATA_CACHE_VARIABLE
-from lmray.errors import ArtifactError, RemoteError, did_you_mean
+from lmray.errors import ArtifactError, CheckpointError, RemoteError, did_you_mean
 from lmray.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.storage.files import sha256_json
@@ -79,17 +79,30 @@ class FineTuningJobs:
         )
 
     def _find_parent(self, team: str, name: str) -> FineTuningRecord | None:
-        """The job that made the team's fine-tuned model `name`; None for any other name."""
+        """The job that made the team's fine-tuned model `name`; None for any other name. Raises CheckpointError,
+        which is the server's fault and not the request's, if a corrupt record hides the answer."""
         model, at = FineTunedModel.parse(name) or (None, "")
         if model is None or model.team != team:
             return None
         store = self._teams.store
+        registry = Artifacts(store)
+        artifact = model.locate(store, self._teams.endpoint).artifact
         try:
-            version = Artifacts(store).find(f"{model.locate(store, self._teams.endpoint).artifact}@{at}")
-        except ArtifactError:
-            return None
-        jobs = self.records.iterate(team)
-        return next((job for job in jobs if (job.model_ref.artifact, job.version) == (version.name, version.id)), None)
+            wanted = registry.stages(artifact).get(at, at)
+            keys = store.list(f"artifacts/{artifact}/versions")
+            if not any(key.rpartition("/")[2].startswith(wanted) for key in keys):
+                return None
+            version = registry.find(f"{artifact}@{at}")
+        except ArtifactError as error:
+            raise CheckpointError(error.where, f"the record of `{name}` cannot be read", hint=error.found) from error
+
+        corrupt: list[CheckpointError] = []
+        for job in self.records.iterate(team, on_corrupt=corrupt.append):
+            if (job.model_ref.artifact, job.version) == (version.name, version.id):
+                return job
+        if corrupt:
+            raise corrupt[0]
+        return None
 
     def _choose_model_endpoint(self, model: FineTunedModel) -> str:
         """This endpoint, unless its jobs under an earlier release began the model, whose versions then continue."""

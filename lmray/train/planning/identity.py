@@ -59,7 +59,9 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
         check_same_plan(stored, compute_identity(job, prepared, data_digest=stored["data"]["digest"]), folder)
         stored["run_key"] = UNKNOWN
     else:
-        check_same_plan(stored, compute_identity(job, prepared), folder)
+        identity = compute_identity(job, prepared)
+        identity["data"]["formats"] = prepared.examples.formats
+        check_same_plan(stored, identity, folder)
     check_same_calibration(job, stored["model"])
     return stored
 

@@ -138,7 +138,7 @@ def test_requests_get_the_models_defaults_and_a_run_that_has_begun_keeps_its_own
 
 def test_changed_requests_are_another_run(batch, run):
     run(batch([chat("a")]))
-    with pytest.raises(ConfigError, match="data digest"):
+    with pytest.raises(ConfigError, match="different data"):
         run(batch([chat("b")]))
 
 

@@ -21,7 +21,7 @@ def test_same_data_at_another_path_resumes(tmp_path):
 
 
 def test_changed_data_at_same_path_is_rejected(tmp_path):
-    with pytest.raises(ConfigError, match="data digest") as caught:
+    with pytest.raises(ConfigError, match="different data") as caught:
         check_same_plan(plan("x"), plan("y", digest="e"), tmp_path)
     assert "--restart" in str(caught.value)
 
@@ -42,5 +42,5 @@ def test_an_embedder_resumes_with_a_mapping_that_reads_the_same_rows(tmp_path):
         return plan(key, digest=digest) | {"fields": fields}
 
     check_same_plan(embed("x", None), embed("y", {"name": "retrieval"}), tmp_path)
-    with pytest.raises(ConfigError, match="data digest"):
+    with pytest.raises(ConfigError, match="mapping: None -> retrieval"):
         check_same_plan(embed("x", None), embed("y", {"name": "retrieval"}, "e"), tmp_path)

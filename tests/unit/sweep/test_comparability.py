@@ -176,7 +176,7 @@ def test_changed_data_is_refused_before_and_during_a_sweep(make, own_data):
 
     write_jsonl(data, tiny_rows(36))
     error = refuse(sweep, run_folder(sweep))
-    assert "data digest" in error.found and "--restart" in error.hint
+    assert "now has 36" in error.found and "--restart" in error.hint
 
 
 def test_a_trial_without_the_objective_ends_the_sweep(make, own_data):

@@ -62,7 +62,7 @@ def test_same_name_with_other_content_is_rejected_naming_the_fields(job, tmp_pat
         run_here(job(adapter__r=8), tmp_path / "scratch")
     assert "another `name`" in str(caught.value)
     write_jsonl(tiny_data, tiny_rows(30))
-    with pytest.raises(ConfigError, match="data digest"):
+    with pytest.raises(ConfigError, match="different data"):
         run_here(job(), tmp_path / "scratch")
 
 

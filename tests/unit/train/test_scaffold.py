@@ -78,7 +78,7 @@ def test_taken_name_gets_a_number(tmp_path, tiny_model):
     write_json(run_folder(first) / "plan.json", make_plan(first).to_json())
     assert scaffold({"prompt": "one?", "completion": "1"}) == first, "the same run resumes"
     other = scaffold({"prompt": "two?", "completion": "2"})
-    assert (other.name, other.output.artifact) == ("faq-2", "faq-2")
+    assert (other.name, other.output.artifact) == ("faq-2", "faq"), "an endpoint follows the artifact"
 
 
 @pytest.mark.parametrize(("count", "packing"), [(40, False), (1200, True)])

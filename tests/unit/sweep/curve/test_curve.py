@@ -120,7 +120,7 @@ def test_changed_data_is_not_answered_from_the_old_trials(finished):
     before = path.read_text()
     path.write_text(before + '{"prompt": "new", "completion": "row"}\n')
     try:
-        with pytest.raises(ConfigError, match=r"(?s)tiny-curve.*data digest.*--restart"):
+        with pytest.raises(ConfigError, match=r"(?s)tiny-curve.*different data.*--restart"):
             Engine(make_curve_sweep(job)).run()
     finally:
         path.write_text(before)

@@ -50,6 +50,15 @@ def test_model_is_trained_on_stays_at_its_endpoint_and_is_deleted_with_its_rows(
     with serve_here(job, InlineQueue()) as endpoint:
         client, file = endpoint.client(), endpoint.upload(to_jsonl(rows))
         first = train(endpoint, file)
+        for record in (next(store.glob("artifacts/*/versions/*.json")), next(store.rglob(f"{first.id}.json"))):
+            intact = record.read_bytes()
+            record.write_bytes(intact[:9])
+            with pytest.raises(openai.InternalServerError, match="record"):
+                client.fine_tuning.jobs.create(model=first.fine_tuned_model, training_file=file)
+            record.write_bytes(intact)
+        with pytest.raises(openai.BadRequestError):
+            client.fine_tuning.jobs.create(model=first.fine_tuned_model[:-12] + "0" * 12, training_file=file)
+
         second = train(endpoint, file, first.fine_tuned_model)
         losses = [read_events(store / "runs" / one.id / "events.jsonl")[0]["train.loss"] for one in (first, second)]
         assert losses[1] < losses[0] - 0.05, "it starts where the first ended"

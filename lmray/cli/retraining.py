@@ -1,0 +1,183 @@
+"""Adds the command that retrains to the refusal of a job whose data or settings have changed.
+
+The command starts a run with another name. Unlike `--restart`, that moves nothing of the earlier run, and the same
+command resumes the new run after an interruption.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from lmray.cli.output import CLIENT
+from lmray.errors import ConfigError, DataError, LmrayError
+from lmray.launcher.command_line import COMMAND_KEY, COMMAND_VARIABLE, CommandLine
+
+if TYPE_CHECKING:
+    from lmray.data.spec import DataSpec
+    from lmray.job import Job
+    from lmray.on_ray.jobs.queue import Submission
+
+RETRAINED_KINDS = ("train", "sweep", "federate")
+"""A pipeline keeps its name, and repeats the steps that have changed."""
+RUNTIME_ENV_FILE = ContextVar[str | None]("lmray_runtime_env_file", default=None)
+"""The `--runtime-env` of the current command."""
+MAX_STEM_CHARS = 60
+_NUMBERED = re.compile(r"(?P<stem>.+)-(?P<number>[0-9]{1,3})")
+
+
+def make_run_command(
+    config: str, overrides: Sequence[str], submission: Submission | None, *, restart: bool
+) -> CommandLine | None:
+    """The command behind this `lmray run`. None if a program has submitted the job."""
+    options = ["--restart"] if restart else []
+    if submission is None:
+        return CommandLine([*_name_program(), config], list(overrides), options)
+    if COMMAND_KEY in submission.metadata:
+        return CommandLine.decode(submission.metadata[COMMAND_KEY])
+    if any(key.startswith("lmray.") for key in submission.metadata):
+        return None
+    from lmray.on_ray.runtime_env import read_own_runtime_env
+
+    start = ["ray", "job", "submit"]
+    if working_dir := read_own_runtime_env().get("working_dir"):
+        start += ["--working-dir", "." if working_dir.startswith("gcs://") else working_dir]
+    return CommandLine([*start, "--", *_name_program(), config], list(overrides), options)
+
+
+def make_submit_command(config: str, overrides: Sequence[str], address: str | None, options: list[str]) -> CommandLine:
+    # The address is spelled out, because a promotion does not read these variables.
+    address = address or os.environ.get("RAY_API_SERVER_ADDRESS") or os.environ.get("RAY_ADDRESS")
+    if address:
+        options = [*options, "--address", address]
+    if runtime_env := RUNTIME_ENV_FILE.get():
+        options = [*options, "--runtime-env", runtime_env]
+    return CommandLine(["lmray", "submit", config], list(overrides), options)
+
+
+def make_checked_command(config: str, overrides: Sequence[str]) -> CommandLine:
+    """The command that runs what this `lmray check` checks."""
+    if CLIENT.get() is not None and COMMAND_VARIABLE in os.environ:
+        return CommandLine.decode(os.environ[COMMAND_VARIABLE])
+    return CommandLine([*_name_program(), config], list(overrides), [])
+
+
+def _name_program() -> list[str]:
+    """Where lmray is not installed, there is no command `lmray`."""
+    program = Path(sys.argv[0])
+    if program.match("jobs/run.py"):
+        return ["python", str(program)]
+    return ["python", "-m", "lmray", "run"] if program.match("lmray/__main__.py") else ["lmray", "run"]
+
+
+@contextmanager
+def suggest_retraining(job: Job, command: CommandLine | None) -> Iterator[None]:
+    """Adds the command to an error of the block that a new run, or more choices, would avoid."""
+    from lmray.runs.archive import is_run_conflict
+
+    try:
+        yield
+    except ConfigError as error:
+        if job.kind not in RETRAINED_KINDS or not is_run_conflict(error) or len(error.problems) > 1:
+            raise
+        hint = f"{error.hint}\n  {_describe_commands(job, command, {})}"
+        raise ConfigError(error.where, error.found, allowed=error.allowed, hint=hint) from None
+    except DataError as error:
+        raise explain_new_labels(job, command, str(error)) or error from None
+
+
+def explain_new_labels(job: Job, command: CommandLine | None, failure: str) -> DataError | None:
+    """An error that names all new labels of the job's data, if `failure` is the message about rows that have one."""
+    from lmray.data.mappings.decision import UNKNOWN_LABEL
+    from lmray.data.new_labels import find_new_labels
+    from lmray.runs.changes import join_some
+
+    first = re.search(rf"^(?:\s*\d+\. )?(.+): `.*` {UNKNOWN_LABEL}$", failure, re.MULTILINE)
+    if first is None or job.kind not in (*RETRAINED_KINDS, "pipeline"):
+        return None
+
+    counts: dict[str, int] = {}
+    changes: dict[str, str] = {}
+    for section, data in _list_data_sections(job):
+        with suppress(LmrayError):  # a step's data may be what an earlier step is yet to write
+            labels = find_new_labels(data)
+            counts = dict(labels.counts) | counts
+            for key, choices in labels.choices.items():
+                changes[f"{section}.{key}"] = json.dumps(choices, ensure_ascii=False)
+    if not changes:
+        return None
+
+    listed = join_some([f"`{label[:80]}` in {count:,} row(s)" for label, count in sorted(counts.items())], ", ")
+    hint = "correct a misspelled label, or skip its rows with `data.bad_rows=skip`; a new one belongs in `choices`"
+    hint += f"\n  {_describe_commands(job, command, changes)}"
+    return DataError(first[1], f"the data has labels that are not among the job's choices: {listed}", hint=hint)
+
+
+def _list_data_sections(job: Job, prefix: str = "") -> Iterator[tuple[str, DataSpec]]:
+    from lmray.data.spec import DataSpec
+    from lmray.job import FederateJob, PipelineJob, SweepJob
+
+    if isinstance(job, PipelineJob):
+        for name, step in job.steps.items():
+            if step.job is not None:
+                yield from _list_data_sections(step.job, f"steps.{name}.job.")
+    elif isinstance(job, SweepJob | FederateJob):
+        yield from _list_data_sections(job.job, f"{prefix}job.")
+    elif isinstance(data := getattr(job, "data", None), DataSpec):
+        yield f"{prefix}data", data
+
+
+def _describe_commands(job: Job, command: CommandLine | None, changes: Mapping[str, str]) -> str:
+    """Each command has a line to itself, to be copied."""
+    from lmray.runs.listing import list_run_names
+    from lmray.storage.store import open_store
+
+    purpose = "to train"
+    taken = list_run_names(open_store(job.storage))
+    restarts = command is not None and "--restart" in command.options
+    if job.kind in RETRAINED_KINDS and job.name in taken and not restarts:
+        changes = {**changes, "name": choose_next_name(job.name, taken)}
+        purpose = f"to retrain, and keep run `{job.name}`"
+
+    is_plain = command is not None and command.start[0] == "ray"  # Ray does not tell a job how it was submitted
+    if is_plain:
+        purpose += " (with your other options of `ray job submit`, such as --address)"
+    if command is None:
+        command = CommandLine([], [], [])
+        purpose += ", submit the job with these overrides"
+    lines = [f"{purpose}:", f"  {command.format(changes)}"]
+
+    output = getattr(getattr(job, "job", job), "output", None)
+    if output is not None and output.registry:
+        where = " (on the cluster, or with --address)" if is_plain or not command.start else ""
+        lines.append(f"that adds a version to `{output.artifact}`; for endpoints to follow, promote it{where}:")
+        lines.append(f"  {_format_promotion(output.artifact, job.storage, command)}")
+    return "\n  ".join(lines)
+
+
+def _format_promotion(artifact: str, storage: str | None, command: CommandLine) -> str:
+    words = ["lmray", "artifacts", "promote", artifact, "production"]
+    if storage:
+        words += ["--store", storage]
+    if "--address" in command.options:  # `--runtime-env` may follow
+        words += command.options[command.options.index("--address") :]
+    return shlex.join(words)
+
+
+def choose_next_name(name: str, taken: Sequence[str]) -> str:
+    """`tickets-3` for `tickets` or `tickets-2`, if both are taken. The number of a lone `llama-3` is no count."""
+    numbered = _NUMBERED.fullmatch(name)
+    stem = numbered["stem"] if numbered and numbered["stem"] in taken else name[:MAX_STEM_CHARS]
+    matches = filter(None, map(_NUMBERED.fullmatch, taken))
+    number = max((int(match["number"]) for match in matches if match["stem"] == stem), default=1) + 1
+    while f"{stem}-{number}" in taken:
+        number += 1
+    return f"{stem}-{number}"

@@ -1,0 +1,55 @@
+"""The command that starts a job, as its user would type it, for hints that repeat the command with a change.
+
+A cluster gets a resolved copy of the job, so the file's name and the overrides travel beside that copy.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import asdict, dataclass
+
+from lmray.redaction import redact
+
+COMMAND_KEY = "lmray.command"
+"""Holds the encoded command in a submission's metadata."""
+COMMAND_VARIABLE = "LMRAY_COMMAND_LINE"
+"""Holds the encoded command for `lmray check --address`."""
+
+
+@dataclass(frozen=True)
+class CommandLine:
+    start: list[str]
+    """The words up to and including the job file."""
+    overrides: list[str]
+    options: list[str]
+
+    def format(self, changes: Mapping[str, str]) -> str:
+        """The command for a shell, with `changes` as its last overrides."""
+        kept = [override for override in self.overrides if override.partition("=")[0].strip() not in changes]
+        added = [f"{key}={value}" for key, value in changes.items()]
+        return shlex.join([*self.start, *kept, *added, *self.options])
+
+    def encode(self) -> str:
+        """Without credentials, since Ray shows a submission's metadata and variables to everybody."""
+        return json.dumps({part: list(map(redact, words)) for part, words in asdict(self).items()})
+
+    @classmethod
+    def decode(cls, text: str) -> CommandLine:
+        return cls(**json.loads(text))
+
+
+SUBMITTING = ContextVar[CommandLine | None]("lmray_submitting_command", default=None)
+
+
+@contextmanager
+def submit_as(command: CommandLine) -> Iterator[None]:
+    """Makes `command` that of the jobs which are submitted within the block."""
+    token = SUBMITTING.set(command)
+    try:
+        yield
+    finally:
+        SUBMITTING.reset(token)
