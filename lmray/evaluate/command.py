@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,12 +21,13 @@ from lmray.config.reader import parse_value
 from lmray.data.base import DataRow, Mapping
 from lmray.data.guess import describe_columns, read_head
 from lmray.data.mappings.decision import Decision
+from lmray.data.question import format_choice
 from lmray.data.spec import DataSource
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob
 from lmray.logs import get_logger
 from lmray.models.chat import ChatSettings
-from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import read_json
 from lmray.storage.store import open_store
@@ -45,7 +48,7 @@ class EvaluateCommand:
     data: Sequence[str]
     """May be empty if every task brings its own data."""
     model: str | None = None
-    """Default: the base model of the first artifact or adapter; or a full model itself, unless `base` is a target."""
+    """Default: the base model of the artifacts and adapters; or a full model itself, unless `base` is a target."""
     mapping: str | None = None
     """A mapping's name, or columns: `prompt=question,completion=answer`. Default: that of an artifact's training data
     if it fits, else detected."""
@@ -100,18 +103,49 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
 
 
 def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:
-    """`source`, with the first mapping of a target's training data that reads its first rows."""
-    for target in (target for target in targets if target != BASE):
-        for fields in _list_mappings(target):
-            with suppress(ConfigError, DataError):  # a plug-in's, or one of other columns
-                mapping = decode(DataSource, Document(target, {"source": source, "mapping": fields})).mapping
-                opened, head = read_head(source, split="validation")
-                if mapping and not opened.mapping and _can_read(mapping, head[0]):
-                    logger.info(
-                        f"{source}: read like the training data of {target}, {describe_columns(mapping, head[0])}"
-                    )
-                    return {"source": source, "mapping": fields}
-    return {"source": source}
+    """`source`, with the mapping of the targets' training data. Raises ConfigError if they would read it differently:
+    whichever mapping was taken would favor its own target."""
+    mappings: dict[str, Mapping] = {}
+    for target in sorted(set(targets) - {BASE}):
+        if (mapping := _find_mapping(source, target)) is not None:
+            mappings[target] = mapping
+    if not mappings:
+        return {"source": source}
+
+    _, head = read_head(source, split="validation")
+    shared = _join_mappings(list(mappings.values()))
+    if shared is None:
+        options = [f"`--mapping {shlex.quote(json.dumps(dump(one), ensure_ascii=False))}`" for one in mappings.values()]
+        found = f"{' and '.join(mappings)} were trained with different mappings, and all targets get the same rows"
+        raise ConfigError(f"--data {source}", found, hint=f"add {' or '.join(dict.fromkeys(options))}")
+
+    logger.info(f"{source}: read like the training data of {', '.join(mappings)}, {describe_columns(shared, head[0])}")
+    return {"source": source, "mapping": dump(shared)}
+
+
+def _find_mapping(source: str, target: str) -> Mapping | None:
+    """The first mapping of the target's training data that reads the first row of `source`."""
+    for fields in _list_mappings(target):
+        with suppress(ConfigError, DataError):  # a plug-in's, or one of other columns
+            mapping = decode(DataSource, Document(target, {"source": source, "mapping": fields})).mapping
+            opened, head = read_head(source, split="validation")
+            if mapping and not opened.mapping and _can_read(mapping, head[0]):
+                return mapping
+    return None
+
+
+def _join_mappings(mappings: Sequence[Mapping]) -> Mapping | None:
+    """The mapping that serves for all of `mappings`, if there is one. A decision model is asked its own question, so
+    the rows only need to allow the labels of all."""
+    if all(dump(mapping) == dump(mappings[0]) for mapping in mappings):
+        return mappings[0]
+
+    decisions = [mapping for mapping in mappings if isinstance(mapping, Decision)]
+    if len(decisions) < len(mappings) or len({(one.input, one.label) for one in decisions}) > 1:
+        return None
+    widest = max(decisions, key=lambda one: len(one.choices))
+    choices = {format_choice(choice): choice for one in (widest, *decisions) for choice in one.choices}
+    return widest.model_copy(update={"choices": tuple(choices.values())})
 
 
 def _can_read(mapping: Mapping, row: DataRow) -> bool:
@@ -173,33 +207,74 @@ def _is_model(folder: Path) -> bool:
 
 
 def _infer_base_model(targets: Sequence[str]) -> dict[str, Any]:
-    """The `model:` section from the first target that names its base model. The others are checked against it later."""
-    for target in targets:
-        folder = Path(target).expanduser()
-        if target == BASE or (_is_model(folder) and BASE in targets):
-            continue
-        if _is_model(folder):
-            return {"source": str(folder.resolve())}
-        if not _is_adapter(folder):
-            artifact = Artifacts(open_store()).find(target)
-            if artifact.kind == "model" and BASE in targets and not artifact.base.get("source"):
-                continue  # imported, with an unknown base model
-            if artifact.kind == "model" and BASE not in targets:
-                return {"source": ARTIFACT_PREFIX + target}
-            chat = ChatSettings.from_record(artifact.base).to_record()
-            chat |= {"prompts": prompts} if (prompts := artifact.base.get("prompts")) else {}
-            return chat | {name: artifact.base.get(name) for name in ("source", "revision", "rope_scaling")}
+    """The `model:` section, whatever the order of `targets`: the base of the adapters, or else of the full models."""
+    fields = {target: _target_fields(target) for target in sorted(set(targets) - {BASE})}
+    adapters = [target for target in fields if "adapter" in fields[target]]
+    if fields and not adapters and BASE not in targets:
+        return {"source": min(one["model"] for one in fields.values())}
+
+    bases = [base for target in adapters or fields if (base := _read_base(target)) is not None]
+    if not bases:
+        raise ConfigError("--model", "none given, and no target names one", hint="add `--model MODEL`")
+    if not adapters:  # beside a model and one that was made from it, `base` is where both began
+        bases = [base for base in bases if not base.section["source"].startswith(ARTIFACT_PREFIX)] or bases
+
+    # An artifact knows more about its base than a folder does.
+    chosen = next((base for base in bases if base.digest), bases[0])
+    for other in bases:
+        if not _is_same_base(chosen, other):
+            found = f"{chosen.target} and {other.target} have different base models, or other prompts for theirs"
+            hint = "evaluate them separately" if adapters else "add `--model MODEL`, or leave out `base`"
+            raise ConfigError("TARGET", found, hint=hint)
+    return chosen.section
+
+
+@dataclass(frozen=True)
+class _BaseModel:
+    """What a target records of its base model."""
+
+    target: str
+    section: dict[str, Any]
+    digest: str | None = None
+
+    def find_digest(self) -> str:
+        return self.digest or find_model(self.section["source"], weights=False).digest
+
+
+def _read_base(target: str) -> _BaseModel | None:
+    """None for a full model whose base is unknown."""
+    folder = Path(target).expanduser()
+    if _is_adapter(folder):
         config = read_json(folder / "adapter_config.json", hint="copy the adapter again")
         source = config.get("base_model_name_or_path") if isinstance(config, dict) else None
         if not source:
             raise ArtifactError(str(folder), "does not name its base model", hint="add `--model MODEL`")
         scaling = RopeScaling.from_folder(folder)
-        return {"source": source, "rope_scaling": scaling and dump(scaling)}
-    raise ConfigError("--model", "none given, and no target names one", hint="add `--model MODEL`")
+        return _BaseModel(target, {"source": source, "rope_scaling": scaling and dump(scaling)})
+    if _is_model(folder):
+        return None
+
+    base = Artifacts(open_store()).find(target).base
+    if not base.get("source"):
+        return None
+    section = ChatSettings.from_record(base).to_record()
+    section |= {name: base.get(name) for name in ("source", "revision", "rope_scaling")}
+    if base.get("prompts"):
+        section["prompts"] = base["prompts"]
+    return _BaseModel(target, section, base.get("digest"))
+
+
+def _is_same_base(one: _BaseModel, other: _BaseModel) -> bool:
+    """Chat settings are not compared here: the job checks them for each target."""
+    if one.section.get("prompts") != other.section.get("prompts"):  # they would apply to all embedders
+        return False
+    return one.section["source"] == other.section["source"] or one.find_digest() == other.find_digest()
 
 
 def _parse_mapping(text: str) -> Any:
-    """A mapping's name unchanged, or `column=name` pairs as a dict."""
+    """A mapping's name unchanged; as a dict, `column=name` pairs or a mapping as a job file writes it."""
+    if text.lstrip().startswith("{"):
+        return parse_value(text, "--mapping")
     return _parse_pairs("--mapping", text.split(",")) if "=" in text else text
 
 

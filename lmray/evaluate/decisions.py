@@ -135,10 +135,16 @@ def check_decisions_fit(examples: Sequence[Example], prompts: Sequence[Sequence[
         raise DataError(examples[too_long[0]].where, found, allowed=allowed, hint="shorten or remove them")
 
 
+def list_labels(question: Question, asked: PosedQuestion) -> tuple[str, ...]:
+    """The labels of the rows, then those that only the model knows. An endpoint would give these too, so they count as
+    wrong answers."""
+    return tuple(dict.fromkeys([*question.labels, *map(format_choice, asked.choices)]))
+
+
 def calibrate(
     examples: Sequence[Example], asked: PosedQuestion, raw: Sequence[Sequence[float]], *, fits: bool
 ) -> tuple[list[list[float]], PosedQuestion]:
-    """Turns the `raw` log-probabilities of the codes of `asked` into a distribution over each example's choices.
+    """Turns the `raw` log-probabilities of the codes of `asked` into a distribution over those of `list_labels`.
     Returns that, and `asked` with the calibration that was applied: if it `fits`, one that these examples fitted."""
     raw_EC = np.array(raw)
     if np.isnan(raw_EC).any():
@@ -157,9 +163,10 @@ def calibrate(
 
     question = examples[0].question
     assert question is not None
-    is_known_C = np.array([label in columns for label in question.labels])
+    labels = list_labels(question, asked)
+    is_known_C = np.array([label in columns for label in labels])
     logprobs_EC = np.full((len(examples), len(is_known_C)), MIN_LOGPROB)
-    logprobs_EC[:, is_known_C] = _log_softmax(raw_EC[:, [columns[one] for one in question.labels if one in columns]])
+    logprobs_EC[:, is_known_C] = _log_softmax(raw_EC[:, [columns[one] for one in labels if one in columns]])
     return logprobs_EC.clip(min=MIN_LOGPROB).tolist(), asked
 
 

@@ -15,14 +15,22 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.chat.contents import list_images
-from lmray.data.question import PosedQuestion
+from lmray.data.question import PosedQuestion, format_choice
 from lmray.data.reasoning import split_reasoning
 from lmray.data.responses import encode_answer_opening
-from lmray.data.tokenization.decisions import DecisionPrompt, get_input
+from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, encode, encode_prompt
 from lmray.errors import DataError
 from lmray.evaluate.completions import CompletionRecord, EngineFn, generate_completions, sample_evenly
-from lmray.evaluate.decisions import DecisionTarget, LogprobsFn, calibrate, check_decisions_fit, read_next_logprobs
+from lmray.evaluate.decisions import (
+    MIN_LOGPROB,
+    DecisionTarget,
+    LogprobsFn,
+    calibrate,
+    check_decisions_fit,
+    list_labels,
+    read_next_logprobs,
+)
 from lmray.evaluate.episodes import EpisodeTarget, find_episode_task, run_episodes
 from lmray.evaluate.loss import example_losses
 from lmray.evaluate.result_cache import ResultCache
@@ -63,6 +71,9 @@ class EvalData:
     train: Sequence[Example] = ()
     """The training examples, among whose documents an embedder searches."""
     pooler: Pooler | None = None
+    sources: Sequence[int] = ()
+    """For each tokenized example of `rows`, its index in `examples`. With it, a decision model's loss is that of its
+    own question."""
 
 
 @dataclass(frozen=True)
@@ -263,7 +274,7 @@ def evaluate_model(
     )
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
 
-    scores = _score_losses(evaluator, tasks, held_out, loss)
+    scores = _score_losses(evaluator, tasks, held_out, loss, decisions or DecisionTarget())
     examples = sample_evenly(held_out.examples, args.max_examples)
     records, scored = _score_examples(evaluator, tasks, examples, args)
     scores += scored
@@ -290,19 +301,45 @@ def evaluate_model(
 
 
 def _score_losses(
-    evaluator: ModelEvaluator, tasks: Sequence[Task], held_out: EvalData, loss: float | None
+    evaluator: ModelEvaluator, tasks: Sequence[Task], held_out: EvalData, loss: float | None, decisions: DecisionTarget
 ) -> list[tuple[Task, tuple[ScoredExample, ...]]]:
     """Each task that is a loss, with its sums and token counts. `loss` is the held-out loss if already known."""
     scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:
         if task.needs == "loss" and held_out.rows:
-            sums = evaluator.compute_losses(held_out.rows) if loss is None else [(loss, 1)]
+            sums = _compute_held_out_losses(evaluator, held_out, decisions) if loss is None else [(loss, 1)]
         elif isinstance(task, Retention):
             sums = evaluator.compute_retention_losses(task)
         else:
             continue
         scores.append((task, tuple(ScoredExample("", "", {}, statistics=statistics) for statistics in sums)))
     return scores
+
+
+def _compute_held_out_losses(
+    evaluator: ModelEvaluator, held_out: EvalData, target: DecisionTarget
+) -> list[tuple[float, int]]:
+    """The rows are tokenized with the data's question, whose codes mean nothing to a model of another question."""
+    question = held_out.examples[0].question if held_out.sources else None
+    if question is None or target.trained is None:
+        return evaluator.compute_losses(held_out.rows)
+    prompt = target.make_prompt(evaluator.tokenizer, question)
+    if replace(prompt.question, calibration=None) == pose_question(evaluator.tokenizer, question):
+        return evaluator.compute_losses(held_out.rows)
+
+    examples = [held_out.examples[index] for index in held_out.sources]
+    for example in examples:
+        if not example.assistant_only_loss:
+            found = "has a loss over its question, and a target was trained on another question"
+            raise DataError(example.where, found, hint="remove `assistant_only_loss: false`")
+
+    labels = [format_choice(choice) for choice in prompt.question.choices]
+    raw = evaluator.read_choice_logprobs(prompt, examples, target.logprobs_fn or read_next_logprobs)
+    losses = []
+    for example, logprobs in zip(examples, raw, strict=True):
+        by_label = dict(zip(labels, logprobs, strict=True))
+        losses.append((-by_label.get(example.completion, MIN_LOGPROB), 1))
+    return losses
 
 
 def _score_retrieval_tasks(
@@ -367,11 +404,12 @@ def _score_decisions(
     raw = evaluator.read_choice_logprobs(prompt, examples, target.logprobs_fn or read_next_logprobs)
     logprobs, asked = calibrate(examples, prompt.question, raw, fits=target.fits_temperature)
 
-    scored = tuple(map(task.score_logprobs, examples, logprobs))
+    labels = list_labels(question, asked)
+    scored = tuple(map(partial(task.score_logprobs, labels=labels), examples, logprobs))
     records = []
     for example, item, values in zip(examples, scored, logprobs, strict=True):
         record = CompletionRecord.from_example(example, item.completion)
-        by_label = {label: round(value, 6) for label, value in zip(question.labels, values, strict=True)}
+        by_label = {label: round(value, 6) for label, value in zip(labels, values, strict=True)}
         records.append(replace(record, scores=item.scores, log_likelihoods=by_label, confidence=math.exp(max(values))))
     return tuple(records), scored, asked
 

@@ -37,11 +37,11 @@ class Decision(Task):
                 raise DataError(example.where, "has no question for the task `decision`", hint=hint)
         return self
 
-    def score_logprobs(self, example: Example, logprobs: Sequence[float]) -> ScoredExample:
-        """`logprobs` are those of the question's choices. The statistics are the indices of the right and the
-        predicted choice, the probability of the predicted one, and the log loss."""
+    def score_logprobs(self, example: Example, logprobs: Sequence[float], labels: Sequence[str] = ()) -> ScoredExample:
+        """`logprobs` are those of `labels`, by default the question's. The statistics are the indices of the right and
+        the predicted choice, the probability of the predicted one, and the log loss."""
         assert example.question is not None
-        labels = example.question.labels
+        labels = labels or example.question.labels
         expected = labels.index(example.completion)
         predicted = argmax(logprobs)
         statistics = (expected, predicted, math.exp(logprobs[predicted]), -logprobs[expected])

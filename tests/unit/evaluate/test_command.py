@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from typing import Any
 
 import pytest
@@ -172,3 +173,32 @@ def test_a_file_is_read_like_the_training_data_if_its_columns_fit(adapter, tiny_
         first, second = build(command("base", target, data=[str(fitting), str(other)])).data.eval.sources
         assert (first.mapping.prompt, first.mapping.completion, second.mapping) == ("text", "intent", None)
     assert build(command("intents", data=[str(fitting)], mapping="text")).data.eval.sources[0].mapping.name == "text"
+
+
+def test_the_order_of_targets_chooses_no_mapping(adapter, tmp_path):
+    def register(name, /, **mapping):
+        Artifacts(open_store()).register(name, adapter, base={"source": "m"}, origin={"mappings": [mapping]})
+
+    file = tmp_path / "test.csv"
+    file.write_text("text,label,rules\nwhere is it,a,be brief\n")
+    register("old", name="decision", choices=["a", "b"], instructions="Which?")
+    register("new", name="decision", choices=["c", "a"], instructions="Which one?")
+    data = build(command("old", "new", data=[str(file)])).data
+    assert data == build(command("new", "old", data=[str(file)])).data
+    assert set(data.question.choices) == {"a", "b", "c"}
+
+    register("plain", name="columns", prompt="text", completion="label")
+    register("ruled", name="columns", prompt="text", completion="label", system="rules")
+    with pytest.raises(ConfigError, match="different mappings") as caught:
+        build(command("ruled", "plain", data=[str(file)]))
+    _, pasted = shlex.split(caught.value.hint.split("`")[-2])
+    assert build(command("ruled", "plain", data=[str(file)], mapping=pasted)).data.train[0].mapping.system == "rules"
+
+
+def test_the_order_of_targets_chooses_no_base_model(adapter, tiny_model):
+    for name in ("one", "two"):
+        Artifacts(open_store()).register(name, tiny_model, base={"source": name, "digest": name}, kind="model")
+    assert build(command("one", str(adapter))).model.source == str(tiny_model)
+    assert build(command("one", "two")).model == build(command("two", "one")).model
+    with pytest.raises(ConfigError, match="different base models"):
+        build(command("base", "one", "two"))

@@ -79,10 +79,10 @@ def test_few_rows_fit_no_temperature():
     assert asked.calibration is None and np.allclose(logprobs, log_softmax(logits, axis=1))
 
 
-def test_a_model_with_other_choices_is_read_by_label():
+def test_a_model_with_other_choices_is_read_by_label_and_keeps_its_own():
     asked = replace(ASKED, choices=("c", "x", "a"))
     (logprobs,), _ = calibrate(make_examples([0]), asked, [np.log([0.1, 0.6, 0.3]).tolist()], fits=False)
-    assert np.exp(logprobs) == pytest.approx([0.75, 0.0, 0.25], abs=1e-9)
+    assert np.exp(logprobs) == pytest.approx([0.3, 0.0, 0.1, 0.6], abs=1e-9)
 
 
 def test_a_task_refuses_the_rows_of_the_other_kind():
