@@ -7,9 +7,40 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 
+from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.stages import encode_document
 from lmray.errors import ArtifactError
+from lmray.storage.files import sha256_json
 from lmray.storage.store import Store
+
+
+def is_score(metric: str) -> bool:
+    """Whether `metric` is measured on rows, unlike a size or a duration."""
+    return metric.startswith(("eval.", "base.", "train.unquantized_")) or metric == "train.loss"
+
+
+def make_digest(inputs: object) -> str:
+    """The digest of a score with these `inputs`, which are JSON types; see `lmray.evaluate.score_digests`."""
+    return sha256_json(inputs)[:16]
+
+
+@dataclass(frozen=True)
+class Scores:
+    """The metrics of one model, with what each score among them was measured on."""
+
+    metrics: Mapping[str, float]
+    digests: Mapping[str, str] = field(default_factory=dict)
+    """By metric. The scores of earlier releases have none."""
+
+    @classmethod
+    def from_version(cls, version: Artifact) -> Scores:
+        """Those that `version` was registered with."""
+        return cls(version.metrics, version.origin.get("score_digests", {}))
+
+    def select_comparable(self, digests: Mapping[str, str]) -> dict[str, float]:
+        """The metrics that may be compared with those of a model whose scores have `digests`."""
+        same = {name for name, digest in digests.items() if self.digests.get(name) == digest}
+        return {name: value for name, value in self.metrics.items() if name in same or not is_score(name)}
 
 
 @dataclass(frozen=True)
@@ -19,7 +50,7 @@ class Evaluation:
     version: str
     """`NAME@VERSION`."""
     asked: str
-    """Digest of the tasks and their data; only evaluations with the same digest are comparable."""
+    """Digest of the job's settings. They name the data, but say nothing of its content."""
     metrics: Mapping[str, float]
     run: str
     """Folder of the run."""
@@ -27,6 +58,12 @@ class Evaluation:
     """Metrics that regressed by more than allowed, each with its previous value."""
     time: float = 0.0
     """Seconds since the epoch."""
+    digests: Mapping[str, str] = field(default_factory=dict)
+    """By metric, the digest of the rows and of how they were scored. Empty in the records of earlier releases."""
+
+    @property
+    def scores(self) -> Scores:
+        return Scores(self.metrics, self.digests)
 
 
 class Evaluations:

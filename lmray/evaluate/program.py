@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import tempfile
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -16,6 +17,8 @@ import torch
 import yaml
 from peft import PeftModel
 
+from lmray.artifacts.artifact import Artifact
+from lmray.artifacts.evaluations import Scores
 from lmray.config import dump, dump_for_run_key
 from lmray.context import Result, RunContext
 from lmray.data.base import Example
@@ -57,7 +60,9 @@ from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_vers
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
 from lmray.evaluate.retention import check_retention, tokenize_retention
 from lmray.evaluate.retrieval import check_queries
+from lmray.evaluate.score_digests import hash_scores
 from lmray.evaluate.thumbnails import save_thumbnails
+from lmray.evaluate.versions import make_version_job
 from lmray.job import EvaluateJob, Target
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import with_label
@@ -82,7 +87,8 @@ from lmray.models.rope import check_positions, get_max_positions
 from lmray.models.vision.processor import ImageProcessor
 from lmray.redaction import redact_urls
 from lmray.resources.hardware import limit_onednn_cache
-from lmray.storage.files import folder_digests, write_atomic, write_json
+from lmray.runs.owner import write_owner
+from lmray.storage.files import folder_digests, read_json, write_atomic, write_json
 from lmray.tasks._judge.plan import check_judge, find_judges, plan_judge
 from lmray.tasks.retention import Retention
 
@@ -300,7 +306,7 @@ def _tokenize_held_out(
         found = f"{tokens.num_dropped} of {len(examples)} examples are over {job.data.max_length} tokens"
         logger.warning(f"{found}, and are not in the loss; an evaluation job can raise `data.max_length`")
     rows = pack(tokens.examples, max_length=job.data.max_length) if packs else make_unpacked(tokens.examples)
-    return EvalData(examples, rows)
+    return EvalData(examples, rows, sources=tokens.examples.sources[rows.example_indices].tolist())
 
 
 def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation | None = None) -> Result:
@@ -309,7 +315,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
     that others are compared with), `deltas` (differences with intervals, by label and metric), `judge` (a judge's
-    summary) and, with `tolerances`, `worse` (regressions, which fail the run).
+    summary), `score_digests` (by label and metric) and, with `tolerances`, `worse` (regressions, which fail the run).
     Unless `prepared` is given, raises the errors of `prepare_evaluation`.
     """
     started = time.time()
@@ -324,8 +330,10 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
     for old in (ctx.folder / RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
         old.unlink(missing_ok=True)
+    write_owner(ctx.folder)
     write_atomic(ctx.folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
-    results = _evaluate_targets(pin_versions(job, artifact_versions), prepared, ctx)
+    pinned = pin_versions(job, artifact_versions)
+    results = _evaluate_targets(pinned, prepared, ctx, ctx.folder)
     for label, target in results.items():
         save_completions(target.completions, completions_path(ctx.folder, label))
     if any(record.images for target in results.values() for record in target.completions):
@@ -334,12 +342,20 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         "targets": {label: target.metrics for label, target in results.items()},
         "reference": reference_label([*results]),
         "deltas": deltas_json({label: target.task_scores for label, target in results.items()}),
+        "score_digests": _hash_results(pinned, prepared, results),
     }
     if summary := read_judge_summary(ctx.folder):
         details["judge"] = summary
     if artifact_versions:
         details["versions"] = dict(artifact_versions)
-        details["worse"] = check_regressions(job, details["targets"], artifact_versions, run=str(ctx.folder))
+        details["worse"] = check_regressions(
+            job,
+            details["targets"],
+            artifact_versions,
+            run=str(ctx.folder),
+            digests_by_label=details["score_digests"],
+            score=partial(_score_version, job, ctx),
+        )
     seconds = time.time() - started
     metrics = results[job.targets[-1].label].metrics | {"run.seconds": round(seconds, 3)}
     status = "failed" if details.get("worse") else "succeeded"
@@ -351,38 +367,104 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     return result
 
 
+def _hash_results(
+    job: EvaluateJob, prepared: PreparedEvaluation, results: Mapping[str, TargetResult]
+) -> dict[str, dict[str, str]]:
+    """The digest of each score, by label and metric."""
+    opponent = ()
+    if any(task.needs_base for task in job.evaluate.tasks):
+        reference = next(target for target in job.targets if target.label == reference_label([*results]))
+        model = prepared.models[reference.label]
+        adapter = _find_adapter(job, reference.adapter, model)
+        opponent = (model.digest, adapter.digest if adapter else None, reference.num_fewshot)
+
+    digests = {}
+    for target in job.targets:
+        digests[target.label] = hash_scores(
+            results[target.label].metrics,
+            job.evaluate,
+            prepared.held_out,
+            prepared.tokenizer,
+            shots=select_shortest(prepared.few_shot_pool, target.num_fewshot),
+            opponent=opponent,
+            storage=job.storage,
+        )
+    return digests
+
+
+def _score_version(job: EvaluateJob, ctx: RunContext, target: Target, version: Artifact) -> Scores:
+    """Scores `version` in place of `target`, for a regression check. The run's own files stay as they are."""
+    _free_models()
+    job = make_version_job(job, target, version)
+    prepared = prepare_evaluation(job)
+    with tempfile.TemporaryDirectory(prefix="lmray-baseline-") as folder:
+        results = _evaluate_targets(job, prepared, ctx, Path(folder))
+    label = job.targets[-1].label
+    return Scores(results[label].metrics, _hash_results(job, prepared, results)[label])
+
+
+def _free_models() -> None:
+    gc.collect()  # PEFT models have reference cycles
+    torch.cuda.empty_cache()  # what follows may be another process, such as vLLM
+
+
 def _get_model_options(job: EvaluateJob, model: ResolvedModel, base: ResolvedModel) -> dict[str, Any]:
     """The job's RoPE scaling applies to its base model only; a full model has its own in its config."""
     scaling = job.model.rope_scaling if model.folder == base.folder else None
     return {"trust_remote_code": job.model.trust_remote_code, "rope_scaling": scaling}
 
 
-def _evaluate_targets(job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext) -> dict[str, TargetResult]:
-    """Evaluate every target, loading each distinct model once and one at a time, and a judge after them."""
+def _evaluate_targets(
+    job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext, folder: Path
+) -> dict[str, TargetResult]:
+    """Evaluate every target, loading one model at a time, and a judge after them. Their outputs go to `folder`."""
     for judge in find_judges(job.evaluate.tasks):
         plan = plan_judge(judge, storage=job.storage, dtype=resolve_dtype("auto", ctx.device)[0])
         logger.info(f"judge      {plan.summary}")
     results: dict[str, TargetResult] = {}
-    for model in {model.folder: model for model in prepared.models.values()}.values():
-        targets = [target for target in job.targets if prepared.models[target.label].folder == model.folder]
-        results |= _evaluate_on_model(model, targets, job, prepared, ctx)
+    for targets in _group_targets(job, prepared):
+        if results:
+            _free_models()
+        results |= _evaluate_on_model(prepared.models[targets[0].label], targets, job, prepared, ctx, folder)
     results = {target.label: results[target.label] for target in job.targets}
     if find_judges(job.evaluate.tasks):
-        gc.collect()  # PEFT models have reference cycles
-        torch.cuda.empty_cache()  # a judge on vLLM is another process
+        _free_models()
     return judge_targets(
         results,
         prepared.held_out.examples,
         job.evaluate,
-        folder=ctx.folder,
+        folder=folder,
         storage=job.storage,
         device=ctx.device,
         progress=ctx.report_progress,
     )
 
 
+def _group_targets(job: EvaluateJob, prepared: PreparedEvaluation) -> list[list[Target]]:
+    """The targets that can share a loaded model without changing each other's scores."""
+    groups: dict[tuple[Path, Path | None], list[Target]] = {}
+    for target in job.targets:
+        model = prepared.models[target.label]
+        adapter = _find_adapter(job, target.adapter, model)
+        own = adapter.folder if adapter is not None and _changes_base(adapter) else None
+        groups.setdefault((model.folder, own), []).append(target)
+    return list(groups.values())
+
+
+def _changes_base(adapter: ResolvedAdapter) -> bool:
+    """Whether PEFT alters the base model itself when it loads `adapter`, which disabling the adapter does not undo."""
+    config = read_json(adapter.folder / "adapter_config.json", hint="copy the adapter again")
+    is_residual = config.get("init_lora_weights", True) not in (True, False, "gaussian", "orthogonal", "eva")
+    return is_residual or config.get("bias", "none") != "none" or bool(config.get("layer_replication"))
+
+
 def _evaluate_on_model(
-    resolved: ResolvedModel, targets: Sequence[Target], job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext
+    resolved: ResolvedModel,
+    targets: Sequence[Target],
+    job: EvaluateJob,
+    prepared: PreparedEvaluation,
+    ctx: RunContext,
+    folder: Path,
 ) -> dict[str, TargetResult]:
     adapters = [_find_adapter(job, target.adapter, resolved) for target in targets]
     dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
@@ -392,7 +474,7 @@ def _evaluate_on_model(
     fields = {name: dump_for_run_key(job)[name] for name in ("evaluate", "data", "model")}
     tasks = zip(job.evaluate.tasks, fields["evaluate"]["tasks"], strict=True)
     fields["evaluate"]["tasks"] = [tree for task, tree in tasks if not task.is_deferred]  # another judge reuses them
-    shared = [fields, resolved.digest, dtype]
+    shared = [fields, resolved.digest, dtype, hash_tokenizer(prepared.tokenizer)]
     shared += [hash_examples(prepared.held_out.examples), hash_examples(prepared.few_shot_pool)]
     shared += make_processor_key(prepared.tokenizer)
     results = {}
@@ -401,7 +483,7 @@ def _evaluate_on_model(
     with closing(select(job, prepared, resolved, adapters, ctx)) as selected:
         for target, adapter, evaluate_target in zip(targets, adapters, selected, strict=True):
             cache_key = [shared, dump(target), adapter and folder_digests(adapter.folder)]
-            cache = ResultCache(result_cache_path(ctx.folder, target.label), cache_key)
+            cache = ResultCache(result_cache_path(folder, target.label), cache_key)
             # The loss takes no few-shot examples, so targets that differ only in those have the same.
             if target.adapter in losses_by_adapter:
                 cache.values[LOSSES] = losses_by_adapter[target.adapter]

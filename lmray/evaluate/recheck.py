@@ -1,20 +1,22 @@
 """Regression checks: re-evaluates artifacts, such as the one in production, against their earlier evaluations.
 
 A version's weights never change, but data, libraries and machines do, and stages move. So a version is compared with
-its own first evaluation, and on that first one with the previously evaluated version.
+its own first evaluation on the same rows. A new version is compared with the previously evaluated one, which is scored
+again if it has no scores of these rows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.evaluations import Evaluation, Evaluations
+from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.artifacts.evaluations import Evaluation, Evaluations, Scores
 from lmray.config import dump_for_run_key
-from lmray.errors import ConfigError, did_you_mean
+from lmray.errors import ConfigError, LmrayError, did_you_mean
+from lmray.evaluate.versions import get_artifact_ref
 from lmray.job import EvaluateJob, Target
+from lmray.logs import get_logger
 from lmray.metrics.names import get_metric
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.storage.files import sha256_json
@@ -23,6 +25,9 @@ from lmray.tasks._judge.config import JudgeConfig
 
 MAX_CLOCK_SKEW_S = 3600.0
 """Tolerated clock skew within a cluster."""
+ScoreFn = Callable[[Target, Artifact], Scores]
+"""Scores a version in place of a target of the job."""
+logger = get_logger(__name__)
 
 
 def resolve_versions(job: EvaluateJob) -> dict[str, str]:
@@ -31,7 +36,7 @@ def resolve_versions(job: EvaluateJob) -> dict[str, str]:
     if not job.tolerances:
         return {}
     artifacts = Artifacts(open_store(job.storage))
-    references = {target.label: reference for target in job.targets if (reference := _reference(target)) is not None}
+    references = {target.label: ref for target in job.targets if (ref := get_artifact_ref(target)) is not None}
     if not references:
         hint = "name an adapter like `function-calls@production`"
         raise ConfigError("tolerances", "no target is an artifact, and only those have earlier evaluations", hint=hint)
@@ -75,15 +80,31 @@ def get_evaluation_statuses(job: EvaluateJob, *, now: float) -> list[EvaluationS
     return statuses
 
 
+def add_evaluation(job: EvaluateJob, target: Target, version: str, scores: Scores, *, run: str) -> None:
+    """Adds the `scores` of `target`, which is `version`, to the artifact's history."""
+    evaluation = Evaluation(version, _settings_digest(job, target), dict(scores.metrics), run, digests=scores.digests)
+    Evaluations(open_store(job.storage)).add(evaluation)
+
+
+def list_evaluations(job: EvaluateJob, version: Artifact) -> list[Evaluation]:
+    """The evaluations of `version` with the settings of the job's last target, on any rows, oldest first."""
+    settings = _settings_digest(job, job.targets[-1])
+    history = Evaluations(open_store(job.storage)).history(version.name)
+    return [item for item in history if item.version == version.ref and item.asked == settings]
+
+
 def check_regressions(
     job: EvaluateJob,
     metrics_by_label: Mapping[str, Mapping[str, float]],
     pinned_versions: Mapping[str, str],
     *,
     run: str,
+    digests_by_label: Mapping[str, Mapping[str, str]] | None = None,
+    score: ScoreFn | None = None,
 ) -> list[str]:
-    """Record the metrics of the targets in `pinned_versions` (label -> `NAME@VERSION`) and describe each regression
-    beyond `job.tolerances`. Raises ConfigError for a tolerance on a metric that was not evaluated."""
+    """Record the metrics of the targets in `pinned_versions` (label -> `NAME@VERSION`). Describe each regression beyond
+    `job.tolerances`, and each comparison that cannot be made. `score` scores an earlier version on the job's rows.
+    Raises ConfigError for a tolerance on a metric that was not evaluated."""
     evaluations = Evaluations(open_store(job.storage))
     messages = []
     targets = [target for target in job.targets if target.label in pinned_versions]
@@ -92,23 +113,20 @@ def check_regressions(
     for target in targets:
         version = pinned_versions[target.label]
         metrics = metrics_by_label[target.label]
-        settings = _settings_digest(job, target)
         _check_tolerances(job.tolerances, metrics)
-        baseline = _find_baseline(history[version.partition("@")[0]], version, settings)
-        worse = {} if baseline is None else _find_regressions(job.tolerances, baseline.metrics, metrics)
-        evaluations.add(Evaluation(version, settings, dict(metrics), run, worse))
+        digests = (digests_by_label or {}).get(target.label, {})
+        current = Evaluation(version, _settings_digest(job, target), dict(metrics), run, digests=digests)
+
+        baseline = _find_baseline(job, target, current, history[version.partition("@")[0]], score)
+        worse = _find_regressions(job.tolerances, baseline.metrics, metrics)
+        evaluations.add(replace(current, worse=worse))
         for name, earlier in worse.items():
-            suffix = "" if baseline is None or baseline.version == version else f" with {baseline.version}"
+            suffix = "" if baseline.version == version else f" with {baseline.version}"
             messages.append(f"{version}: {name} is {metrics[name]:.4g}, was {earlier:.4g}{suffix}")
+        if baseline.problem:
+            hint = "to accept this version as the new baseline, run the job again"
+            messages.append(f"{version} cannot be compared with {baseline.version}: {baseline.problem}; {hint}")
     return messages
-
-
-def _reference(target: Target) -> str | None:
-    if target.adapter is not None:
-        return None if Path(target.adapter).expanduser().is_dir() else target.adapter
-    if target.model is not None and target.model.startswith(ARTIFACT_PREFIX):
-        return target.model.removeprefix(ARTIFACT_PREFIX)
-    return None
 
 
 def _pin_target(target: Target, version: str | None) -> Target:
@@ -142,13 +160,63 @@ def _check_tolerances(tolerances: Mapping[str, float], metrics: Mapping[str, flo
             raise ConfigError(f"tolerances.{name}", "is not a metric of this evaluation", allowed=allowed, hint=hint)
 
 
-def _find_baseline(evaluations: list[Evaluation], version: str, settings: str) -> Evaluation | None:
-    """The evaluation that `version` is compared with."""
-    comparable = [evaluation for evaluation in evaluations if evaluation.asked == settings]
-    same_version = [evaluation for evaluation in comparable if evaluation.version == version]
-    if same_version:
-        return same_version[0]
-    return comparable[-1] if comparable else None
+@dataclass(frozen=True)
+class _Baseline:
+    """The version that an evaluation is compared with, and those of its metrics that are comparable."""
+
+    version: str
+    metrics: Mapping[str, float]
+    problem: str = ""
+
+
+def _find_baseline(
+    job: EvaluateJob, target: Target, current: Evaluation, history: list[Evaluation], score: ScoreFn | None
+) -> _Baseline:
+    alike = [item for item in history if item.asked == current.asked]
+    own = [item for item in alike if item.version == current.version]
+    if own:
+        metrics: dict[str, float] = {}
+        for item in reversed(own):  # the first evaluation wins
+            metrics |= _select_same_rows(item.scores, current)
+        if not metrics.keys() >= job.tolerances.keys():
+            logger.warning(f"{current.version} has no earlier scores of these rows, so these become its baseline")
+        return _Baseline(current.version, metrics)
+
+    # Another data file or another kind of version changes the settings, and must not switch the check off.
+    is_new = all(item.version != current.version for item in history)
+    earlier = history if is_new and not alike else alike
+    versions = Artifacts(open_store(job.storage)).versions(current.version.partition("@")[0])
+    registered = {version.ref: version for version in versions}
+    for item in reversed(earlier):
+        metrics = _select_same_rows(item.scores, current)
+        if item.asked == current.asked and metrics.keys() >= job.tolerances.keys():
+            return _Baseline(item.version, metrics)
+        if score is not None and item.version in registered:
+            return _score_baseline(job, target, current, registered[item.version], score)
+
+    if earlier and score is not None:
+        return _Baseline(earlier[-1].version, {}, "it has no scores of these rows, and was removed")
+    return _Baseline(current.version, {})
+
+
+def _score_baseline(
+    job: EvaluateJob, target: Target, current: Evaluation, version: Artifact, score: ScoreFn
+) -> _Baseline:
+    logger.info(f"{version.ref} has no scores of these rows, and is evaluated again")
+    try:
+        metrics = _select_same_rows(score(target, version), current)
+    except LmrayError as error:
+        return _Baseline(version.ref, {}, str(error))
+
+    if missing := ", ".join(name for name in job.tolerances if name not in metrics):
+        return _Baseline(version.ref, metrics, f"its {missing} is over other tokens, unlike a score such as eval.f1")
+    return _Baseline(version.ref, metrics)
+
+
+def _select_same_rows(scores: Scores, current: Evaluation) -> dict[str, float]:
+    """Every score of an evaluation job has a digest, so a record without any matches only a caller that gives none."""
+    metrics = scores.metrics.items()
+    return {name: value for name, value in metrics if scores.digests.get(name) == current.digests.get(name)}
 
 
 def _find_regressions(

@@ -193,6 +193,11 @@ class TrainJob(Job):
         return self.output.model_dump(include=QUANTIZATION_FIELDS) if self.output and self.quantize else None
 
     @property
+    def has_token_loss(self) -> bool:
+        """Whether the result's `eval.loss` is the per-token cross-entropy, and not the method's own objective."""
+        return bool(self.quantize) or not self.method.get_metric_settings("eval.loss")
+
+    @property
     def result_folder(self) -> str:
         """The name of the result in the run folder."""
         return "quantized" if self.quantize else self.kept

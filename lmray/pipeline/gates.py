@@ -1,33 +1,129 @@
-"""Quality gates: compare a step's metrics with fixed thresholds, the base model or the production version."""
+"""Quality gates: compare a step's metrics with fixed thresholds, the base model or the production version.
+
+A score is compared only with one of the same digest. If production has none, it is scored again on the step's rows.
+"""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.errors import ConfigError
-from lmray.evaluate.recheck import check_regressions, get_evaluation_statuses, resolve_versions
+from lmray.artifacts.evaluations import Scores, is_score
+from lmray.errors import ConfigError, LmrayError
+from lmray.evaluate.recheck import add_evaluation, list_evaluations
+from lmray.evaluate.versions import get_artifact_ref, make_version_job
 from lmray.job import EvaluateJob, Job, PipelineJob
 from lmray.job.gate import Gate
-from lmray.job.graph import artifact_of, find_references
+from lmray.job.graph import artifact_of
 from lmray.pipeline.record import GateResult
+from lmray.pipeline.rescoring import can_score_again, make_evaluation, score_version
+from lmray.programs import JobRunner
+from lmray.redaction import redact_urls
 from lmray.storage.store import open_store
 
 PRODUCTION_STAGE = "production"
 BASE_MODEL = "the base model"
+NO_SCORE = "has no such score of these rows, and no evaluation job can measure it"
+NO_SCORE_HINT = "gate on a task of an `evaluate` step, or remove the gate for one run"
+OTHER_TOKENS = (
+    "has this score over other tokens or rows, as a loss is with another tokenizer or chat template; "
+    "hint: gate on a score of the answers, such as `eval.f1` of the task `f1`, or remove the gate for one run"
+)
+
+
+@dataclass(frozen=True)
+class _Comparison:
+    """The step's scores, and the metrics of production that are comparable with them."""
+
+    candidate: Scores
+    production: Mapping[str, float]
+    problem: str = "has no such score of these rows"
+    """Why a score that an evaluation job can measure is not among those of production."""
 
 
 def evaluate_gates(
-    gates: Sequence[str], metrics: Mapping[str, float], job: Job, artifact: str | None
+    gates: Sequence[str],
+    metrics: Mapping[str, float],
+    job: Job,
+    artifact: str | None,
+    *,
+    digests: Mapping[str, str] | None = None,
+    version: str | None = None,
+    run: JobRunner | None = None,
 ) -> tuple[GateResult, ...]:
-    """Checks `gates` against the `metrics` that `job` produced for a version of `artifact`. A comparison with
-    production passes if no version is in production."""
+    """Checks `gates` against the `metrics`, with `digests`, that `job` produced for the `version` of `artifact`. A
+    comparison with production passes if no version is in production. `run` runs the jobs that score production again;
+    without it, only stored scores count. Raises ScoringStoppedError."""
     parsed = [Gate.parse(gate) for gate in gates]
-    production = find_production(job, artifact) if artifact and any(gate.production for gate in parsed) else None
-    return tuple(_check_gate(gate, metrics, production) for gate in parsed)
+    wanted = {gate.production for gate in parsed if gate.production}
+    production = find_production_version(job.storage, artifact) if artifact and wanted else None
+    if production is None:
+        return tuple(_check_gate(gate, metrics, None) for gate in parsed)
+
+    candidate = Scores(metrics, digests or {})
+    comparison = _Comparison(candidate, _find_stored(job, production, candidate.digests))
+    measurable = {name for name in wanted if can_score_again(job, name)}
+    if run is not None and (version or isinstance(job, EvaluateJob)) and measurable - comparison.production.keys():
+        try:
+            comparison = _score_again(make_evaluation(job, version), production, comparison, measurable, run)
+        except LmrayError as error:
+            hint = "once that is mended, rerun the command; or remove the gate for one run"
+            comparison = replace(
+                comparison, problem=f"cannot be scored on these rows: {redact_urls(str(error))}; {hint}"
+            )
+
+    verdicts = []
+    for gate in parsed:
+        if gate.production is None:
+            verdicts.append(_check_gate(gate, metrics, None))
+            continue
+        verdict = _check_gate(gate, comparison.candidate.metrics, (production.ref, comparison.production))
+        if verdict.bound is not None:
+            verdict = replace(verdict, digest=comparison.candidate.digests.get(gate.production))
+        elif gate.production in measurable:
+            verdict = replace(verdict, problem=comparison.problem)
+        elif is_score(gate.production):
+            verdict = replace(verdict, problem=f"{NO_SCORE}; hint: {NO_SCORE_HINT}")
+        verdicts.append(verdict)
+    return tuple(verdicts)
+
+
+def _score_again(
+    evaluation: EvaluateJob, production: Artifact, stored: _Comparison, wanted: set[str], run: JobRunner
+) -> _Comparison:
+    """`stored`, completed by the scores `wanted` of `production`, on the rows of `evaluation`."""
+    candidate = stored.candidate
+    found = {**stored.production, **_find_evaluated(evaluation, production, candidate.digests, only=wanted)}
+    if wanted <= found.keys():
+        return _Comparison(candidate, found)
+
+    scores = score_version(evaluation, production, run, role="production")
+    missing = wanted - found.keys()
+    differing = missing - scores.select_comparable(candidate.digests).keys()
+    ref = get_artifact_ref(evaluation.targets[-1])
+    if differing and ref is not None:
+        # The step's own scores may be of an earlier release, or of rows that have changed since it ran.
+        version = Artifacts(open_store(evaluation.storage)).find(ref)
+        again = score_version(evaluation, version, run, role="candidate")
+        renewed = differing & again.digests.keys()
+        metrics = {**candidate.metrics, **{name: again.metrics[name] for name in renewed}}
+        candidate = Scores(metrics, {**candidate.digests, **{name: again.digests[name] for name in renewed}})
+
+    found |= {name: value for name, value in scores.select_comparable(candidate.digests).items() if name in missing}
+    return _Comparison(candidate, found, OTHER_TOKENS if missing <= scores.metrics.keys() else "has no such metric")
+
+
+def is_current(verdict: GateResult, production: str | None) -> bool:
+    """Whether `verdict` still holds with the version `production`. One of an earlier release may have compared scores
+    of different rows."""
+    metric = Gate.parse(verdict.gate).production
+    if metric is None:
+        return True
+    if verdict.version != production:
+        return False
+    return production is None or verdict.digest is not None or not is_score(metric)
 
 
 def _check_gate(
@@ -50,47 +146,72 @@ def _check_gate(
     return GateResult(gate.text, value is not None and gate.passes(value, bound), value, bound + gate.number, version)
 
 
+def find_production_version(storage: str | None, name: str) -> Artifact | None:
+    artifacts = Artifacts(open_store(storage))
+    version = artifacts.stages(name).get(PRODUCTION_STAGE)
+    return None if version is None else artifacts.find(f"{name}@{version}")
+
+
 def find_production(job: Job, name: str) -> tuple[str, dict[str, float]] | None:
     """`NAME@VERSION` and metrics of the production version of artifact `name`, or None if there is none. Metrics from
-    its last evaluation like `job` override those it was registered with."""
-    artifacts = Artifacts(open_store(job.storage))
-    if PRODUCTION_STAGE not in artifacts.stages(name):
+    its evaluations like `job` override those it was registered with. They may be of any rows, so no gate uses them."""
+    production = find_production_version(job.storage, name)
+    if production is None:
         return None
-    production = artifacts.find(f"{name}@{PRODUCTION_STAGE}")
     metrics = dict(production.metrics)
     if isinstance(job, EvaluateJob):
-        (status,) = get_evaluation_statuses(_job_for_version(job, production), now=time.time())
-        metrics |= status.last.metrics if status.last is not None else {}
+        for evaluation in list_evaluations(job, production):
+            metrics.update(evaluation.metrics)
     return production.ref, metrics
 
 
-def record_evaluation(job: EvaluateJob, metrics: Mapping[str, float], *, run: str) -> None:
+def _find_stored(job: Job, production: Artifact, digests: Mapping[str, str]) -> dict[str, float]:
+    """The stored metrics of `production` that compare with the scores of `job`, which have `digests`."""
+    registered = Scores.from_version(production)
+    if not isinstance(job, EvaluateJob):
+        return registered.select_comparable(digests)
+
+    # No score of its training run counts here: that may have had another precision, quantization or engine.
+    metrics = registered.select_comparable({})
+    for evaluation in list_evaluations(job, production):
+        metrics |= evaluation.scores.select_comparable(digests)
+    return metrics
+
+
+def _find_evaluated(
+    evaluation: EvaluateJob, production: Artifact, digests: Mapping[str, str], *, only: set[str]
+) -> dict[str, float]:
+    """The comparable scores that `score_version` has stored before."""
+    job = make_version_job(evaluation, evaluation.targets[-1], production)
+    return {name: value for name, value in _find_stored(job, production, digests).items() if name in only}
+
+
+def record_evaluation(
+    job: EvaluateJob, metrics: Mapping[str, float], *, run: str, digests: Mapping[str, str] | None = None
+) -> None:
     """Adds `metrics` to the evaluation history of the job's last target, for later pipelines to compare with."""
     last = job.targets[-1]
-    last_only = job.model_copy(update={"targets": (last,), "tolerances": {"eval.loss": 0.0}})
-    with suppress(ConfigError):  # the target is a folder with an artifact's name
-        versions = resolve_versions(last_only)
-        check_regressions(job.model_copy(update={"tolerances": {}}), {last.label: metrics}, versions, run=run)
-
-
-def _job_for_version(job: EvaluateJob, version: Artifact) -> EvaluateJob:
-    """`job` with `version` as its only target, configured like its last one."""
-    last = job.targets[-1]
-    update = {"adapter": version.ref} if last.adapter is not None else {"model": f"artifact:{version.ref}"}
-    return job.model_copy(update={"targets": (last.model_copy(update=update),), "tolerances": {"eval.loss": 0.0}})
+    if (ref := get_artifact_ref(last)) is not None:  # else it is a folder with an artifact's name
+        version = Artifacts(open_store(job.storage)).find(ref)
+        add_evaluation(job, last, version.ref, Scores(metrics, digests or {}), run=run)
 
 
 def check_gates(job: PipelineJob, tree: Mapping[str, Any], names: Sequence[str]) -> None:
-    """Raises ConfigError if a gate of the steps `names` compares with a metric that the production version lacks."""
+    """Raises ConfigError if a gate of the steps `names` compares with a metric that the production version lacks, and
+    that cannot be measured again."""
     for name in names:
         step = job.steps[name]
         artifact = artifact_of(tree, name)
-        has_references = any(path[:2] != ("job", "targets") for path, _ in find_references(tree[name]))
-        if step.job is None or artifact is None or has_references:  # its evaluation settings are not known yet
+        if step.job is None or artifact is None or isinstance(step.job, EvaluateJob):
             continue
-        step_job = step.job.model_copy(update={"storage": job.storage})
-        for verdict in evaluate_gates(step.gate, {}, step_job, artifact):
-            if verdict.bound is None and verdict.version not in (None, BASE_MODEL):
-                hint = f"`lmray artifacts show {verdict.version}` lists its metrics; remove the gate for one run"
-                problem = f"`{verdict.gate}`: {verdict.version} in production has no such metric"
-                raise ConfigError(f"steps.{name}.gate", problem, hint=hint)
+        for gate in map(Gate.parse, step.gate):
+            if gate.production is None or can_score_again(step.job, gate.production):
+                continue
+            production = find_production_version(job.storage, artifact)
+            if production is None:
+                continue
+            registered = Scores.from_version(production)
+            if gate.production not in registered.select_comparable(registered.digests):
+                lack = NO_SCORE if gate.production in production.metrics else "has no such metric"
+                problem = f"`{gate.text}`: {production.ref} in production {lack}"
+                raise ConfigError(f"steps.{name}.gate", problem, hint=NO_SCORE_HINT)

@@ -38,6 +38,7 @@ from lmray.pipeline.resolve import compute_step_key, download_named_folders, res
 from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
 from lmray.programs import JobRunner
 from lmray.redaction import redact_urls
+from lmray.runs.owner import write_owner_if_new
 from lmray.storage.files import write_atomic, write_json
 from lmray.units import human_seconds
 
@@ -100,6 +101,7 @@ class _Pipeline:
         complete = {name for name, record in self._earlier.items() if record.state == SUCCEEDED}
         check_gates(self._job, self._tree, [name for name in self._order if name not in complete])
         text = yaml.safe_dump(dump(self._job), sort_keys=False, allow_unicode=True)
+        write_owner_if_new(self._ctx.folder)
         write_atomic(self._ctx.folder / JOB, text)
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
             while self._start_ready_steps(threads):
@@ -129,7 +131,8 @@ class _Pipeline:
                 elif self._has_capacity(step):
                     started = StepRecord(RUNNING, step.key, time.time(), job=redact_urls(dump(step.config)))
                     self._records[name] = started
-                    self._save(name, started)
+                    if step.done is None:  # or only its gates are left, and a kill must not lose its metrics
+                        self._save(name, started)
                     self._executor.log(f"{name}: starting")
                     self._running[threads.submit(self._run_step, step, started)] = name
         return bool(self._running)
@@ -160,7 +163,20 @@ class _Pipeline:
 
         config = resolve_references(config, {other: record.gives for other, record in self._records.items()})
         key = compute_step_key(config, {parent: self._records[parent].key for parent in self._needs[name]})
-        return ReadyStep(name, self._job, self._tree, config, key, self._earlier.get(name))
+        completed = {parent: self._records[parent] for parent in self._needs[name]}
+        earlier = self._earlier.get(name)
+        return ReadyStep(name, self._job, self._tree, config, key, earlier, completed, self._is_promoted(name))
+
+    def _is_promoted(self, name: str) -> bool:
+        """Whether promotions wait for step `name`, and an earlier attempt made all of them after that step."""
+        began = self._earlier.get(name, StepRecord()).began
+        made = []
+        for other, step in self._job.steps.items():
+            if step.promote is not None and name in self._needs[other]:
+                earlier = self._earlier.get(other, StepRecord())
+                is_same_stage = (earlier.job or {}).get("stage") == step.promote.stage
+                made.append(earlier.state == SUCCEEDED and earlier.began >= began and is_same_stage)
+        return bool(made) and all(made)
 
     def _run_step(self, step: ReadyStep, started: StepRecord) -> StepRecord:
         """Runs a step in a worker thread and turns any error into its record."""

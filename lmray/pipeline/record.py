@@ -32,12 +32,18 @@ class GateResult:
     """The threshold; None if there was no production value."""
     version: str | None = None
     """`NAME@VERSION` of the production version, or the words for the base model."""
+    digest: str | None = None
+    """The digest that the step's score shares with that of production."""
+    problem: str = ""
+    """Why the score cannot be compared with that of production, and what to do."""
 
     def describe(self) -> str:
         """The outcome as a sentence, with the numbers."""
         source = f" by {self.version}" if self.version else ""
         numbers = f"{_format_number(self.value)} against {_format_number(self.bound)}{source}"
-        if self.bound is None:
+        if self.problem:
+            numbers = f"{self.version} {self.problem}"
+        elif self.bound is None:
             numbers = f"{self.version} has no such metric" if self.version else "nothing is in production yet"
         return f"{'passes' if self.passed else 'does not pass'} `{self.gate}`: {numbers}"
 
@@ -64,6 +70,10 @@ class StepRecord:
     error: str = ""
     job: Mapping[str, Any] | None = None
     """The step's config as it ran, with references resolved."""
+    digests: Mapping[str, str] = field(default_factory=dict)
+    """The digest of each score among `metrics`."""
+    version: str | None = None
+    """`NAME@VERSION` of the version that the metrics are of."""
 
     @property
     def failed_gate(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +11,22 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.audit.log import record as record_in_audit_log
 from lmray.config import Config
 from lmray.context import Result
-from lmray.errors import ConfigError
+from lmray.errors import ArtifactError, ConfigError
+from lmray.evaluate.recheck import pin_versions
+from lmray.evaluate.versions import get_artifact_ref
 from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
+from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of
 from lmray.models.exporting.export import export
-from lmray.pipeline.gates import evaluate_gates, record_evaluation
+from lmray.pipeline.gates import (
+    PRODUCTION_STAGE,
+    evaluate_gates,
+    find_production_version,
+    is_current,
+    record_evaluation,
+)
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord
+from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
 from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
 from lmray.runs.archive import RESTART_HINT, archive_runs
@@ -37,27 +47,95 @@ class ReadyStep:
     key: str
     earlier: StepRecord | None
     """The step's record from an earlier attempt."""
+    completed: Mapping[str, StepRecord] = field(default_factory=dict)
+    """The records of its dependencies."""
+    is_promoted: bool = False
+    """Whether an earlier attempt made the promotions that wait for this step, so that its gates have done their job."""
+
+    @property
+    def done(self) -> StepRecord | None:
+        """The earlier record if the step succeeded with the same key, whatever its gates said."""
+        earlier = self.earlier
+        return earlier if earlier is not None and earlier.state == SUCCEEDED and earlier.key == self.key else None
 
 
 def find_cached_record(step: ReadyStep) -> StepRecord | None:
-    """The earlier record if the step succeeded with the same key; gates that it has not passed are checked again."""
-    earlier = step.earlier
-    gates = step.pipeline.steps[step.name].gate
-    if earlier is None or earlier.state != SUCCEEDED or earlier.key != step.key:
+    """The earlier record if the step succeeded with the same key; gates that it has not passed are checked again. None
+    if that takes a comparison with production, since `run_step` may need a job for it."""
+    earlier = step.done
+    if earlier is None:
         return None
-    passed = {verdict.gate for verdict in earlier.verdicts if verdict.passed}
-    return earlier if passed.issuperset(" ".join(gate.split()) for gate in gates) else _with_verdicts(step, earlier)
+
+    gates = [Gate.parse(gate) for gate in step.pipeline.steps[step.name].gate]
+    texts = {gate.text for gate in gates}
+    passed = tuple(verdict for verdict in earlier.verdicts if verdict.passed and verdict.gate in texts)
+    kept = replace(earlier, verdicts=passed)
+    if {verdict.gate for verdict in passed} == texts and (step.is_promoted or _are_current(step, step.name, kept)):
+        return kept
+    return None if any(gate.production for gate in gates) else _with_verdicts(step, earlier)
+
+
+def _are_current(step: ReadyStep, name: str, record: StepRecord) -> bool:
+    """Whether the verdicts in the `record` of step `name` are about the version that is in production now."""
+    artifact = artifact_of(step.tree, name)
+    if artifact is None or not record.verdicts:
+        return True
+    production = find_production_version(step.pipeline.storage, artifact)
+    ref = production.ref if production else None
+    if ref is not None and ref == record.version:  # it has been promoted, and need not beat itself
+        return True
+    return all(is_current(verdict, ref) for verdict in record.verdicts)
 
 
 def run_step(step: ReadyStep, started: StepRecord, run: JobRunner, call: Callable[..., Any]) -> StepRecord:
     """Runs the step and returns its final record. Errors of its job propagate."""
     config = step.config
     if isinstance(config, Promotion):
-        artifacts = Artifacts(open_store(step.pipeline.storage))
-        return started.finish(SUCCEEDED, gives={"artifact": artifacts.promote(config.artifact, config.stage).ref})
+        return started.finish(SUCCEEDED, gives={"artifact": _promote(step, config)})
     if isinstance(config, Export):
         return _run_export(step, config, started, call)
     assert isinstance(config, Job)
+    record = step.done or _run_job_step(step, config, started, run)
+    if record.state != SUCCEEDED:
+        return record
+    try:
+        checked = _with_verdicts(step, record, run)
+        if not _are_current(step, step.name, checked) and not checked.failed_gate:  # production has moved meanwhile
+            checked = _with_verdicts(step, record, run)
+    except ScoringStoppedError:
+        return started.finish(STOPPED, gives=record.gives)
+    return checked
+
+
+def _promote(step: ReadyStep, config: Promotion) -> str:
+    """Raises ArtifactError if that would replace a production version that the gates have not compared with."""
+    artifacts = Artifacts(open_store(step.pipeline.storage))
+    version = artifacts.find(config.artifact)
+
+    def check() -> None:
+        for name, record in step.completed.items():
+            if artifact_of(step.tree, name) == version.name and not _are_current(step, name, record):
+                found = f"has changed since the gate of step `{name}` passed"
+                hint = "rerun the command, which compares with the version that is there now"
+                raise ArtifactError(f"`{version.name}@{PRODUCTION_STAGE}`", found, hint=hint)
+
+    return artifacts.promote(version.ref, config.stage, check=check if config.stage == PRODUCTION_STAGE else None).ref
+
+
+def _pin_candidate(job: Job, version: str | None) -> Job:
+    """`job` with `version` as its last target, if it is an evaluation."""
+    if isinstance(job, EvaluateJob) and version is not None:
+        return pin_versions(job, {job.targets[-1].label: version})
+    return job
+
+
+def _run_job_step(step: ReadyStep, config: Job, started: StepRecord, run: JobRunner) -> StepRecord:
+    """The record of the step's job, before any gate is checked."""
+    version = None
+    if isinstance(config, EvaluateJob) and (ref := get_artifact_ref(config.targets[-1])) is not None:
+        version = Artifacts(open_store(config.storage)).find(ref).ref  # a stage may move while the job runs
+    config = _pin_candidate(config, version)
+
     result = _run_job(config, run)
     if result.status == "stopped":
         return started.finish(STOPPED, gives=extract_outputs(result))
@@ -66,10 +144,12 @@ def run_step(step: ReadyStep, started: StepRecord, run: JobRunner, call: Callabl
     if result.status == "failed":
         error = "; ".join(result.details.get("worse", ())) or "failed"
         return started.finish(FAILED, error=error, gives=outputs, metrics=metrics)
-    ended = started.finish(SUCCEEDED, gives=outputs, metrics=metrics)
+
+    digests = read_scores(config, result).digests
     if isinstance(config, EvaluateJob) and not config.tolerances and artifact_of(step.tree, step.name) is not None:
-        record_evaluation(config, result.metrics, run=result.run)
-    return _with_verdicts(step, ended)
+        record_evaluation(config, result.metrics, run=result.run, digests=digests)
+    version = version or result.artifact
+    return started.finish(SUCCEEDED, gives=outputs, metrics=metrics, digests=digests, version=version)
 
 
 def _get_base(result: Result) -> dict[str, float]:
@@ -78,13 +158,17 @@ def _get_base(result: Result) -> dict[str, float]:
     return {f"base.{name.removeprefix('eval.')}": value for name, value in metrics.items() if name.startswith("eval.")}
 
 
-def _with_verdicts(step: ReadyStep, record: StepRecord) -> StepRecord:
+def _with_verdicts(step: ReadyStep, record: StepRecord, run: JobRunner | None = None) -> StepRecord:
     gates = step.pipeline.steps[step.name].gate
-    artifact = artifact_of(step.tree, step.name)
-    assert isinstance(step.config, Job) or not gates
     if not gates:
         return record
-    checked = replace(record, verdicts=evaluate_gates(gates, record.metrics, step.config, artifact))  # type: ignore[arg-type]
+
+    assert isinstance(step.config, Job)
+    job = _pin_candidate(step.config, record.version)
+    artifact = artifact_of(step.tree, step.name)
+    version = record.gives.get("artifact")
+    verdicts = evaluate_gates(gates, record.metrics, job, artifact, digests=record.digests, version=version, run=run)
+    checked = replace(record, verdicts=verdicts)
     _record_gates(step, checked)
     return checked
 

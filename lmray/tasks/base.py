@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 from pydantic import model_validator
@@ -77,6 +78,10 @@ class Task(ComponentConfig):
     def needs_base(self) -> bool:
         """Whether it compares completions with those of the base model."""
         return False
+
+    def reports(self, metric: str) -> bool:
+        """Whether `metric`, such as `eval.f1` or `base.f1`, is one of those that it lists."""
+        return any(fnmatchcase(metric.partition(".")[2], name) for name in self.metrics or (self.name,))
 
     def check(self) -> None:
         """Raise ConfigError or DataError if a dependency, such as a package or a benchmark, is missing."""

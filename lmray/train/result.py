@@ -10,13 +10,16 @@ from statistics import median_high
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
+from lmray.artifacts.evaluations import is_score, make_digest
 from lmray.config import dump
 from lmray.context import Result, RunContext
+from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.errors import ArtifactError
 from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.result_cache import clear_result_cache
+from lmray.evaluate.score_digests import hash_loss, hash_scores
 from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED_FIELDS
@@ -25,6 +28,7 @@ from lmray.storage.files import MANIFEST, folder_digests, write_json
 from lmray.storage.store import open_store
 from lmray.train.final_evaluation import (
     evaluate_final_model,
+    get_held_out,
     quantize_final_model,
 )
 from lmray.train.initial_adapter import find_initial_adapter
@@ -33,6 +37,7 @@ from lmray.train.planning.preflight import compute_cost
 from lmray.train.record import RESULT, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
 from lmray.train.trainer import Trainer
+from lmray.train.validation_digests import hash_validation
 
 BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", "prompts", *RECORDED_FIELDS)
 """The plan's facts about the base model that an artifact records."""
@@ -157,6 +162,7 @@ def _save_result(
         metrics["run.cost"] = round(cost, 6)
 
     details = _collect_details(trainer, evaluations, peaks)
+    details["origin"]["score_digests"] = _hash_scores(trainer, metrics, evaluations)
     metrics["model.bytes"] = _count_model_bytes(folder / job.result_folder)
 
     ref = None
@@ -195,6 +201,36 @@ def _collect_model_metrics(
     for evaluation in evaluations.values():
         metrics.update(evaluation.metrics)
     return metrics
+
+
+def _hash_scores(
+    trainer: Trainer, metrics: Mapping[str, float], evaluations: Mapping[str, TargetResult]
+) -> dict[str, str]:
+    """The digest of each score among `metrics`. Those that an evaluation job measures too get the same digest there."""
+    job = trainer.job
+    prepared = trainer.prepared
+    held_out = get_held_out(prepared)
+    of_tasks = [name for evaluation in evaluations.values() for name in evaluation.metrics]
+    opponent = (prepared.model.digest, None, 0)
+    digests = hash_scores(of_tasks, job.evaluate, held_out, prepared.tokenizer, opponent=opponent, storage=job.storage)
+
+    validation = hash_validation(prepared).tokens if prepared.eval_sequences else None
+    for name in [name for name in metrics if is_score(name) and name not in digests]:
+        as_validated = "eval." + name.partition(".")[2].removeprefix("unquantized_")
+        formula = job.method.get_metric_settings(as_validated)
+        if name == "train.loss":
+            tokens = [
+                hash_tokenizer(prepared.tokenizer),
+                job.data.max_length,
+                job.data.over_long,
+                job.data.mask_history,
+            ]
+            digests[name] = make_digest([trainer.plan.data["digest"], tokens, dump(job.method)])
+        elif as_validated == "eval.loss" and not formula:
+            digests[name] = hash_loss(held_out)
+        else:  # a method's own metric may be relative to the base model, as DPO's rewards are
+            digests[name] = make_digest([validation, formula, prepared.model.digest, job.evaluate.max_examples])
+    return digests
 
 
 def _collect_details(

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.evaluations import Evaluations
+from lmray.artifacts.evaluations import Evaluations, Scores
 from lmray.cli.run import EXIT_CODES
 from lmray.config import Document, decode
 from lmray.context import LocalContext
@@ -103,6 +103,35 @@ def test_example_job_runs_and_exits_with_1_on_regression(register, tiny_model, t
     monkeypatch.setattr(program, "check_regressions", lambda *args, **kwargs: ["helper: eval.loss is 3, was 2"])
     find_regressions = program.evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
     assert (find_regressions.status, EXIT_CODES[find_regressions.status]) == ("failed", 1)
+
+
+@pytest.mark.parametrize("has_digests", [True, False])
+def test_the_previous_version_is_scored_again_on_new_rows(job, register, has_digests):
+    scored = []
+
+    def score(target, version):
+        scored.append(version.ref)
+        return Scores({"eval.loss": 0.3}, {"eval.loss": "easy"})
+
+    def check(loss, rows):
+        metrics = {"production": {"eval.loss": loss}}
+        digests = rows and {"production": {"eval.loss": rows}}
+        return check_regressions(
+            job(), metrics, resolve_versions(job()), run="run", digests_by_label=digests, score=score
+        )
+
+    first = register(1)
+    check(6.0, "hard" if has_digests else None)
+    register(2)
+    (message,) = check(4.7, "easy")
+    assert "4.7" in message and "0.3" in message and scored == [first]
+    assert check(9.0, "harder") == [], "harder rows are no regression"
+    assert len(check(9.5, "harder")) == 1
+
+    register(3)
+    (message,) = check(0.1, "other tokens")
+    assert "cannot be compared" in message
+    assert check(0.1, "other tokens") == [], "as its hint says"
 
 
 def test_version_is_compared_with_its_first_evaluation(job, register):

@@ -38,12 +38,15 @@ PROMOTE = {"promote": {"artifact": "${steps.train.artifact}", "stage": "producti
 
 
 class Fake:
-    """A fake runner: each learning rate gives a different adapter, and every evaluation returns `score`."""
+    """A fake runner: each learning rate gives a different adapter, and every evaluation returns `score` on
+    `rows`; one that scores production again returns `production_score`."""
 
     def __init__(self, root: Path):
         self.root, self.ran, self.lock = root, list[str](), threading.Lock()
         self.score, self.meets = 0.5, dict[str, threading.Barrier]()
         self.before: dict[str, Callable[[], Any]] = {}
+        self.rows = "first rows"
+        self.production_score = 0.5
         self.messages: list[str] = []
 
     def run(self, job: Any, *, restart: bool = False) -> Result:
@@ -54,8 +57,10 @@ class Fake:
             self.meets[step].wait(timeout=30)
         self.before.get(step, lambda: None)()
         if job.kind == "evaluate":
-            metrics = {"eval.exact_match": self.score, "eval.loss": 1.0 - self.score}
-            return Result("succeeded", str(run_folder(job)), metrics=metrics)
+            score = self.production_score if step == "production" else self.score
+            metrics = {"eval.exact_match": score, "eval.loss": 1.0 - score}
+            details = {"score_digests": {job.targets[-1].label: dict.fromkeys(metrics, self.rows)}}
+            return Result("succeeded", str(run_folder(job)), metrics=metrics, details=details)
         return Result("succeeded", str(run_folder(job)), self._register(job), {"train.loss": 1.0, "eval.loss": 0.6})
 
     def _register(self, job: Any) -> str:

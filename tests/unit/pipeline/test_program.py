@@ -172,7 +172,7 @@ def test_conflicting_run_of_a_step_is_restarted(fake, make):
 def test_gate_on_metric_missing_in_production_fails_before_any_step(fake, make):
     fake(make({"train": {"job": TRAIN}, "promote": PROMOTE}, name="earlier"))
     with pytest.raises(ConfigError, match="in production has no such metric"):
-        fake(make(STEPS))
+        fake(make({"train": {"job": TRAIN, "gate": ["train.loss < production.train.loss"]}}))
     assert fake.ran == []
 
 

@@ -1,0 +1,100 @@
+"""The digest of a score: of the rows that it was measured on, and of how they were scored.
+
+Two scores are comparable only if their digests are equal. The model and its chat template are what is compared, so they
+are no part of a digest. A loss is per token, so its digest also covers the supervised tokens.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from lmray.artifacts.evaluations import make_digest
+from lmray.config import dump_for_run_key
+from lmray.data.base import Example
+from lmray.data.caching.digests import hash_splits
+from lmray.data.tokenization.tokenize import TokenizedExample
+from lmray.evaluate.evaluator import EvalData
+from lmray.evaluate.retention import tokenize_retention
+from lmray.job import EvaluateArgs
+from lmray.storage.files import sha256_json
+from lmray.tasks._judge.config import JudgeConfig
+from lmray.tasks._judge.plan import hash_judge
+from lmray.tasks.base import Task
+from lmray.tasks.retention import Retention
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+
+def hash_scores(
+    metrics: Iterable[str],
+    args: EvaluateArgs,
+    held_out: EvalData,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    shots: Sequence[Example] = (),
+    opponent: Sequence[str | int | None] = (),
+    storage: str | None = None,
+) -> dict[str, str]:
+    """The digest of each of `metrics`, which the tasks of `args` reported. `shots`: the few-shot examples. `opponent`
+    identifies the model with whose completions a judge compares."""
+    digests: list[tuple[Task, str]] = []
+    for task in args.tasks:
+        parts = _list_inputs(task, args, held_out, tokenizer)
+        if task.needs in ("answers", "choices"):
+            parts.append(hash_splits([shots]))
+        if isinstance(task, JudgeConfig):
+            parts.append(hash_judge(task, storage))
+        if task.needs_base:
+            parts.append(opponent)
+        digests.append((task, make_digest(parts)))
+
+    # A score that no task lists, such as a standard error, may depend on the inputs of any task.
+    of_all = make_digest(sorted(digest for _, digest in digests))
+    return {name: next((digest for task, digest in digests if task.reports(name)), of_all) for name in metrics}
+
+
+def hash_loss(held_out: EvalData) -> str:
+    """The digest of the per-token loss, whether the task `loss` or a validation pass of training measured it."""
+    return make_digest(_list_loss_inputs(held_out))
+
+
+def _list_inputs(
+    task: Task, args: EvaluateArgs, held_out: EvalData, tokenizer: PreTrainedTokenizerBase
+) -> list[object]:
+    if task.needs == "loss":
+        return _list_loss_inputs(held_out)
+    if isinstance(task, Retention):
+        return [task.name, _hash_supervised(tokenize_retention(task, tokenizer))]
+
+    parts: list[object] = [dump_for_run_key(task)]
+    if task.needs == "model":  # it brings its own rows, which its settings name
+        return parts
+
+    parts += [hash_splits([held_out.examples]), _hash_columns(held_out.examples), args.max_examples]
+    if task.generates:
+        parts.append(args.max_new_tokens)
+    if task.needs == "pooling":  # an embedder also searches among the documents of the training rows
+        parts.append(hash_splits([held_out.train]))
+    return parts
+
+
+def _list_loss_inputs(held_out: EvalData) -> list[object]:
+    items = (item for row in held_out.rows for item in row)
+    return ["loss", hash_splits([held_out.examples]), _hash_supervised(items)]
+
+
+def _hash_supervised(items: Iterable[TokenizedExample]) -> str:
+    """Sorted, because packing changes the order of the examples, but not their loss."""
+    return sha256_json(sorted(sha256_json(item.labels[item.labels >= 0].tolist()) for item in items))
+
+
+def _hash_columns(examples: Iterable[Example]) -> str:
+    """A task may read any column, for choices, a rubric or an environment."""
+    digest = hashlib.sha256()
+    for example in examples:
+        digest.update(json.dumps(dict(example.columns), default=repr).encode())
+    return digest.hexdigest()

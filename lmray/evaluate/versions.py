@@ -1,0 +1,78 @@
+"""Turns an evaluation of one version of an artifact into that of another, on the same rows. Reads only the registry."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.config import Document, decode, dump
+from lmray.errors import ConfigError
+from lmray.job import EvaluateJob, Target
+from lmray.models.chat import RECORDED_FIELDS
+from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.models.spec import ModelSpec
+from lmray.storage.store import open_store
+
+BASE_SETTINGS = ("rope_scaling", *RECORDED_FIELDS)
+"""The fields of `model` that an adapter runs with as it was trained. A full model has them in its own files."""
+
+
+def get_artifact_ref(target: Target) -> str | None:
+    """The artifact that `target` names; None for a folder or a base model."""
+    if target.adapter is not None:
+        return None if Path(target.adapter).expanduser().is_dir() else target.adapter
+    if target.model is not None and target.model.startswith(ARTIFACT_PREFIX):
+        return target.model.removeprefix(ARTIFACT_PREFIX)
+    return None
+
+
+def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> EvaluateJob:
+    """The job that scores `version` as `job` scores `target`. The version is its last target, and runs on its own base
+    model, with its own tokenizer. Raises ConfigError if the job's engine cannot run it."""
+    ref = get_artifact_ref(target)
+    replaced = Artifacts(open_store(job.storage)).find(ref) if ref else None
+    is_merged = target.adapter is None and replaced is not None and replaced.kind == "adapter"
+
+    model = job.model
+    if version.kind == "model" or is_merged:
+        scored = target.model_copy(update={"model": ARTIFACT_PREFIX + version.ref, "adapter": None})
+        model = _make_full_model_spec(job.model, version, keeps_quantization=target.adapter is None)
+    elif replaced is not None and _have_same_base(replaced, version):
+        scored = target.model_copy(update={"adapter": version.ref})
+    else:
+        scored = target.model_copy(update={"model": None, "adapter": version.ref})
+        model = _change_spec(
+            job.model, {name: version.base.get(name) for name in ("source", "revision", *BASE_SETTINGS)}
+        )
+
+    if model != job.model and job.engine is not None and not job.engine.loads_job_model:
+        found = f"`{job.engine.name}` does not load the model of {version.ref}"
+        raise ConfigError("evaluate.engine", found, hint="use `vllm` or `native`")
+
+    targets = (scored,)
+    if any(task.needs_base for task in job.evaluate.tasks):  # a win rate needs the same opponent
+        opponent = next((other for other in job.targets if other.label == "base"), job.targets[0])
+        targets = (opponent.model_copy(update={"label": "base"}), scored.model_copy(update={"label": "version"}))
+        model = job.model
+    return job.model_copy(update={"model": model, "targets": targets, "tolerances": {}})
+
+
+def _have_same_base(one: Artifact, other: Artifact) -> bool:
+    names = ("digest", *BASE_SETTINGS)
+    return one.kind == other.kind and all(one.base.get(name) == other.base.get(name) for name in names)
+
+
+def _make_full_model_spec(spec: ModelSpec, version: Artifact, *, keeps_quantization: bool) -> ModelSpec:
+    changes: dict[str, object] = dict.fromkeys(("revision", *BASE_SETTINGS))
+    changes["source"] = ARTIFACT_PREFIX + version.ref
+    if version.run_key:  # an embedder that was trained here has its prompts in its files
+        changes["prompts"] = None
+    if not keeps_quantization:  # that of a QLoRA adapter's base would only make the full model worse
+        changes["quantization"] = None
+    return _change_spec(spec, changes)
+
+
+def _change_spec(spec: ModelSpec, changes: dict[str, object]) -> ModelSpec:
+    """A field that is changed to None gets its default."""
+    fields = {name: value for name, value in (dump(spec) | changes).items() if value is not None}
+    return decode(ModelSpec, Document("the model of a registered version", fields))

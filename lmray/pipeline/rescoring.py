@@ -1,0 +1,110 @@
+"""Scores versions again on the rows of a gated step. Each evaluation is a job, so the driver loads no model."""
+
+from __future__ import annotations
+
+from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.artifacts.evaluations import Scores
+from lmray.components import TASKS
+from lmray.context import Result
+from lmray.evaluate.recheck import add_evaluation
+from lmray.evaluate.versions import make_version_job
+from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, Target, TrainJob
+from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.programs import JobRunner
+from lmray.resources.spec import ONE_WORKER
+from lmray.storage.files import sha256_json
+from lmray.storage.store import open_store
+
+MAX_PREFIX_CHARS = 53
+"""What the 64 characters of a run's name leave before `.production`."""
+
+
+class ScoringStoppedError(Exception):
+    """The pipeline was asked to stop while a version was being scored."""
+
+
+def can_score_again(job: Job, metric: str) -> bool:
+    """Whether an evaluation job can measure `metric` on the rows on which the step's `job` measures it."""
+    if not metric.startswith("eval."):
+        return False
+    if isinstance(job, EvaluateJob):
+        return True
+    if isinstance(job, FederateJob):
+        is_split = job.job.data.eval is not None and job.job.data.eval.split is not None
+        return job.partitions_data or not is_split  # or else the rows are the sites' own
+
+    training = _get_training(job)
+    if any(task.reports(metric) for task in training.evaluate.tasks):
+        return True
+    return metric == "eval.loss" and training.has_token_loss
+
+
+def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
+    """The evaluation job that scores like the step's `job`, which registered the version `candidate`."""
+    if isinstance(job, EvaluateJob):
+        return job
+
+    assert candidate is not None
+    training = _get_training(job)
+    if Artifacts(open_store(job.storage)).find(candidate).kind == "adapter":
+        target = Target(label="tuned", adapter=candidate)
+        model = training.model
+    else:
+        target = Target(label="tuned", model=ARTIFACT_PREFIX + candidate)
+        model = training.model.model_copy(update={"quantization": None})
+
+    tasks = training.evaluate.tasks
+    has_token_loss = training.has_token_loss or isinstance(job, FederateJob)
+    if training.data.eval and has_token_loss and not any(task.reports("eval.loss") for task in tasks):
+        tasks = (*tasks, TASKS.load("loss")())
+    args = training.evaluate.model_copy(update={"tasks": tasks})
+    if args.engine is not None and (not args.engine.supports_logprobs or any(task.needs == "model" for task in tasks)):
+        args = args.model_copy(update={"engine": None})  # in training, it only generates
+
+    one_worker = {"workers": ONE_WORKER, "rollout_workers": 0, "gpus_per_rollout_worker": None}
+    if isinstance(job, FederateJob):
+        one_worker["gpus_per_worker"] = max(site.gpus for site in job.sites)
+    return EvaluateJob(
+        name=job.name,
+        storage=job.storage,
+        model=model,
+        data=training.data if training.data.eval else None,
+        targets=(Target(label="base"), target),
+        evaluate=args,
+        resources=training.resources.model_copy(update=one_worker),
+    )
+
+
+def _get_training(job: Job) -> TrainJob:
+    training = job.job if isinstance(job, SweepJob | FederateJob) else job
+    assert isinstance(training, TrainJob)
+    return training
+
+
+def score_version(evaluation: EvaluateJob, version: Artifact, run: JobRunner, *, role: str) -> Scores:
+    """Scores `version` in place of the last target of `evaluation`, as the run `PIPELINE.STEP.ROLE`, and adds the
+    scores to its history. Raises the errors of that job, and ScoringStoppedError."""
+    prefix = evaluation.name
+    if len(prefix) > MAX_PREFIX_CHARS:
+        prefix = f"{prefix[: MAX_PREFIX_CHARS - 9]}-{sha256_json(prefix)[:8]}"
+    job = make_version_job(evaluation, evaluation.targets[-1], version).model_copy(update={"name": f"{prefix}.{role}"})
+
+    result = run(job)
+    if result.status == "stopped":
+        raise ScoringStoppedError
+    scores = read_scores(job, result)
+    add_evaluation(job, job.targets[-1], version.ref, scores, run=result.run)
+    return scores
+
+
+def read_scores(job: Job, result: Result) -> Scores:
+    """The metrics of the `result` of a step's `job`, with the digests of those that are scores."""
+    if isinstance(job, EvaluateJob):
+        return Scores(result.metrics, result.details.get("score_digests", {}).get(job.targets[-1].label, {}))
+    if result.artifact is None:
+        return Scores(result.metrics)
+
+    # A version that was registered before keeps its first scores, whose digests say nothing about other values.
+    registered = Scores.from_version(Artifacts(open_store(job.storage)).find(result.artifact))
+    same = [name for name in registered.digests if result.metrics.get(name) == registered.metrics.get(name)]
+    return Scores(result.metrics, {name: registered.digests[name] for name in same})
