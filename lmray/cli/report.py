@@ -62,4 +62,6 @@ def _format_comparison(comparison: RunComparison) -> str:
         different = comparison.difference_rows()
         table = format_table(("differences", *comparison.labels), different) if different else "same job"
         text += f"\n\n* best\n\n{table}"
+        if comparison.incomparable:
+            text += f"\n\n{comparison.describe_incomparable()}"
     return text

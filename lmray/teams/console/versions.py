@@ -88,6 +88,7 @@ def _describe_model(registry: Artifacts, model: FineTunedModel, job_ids: Mapping
                 "number": number,
                 "created": version.created,
                 "metrics": select_finite(version.metrics),
+                "score_digests": version.origin.get("score_digests", {}),
                 "job": job_ids.get(version.id),
             }
             for number, version in enumerate(versions, start=1)

@@ -12,6 +12,7 @@ from typing import Any
 
 import yaml
 
+from lmray.artifacts.evaluations import is_score
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.page import render_completions
 from lmray.metrics.names import METRICS, get_metric
@@ -30,6 +31,8 @@ from lmray.train.record import RunRecord
 from lmray.train.reporting.report import MAX_SHOWN_PROMPTS, format_with_unit
 
 NOT_COMPARED = ("name", "storage")
+SCORE_SETTINGS = ("data", "evaluate", "method", "model digest", "model.chat_template", "model.add_tokens")
+"""Prefixes of the settings that can change what a score measures."""
 
 
 @dataclass(frozen=True)
@@ -59,11 +62,33 @@ class RunComparison:
         order = [*METRICS, *sorted(names - METRICS.keys())]
         return {name: [run.metrics.get(name) for run in self.runs] for name in order if name in names}
 
+    @cached_property
+    def incomparable(self) -> list[str]:
+        """The scores that the runs did not measure on the same rows, or not in the same way."""
+        return [name for name in self.metrics if is_score(name) and not self._is_comparable(name)]
+
+    def _is_comparable(self, name: str) -> bool:
+        digests = [_get_score_digests(run).get(name) for run in self.runs if name in run.metrics]
+        if None not in digests or len(digests) < 2:
+            return len(set(digests)) == 1
+
+        # A run that is unfinished, or of an earlier release, has no digests. So all that they cover must be equal.
+        return not any(key.startswith(SCORE_SETTINGS) for key in self.differences)
+
+    def describe_incomparable(self) -> str:
+        """A sentence that names those scores; empty if there are none."""
+        if not self.incomparable:
+            return ""
+        names = ", ".join(self.incomparable)
+        return (
+            f"Not ranked, as their rows or settings differ: {names}. `lmray evaluate` scores models on the same rows."
+        )
+
     def best(self, name: str) -> frozenset[int]:
         """Indices of the runs with the best value of metric `name`; empty if no value is better than another."""
         better = get_metric(name).better
         values = [value for value in self.metrics[name] if value is not None]
-        if not better or len(set(values)) < 2 or name.startswith("base."):
+        if not better or len(set(values)) < 2 or name.startswith("base.") or name in self.incomparable:
             return frozenset()
         best = min(values) if better == "min" else max(values)
         return frozenset(index for index, value in enumerate(self.metrics[name]) if value == best)
@@ -75,7 +100,7 @@ class RunComparison:
         ]
         best = {name: [self.labels[index] for index in sorted(self.best(name))] for name in self.metrics}
         best = {name: labels for name, labels in best.items() if labels}
-        return {"runs": runs, "differences": self.differences, "best": best}
+        return {"runs": runs, "differences": self.differences, "best": best, "incomparable": self.incomparable}
 
     def rows(self) -> list[tuple[str, ...]]:
         """The metrics as text, the best marked with `*`."""
@@ -115,7 +140,7 @@ def write_comparison(comparison: RunComparison, path: Path) -> None:
         render_heading("Config differences"),
         render_table(differing, ("", *labels)) if differing else render_paragraph("None: the jobs are the same."),
         render_heading("Metrics"),
-        render_paragraph("The best value of each metric is green.", "quiet"),
+        render_paragraph(f"The best value of each metric is green. {comparison.describe_incomparable()}", "quiet"),
         render_table(marked, ("", *map(number_cell, labels))),
         render_heading("Loss curves"),
         *_curves_section(comparison),
@@ -143,6 +168,10 @@ def _completions_section(comparison: RunComparison) -> Iterator[str]:
     run = comparison.runs[0].folder
     for prompt, completions in common[:MAX_SHOWN_PROMPTS]:
         yield render_completions(prompt, zip(comparison.labels, completions, strict=True), run=run)
+
+
+def _get_score_digests(run: RunRecord) -> dict[str, str]:
+    return run.result.details.get("origin", {}).get("score_digests", {}) if run.result else {}
 
 
 def _format_cell(name: str, value: float | None) -> str:

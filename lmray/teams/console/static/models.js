@@ -17,6 +17,15 @@ async function getModel(id, signal) {
   return (await get("api/models", signal)).data.find((model) => model.id === id);
 }
 
+// Each job has its own validation rows, so a lower loss than production's need not mean a better model.
+function lossCell(version, live) {
+  const loss = metric(version.metrics["eval.loss"]);
+  if (!live || version === live || version.metrics["eval.loss"] === undefined) return loss;
+  const digest = version.score_digests["eval.loss"];
+  if (digest && digest === live.score_digests["eval.loss"]) return loss;
+  return [loss, " ", h("span.quiet", digest && live.score_digests["eval.loss"] ? "(other rows)" : "(maybe other rows)")];
+}
+
 function versionsTable(model, shown, change, errors) {
   const rows = model.versions.toReversed().map((version) => {
     const label = `Version ${version.number}`, isShown = version.name === shown;
@@ -26,7 +35,7 @@ function versionsTable(model, shown, change, errors) {
       [version.job && !isShown ? h("a", { href: `#/jobs/${version.job}` }, label) : label, isShown && " (this job)"],
       h("code.quiet", version.name.split(":").at(-1)),
       when(version.created),
-      metric(version.metrics["eval.loss"]),
+      lossCell(version, findVersion(model, model.production)),
       h("td.end", version.name === model.production
         ? badge("In production", "good")
         : [actionButton("button.small.danger", "Delete", remove, errors, `delete ${version.name}`), " ",
