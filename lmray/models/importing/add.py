@@ -23,6 +23,7 @@ from lmray.models.importing.adapter import ExternalAdapter, read_adapter_config
 from lmray.models.importing.base import find_adapter_base, find_named_base, list_known_bases
 from lmray.models.importing.experts import stack_expert_factors
 from lmray.models.importing.folder import FolderContent, ImportRequest, find_content, list_source_files
+from lmray.models.importing.wrappers import check_model_is_unwrapped, unwrap_adapter
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation
@@ -74,7 +75,11 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
         record = _make_base_record(base)
         notes = []
     else:
-        base, notes = _find_base(artifacts, folder, request)
+        unwrapped = unwrap_adapter(folder, content)
+        base, notes = _find_base(artifacts, folder, unwrapped, request)
+        if unwrapped != folder:
+            folder = unwrapped
+            notes = [*notes, "its weights were renamed, without the prefixes of `torch.compile`, DDP or FSDP"]
         if (matched := match_adapter_to_base(folder, base.folder)) != folder:
             folder = matched
             notes = [*notes, "its weights were renamed to those of the whole multimodal model"]
@@ -139,12 +144,15 @@ def _link_files(folder: Path, content: FolderContent) -> Iterator[Path]:
         yield Path(scratch)
 
 
-def _find_base(artifacts: Artifacts, folder: Path, request: ImportRequest) -> tuple[ResolvedModel, list[str]]:
-    """Finds and validates the base model of the adapter in `folder`; also returns notes for the user."""
+def _find_base(
+    artifacts: Artifacts, source: Path, folder: Path, request: ImportRequest
+) -> tuple[ResolvedModel, list[str]]:
+    """Finds and validates the base model of the adapter in `folder`, which is the user's folder `source` or a copy of
+    it. Also returns notes for the user."""
     suggest_base = partial(_suggest_base, artifacts, folder, request)
-    config = read_adapter_config(folder)
+    config = read_adapter_config(source)
     storage = artifacts.store.location
-    base, notes = find_adapter_base(folder, config, request, storage=storage, suggest_base=suggest_base)
+    base, notes = find_adapter_base(source, config, request, storage=storage, suggest_base=suggest_base)
     try:
         base = base.with_chat(ChatSettings(vocabulary=read_vocabulary(folder, base.folder)))
     except ConfigError:
@@ -181,6 +189,7 @@ def _check_model(folder: Path, pooling: PoolingTask | None) -> None:
     """Raises ArtifactError if weights or the tokenizer are missing or corrupt, or a setting of a pooling model is not
     supported."""
     find_model(str(folder))
+    check_model_is_unwrapped(folder)
     tokenizer = load_tokenizer(folder, chat=False)
     if pooling is not None:
         TextEncoder(read_pooling_spec(folder, pooling), tokenizer)
