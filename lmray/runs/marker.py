@@ -35,7 +35,8 @@ class StoreMarker:
     def adopt_actor(self) -> None:
         """Has this worker act for the driver's user, and not for the user who started its node. Ray gives a worker
         process to one job only."""
-        os.environ[ACTOR_VARIABLE] = self.actor
+        if self.actor != get_default_actor():
+            os.environ[ACTOR_VARIABLE] = self.actor
 
     def check(self, storage: RunStorage) -> None:
         """Raises UnsharedStoreError unless `storage`, as a worker has opened it, is the driver's. Writes nothing."""
