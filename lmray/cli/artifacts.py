@@ -115,7 +115,7 @@ def add(
         added = import_artifact(registry, request, check_served=read_adapter_folder)
     if stage is not None:
         registry.promote(added.artifact.ref, stage)
-        _warn_of_driverless_endpoints(registry, name, stage)
+        _warn_of_endpoints(registry, added.artifact, stage)
     for note in added.notes:
         print_stderr(f"note: {note}")
     summary = _summarize(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
@@ -148,8 +148,8 @@ def promote(
     registry = _open_registry(store)
     artifact = confirm_promotion(registry, artifact, stage, yes=yes)
     version = registry.promote(artifact, stage)
-    _warn_of_driverless_endpoints(registry, version.name, stage)
-    emit({"artifact": version.ref, "stage": stage}, f"{version.name}@{stage} is now {version.ref}", as_json=as_json)
+    value = {"artifact": version.ref, "stage": stage} | _warn_of_endpoints(registry, version, stage)
+    emit(value, f"{version.name}@{stage} is now {version.ref}", as_json=as_json)
 
 
 @app.command()
@@ -157,8 +157,8 @@ def rollback(name: NameArgument, stage: StageArgument, store: StoreOption = None
     """Roll a stage back to its previous version."""
     registry = _open_registry(store)
     version = registry.rollback(name, stage)
-    _warn_of_driverless_endpoints(registry, name, stage)
-    emit({"artifact": version.ref, "stage": stage}, f"{name}@{stage} is {version.ref} again", as_json=as_json)
+    value = {"artifact": version.ref, "stage": stage} | _warn_of_endpoints(registry, version, stage)
+    emit(value, f"{name}@{stage} is {version.ref} again", as_json=as_json)
 
 
 @app.command()
@@ -339,18 +339,14 @@ def _publish(
     return url
 
 
-def _warn_of_driverless_endpoints(registry: Artifacts, name: str, stage: str) -> None:
-    from lmray.artifacts.leases import list_driverless_endpoints
+def _warn_of_endpoints(registry: Artifacts, version: Artifact, stage: str) -> dict[str, list[str]]:
+    """Prints which endpoints cannot follow `stage`, and returns what that adds to the JSON output."""
+    from lmray.serve.promotion_warnings import list_promotion_warnings
 
-    try:
-        endpoints = list_driverless_endpoints(registry.store, f"{name}@{stage}")
-    except OSError as error:  # the stage has changed all the same
-        print_stderr(f"warning: cannot tell whether every endpoint follows {name}@{stage}: {error}")
-        return
-
-    for endpoint in endpoints:
-        hint = "`lmray endpoints update CONFIG` starts one; a Serve config must be deployed again"
-        print_stderr(f"warning: endpoint `{endpoint}` has no driver, so it keeps the version that it serves: {hint}")
+    warnings = list_promotion_warnings(registry, version, stage)
+    for warning in warnings:
+        print_stderr(f"warning: {warning}")
+    return {"warnings": warnings} if warnings else {}
 
 
 def _summarize(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:

@@ -111,7 +111,7 @@ def _is_pooling(artifact: Artifact) -> bool:
 
 def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
     """Resolves `names`; one without a stage means production, unless that was withdrawn."""
-    names = names or [name for name in registry.names() if not is_team_artifact(name)]  # the job would share them
+    names = names or [name for name in registry.names() if _is_served_by_default(registry, name)]
     refs = [ArtifactRef.parse(name) for name in names]
     if not refs:
         hint = "train one first: lmray new train DATA > job.yaml; lmray run job.yaml"
@@ -130,6 +130,16 @@ def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
             hint = f"write a job for each version: lmray new serve {ref} --name NAME"
             raise ArtifactError(f"artifact `{ref.name}`", "is named twice", hint=hint)
     return artifacts
+
+
+def _is_served_by_default(registry: Artifacts, name: str) -> bool:
+    """Not a team's model, which the job would share with others, nor the dense model that a sweep went on to prune."""
+    if is_team_artifact(name):
+        return False
+    if not name.endswith("-dense") or registry.stages(name):
+        return True
+    parents = (parent for other in registry.names() for one in registry.versions(other) for parent in one.parents)
+    return not any(parent.startswith(f"{name}@") for parent in parents)
 
 
 def _group_by_model(artifacts: Versions) -> list[Versions]:

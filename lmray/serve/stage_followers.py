@@ -24,7 +24,7 @@ from lmray.storage.store import Store, read_all
 if TYPE_CHECKING:
     from lmray.serve.plan import ServePlan
 
-Form = Literal["adapter", "canary", "merged", "model"]
+Form = Literal["adapter", "canary", "merged", "model", "unmerged"]
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Follower:
     model: str
     """The base model's name in requests."""
     form: Form
-    """`model` if the stage is the source of the base model."""
+    """`model` if the stage is the source of the base model; `unmerged` if the job also lists it under `adapters`."""
     version: str | None
     """The `NAME@VERSION` that answers to the artifact's name, canaries aside."""
     is_pattern: bool
@@ -58,6 +58,7 @@ def describe_following(plan: ServePlan, versions: Iterable[str]) -> dict[str, An
     return {
         "model": plan.model_name,
         "stage": get_stage_ref(plan),
+        "unmerged": plan.unmerged and f"{plan.unmerged.name}@{plan.unmerged.stage}",
         "task": None if plan.pooling is None else plan.pooling.task,
         "versions": sorted(versions),
         "adapters": adapters,
@@ -95,7 +96,9 @@ def _find_follower(endpoint: str, base: Mapping[str, Any], name: str, stage: str
     selectors = named if is_team_artifact(name) else [*named, *base["adapters"]]  # exact names take precedence
     adapter = next((one for one in selectors if fnmatchcase(name, one["artifact"])), None)
 
-    if base["stage"] == f"{name}@{stage}":
+    if base.get("unmerged") == f"{name}@{stage}":
+        form = "unmerged"
+    elif base["stage"] == f"{name}@{stage}":
         form = "model"
     elif adapter is not None and adapter["stage"] == stage:
         form = "merged" if adapter["merged"] else "adapter"
@@ -109,7 +112,7 @@ def _find_follower(endpoint: str, base: Mapping[str, Any], name: str, stage: str
         model=base["model"],
         form=form,
         version=next((ref for ref in base["versions"] if ref.startswith(f"{name}@")), None),
-        is_pattern=form != "model" and adapter not in named,
+        is_pattern=form not in ("model", "unmerged") and adapter not in named,
         requirements=_decode_requirements(base["merged_requirements" if form == "merged" else "requirements"]),
         task=base["task"],
         adapters=tuple(str(ArtifactRef(one["artifact"], one["stage"])) for one in named),

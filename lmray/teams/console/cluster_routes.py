@@ -71,12 +71,16 @@ class ClusterRoutes:
     async def promote_trial(self, http: Request, name: str, id: str) -> dict[str, Any]:
         await self._runs.check_run(http, name)
 
-        def promote() -> str:
+        def promote() -> dict[str, Any]:
+            from lmray.serve.promotion_warnings import list_promotion_warnings
             from lmray.sweep.overview import promote_trial
 
-            return promote_trial(self._pull_trial(name, id), id, Artifacts(self._store, actor=get_actor(http))).ref
+            registry = Artifacts(self._store, actor=get_actor(http))
+            version = promote_trial(self._pull_trial(name, id), id, registry)
+            warnings = list_promotion_warnings(registry, version, "production")
+            return {"artifact": version.ref} | ({"warnings": warnings} if warnings else {})
 
-        return {"artifact": await call_store(promote)}
+        return await call_store(promote)
 
     async def get_cluster(self, http: Request) -> dict[str, Any]:
         """The jobs as `lmray jobs list` has them, and the unfinished ones of this endpoint's teams."""

@@ -21,9 +21,10 @@ from lmray.config.endpoint import HttpLimits
 from lmray.config.tree import to_yaml_names
 from lmray.config.writer import to_inline_yaml
 from lmray.data.spec import READER_FIELDS
+from lmray.errors import LmrayError
 from lmray.job import ModelSpec
 from lmray.metrics.page import render_heading
-from lmray.protocol.failures import RequestError
+from lmray.protocol.failures import HttpError, RequestError
 from lmray.redaction import redact_urls
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.http.audit import get_actor
@@ -163,6 +164,12 @@ class TeamRoutes:
         options = {"key": key, "actor": get_actor(http), "is_rollback": is_rollback}
         model = await self._teams.call(change_production, self._jobs.records, body["model"], **options)
         self._router.expire_fine_tuned()
+        try:
+            await self._router.resolve(model["name"], key)
+        except HttpError:
+            model["warnings"] = [f"This endpoint does not serve its base model `{model['base']}`"]
+        except LmrayError as error:  # the stage has changed all the same
+            model["warnings"] = [f"This endpoint does not serve it: {error}"]
         return model
 
 

@@ -91,6 +91,15 @@ def test_adapter_replaces_replicas_only_if_it_has_another_base_model(train, prun
     assert endpoint.describe() == {"router/base": (f"artifact:{pruned.ref}", {"router": on_pruned.id})}
 
 
+def test_dense_model_of_a_pruning_sweep_is_not_served_unasked(train, tiny_model):
+    registry = Artifacts(open_store())
+    first = registry.promote(train(1).ref, "production")
+    dense = train(2, name="router-sizes-dense")
+    registry.register("router", tiny_model, base={}, kind="model", parents=(dense.ref,))
+
+    assert Endpoint().describe() == {tiny_model.name: (str(tiny_model), {"router": first.id})}
+
+
 def test_adapter_that_no_engine_loads_is_merged(train, tiny_model, tmp_path):
     first = train(1)
     endpoint = Endpoint()

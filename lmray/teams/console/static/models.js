@@ -88,6 +88,7 @@ export async function modelPanel(id, { session, signal }, shown) {
     const model = await post(`api/models/${action}`, { model: name }, signal);
     announce(`Version ${findVersion(model, model.production).number} is in production`);
     show(model);
+    fill(errors, ...(model.warnings ?? []).map((warning) => h("div.notice.warn", warning)));
   }
   function show(model) {
     const name = model.production ? model.name : shown ?? model.versions.at(-1).name;

@@ -52,9 +52,10 @@ async function trialsTab(name, signal) {
   const address = `api/sweeps/${encodeURIComponent(name)}`, [notice, onError] = connectionNotice();
   const body = h("div.stack"), errors = h("div");
   async function promote(id, { artifact }) {
-    if (!confirm(`Put trial ${id} in production as ${artifact}? Endpoints that serve it switch at once.`)) return;
-    const { artifact: version } = await post(`${address}/trials/${id}/promote`, undefined, signal);
-    fill(errors, h("div.notice.good", h("strong", `Trial ${id} is in production`), " as ", h("code", version)));
+    if (!confirm(`Put trial ${id} in production as ${artifact}? Endpoints that serve it switch to it.`)) return;
+    const { artifact: version, warnings = [] } = await post(`${address}/trials/${id}/promote`, undefined, signal);
+    fill(errors, h("div.notice.good", h("strong", `Trial ${id} is in production`), " as ", h("code", version)),
+      ...warnings.map((warning) => h("div.notice.warn", warning)));
     announce(`Trial ${id} is in production`);
   }
   const show = fillOnChange(body, (sweep) => trialsPanel(name, sweep, promote, errors));

@@ -233,6 +233,11 @@ def test_promotion_and_rollback_move_the_production_name_and_are_audited(keyed):
         (action, "key:ann") for action in ("promote", "promote", "rollback")
     ]
 
+    stale = small.keep(model.artifact, "3", base={**base, "digest": "e" * 64})
+    [warning] = change("promote", model.format_name(stale.id)).json()["warnings"]
+    assert "e" * 12 in warning
+    assert "warnings" not in change("rollback", production).json()
+
 
 def test_only_a_models_name_can_be_promoted(keyed):
     name, artifact = keyed.job["fine_tuned_model"], keyed.job["lmray"]["artifact"]

@@ -1,0 +1,148 @@
+"""Names the running endpoints that cannot follow a promotion or a rollback. Reads only the store, without torch.
+
+Whether a version fits an engine and its GPUs shows only on the endpoint, in `lmray endpoints status`.
+"""
+
+from __future__ import annotations
+
+import shlex
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.artifacts.leases import list_driverless_endpoints, list_leases
+from lmray.artifacts.stages import STAGES
+from lmray.errors import ArtifactError
+from lmray.models.pooling.layout import MODULES
+from lmray.models.pooling.spec import LABELS, PoolingTask, find_pooling_task
+from lmray.serve.stage_followers import Follower, list_followers
+from lmray.storage.files import sha256_json
+
+DRIVER_HINT = "`lmray endpoints update CONFIG` starts one; a Serve config must be deployed again"
+
+
+def list_promotion_warnings(registry: Artifacts, version: Artifact, stage: str) -> list[str]:
+    """A message for each endpoint that will not serve `version`, which `stage` holds now. An unreadable store gives a
+    message too, and no error: the stage has changed all the same."""
+    warnings = []
+    try:
+        for warning in _find_warnings(registry, version, stage):
+            warnings.append(warning)
+    except (ArtifactError, OSError) as error:
+        warnings.append(f"cannot tell whether every endpoint follows {version.name}@{stage}: {error}")
+    return warnings
+
+
+def _find_warnings(registry: Artifacts, version: Artifact, stage: str) -> Iterator[str]:
+    followers = list_followers(registry.store, version.name, stage)
+    for endpoint in sorted({follower.endpoint for follower in followers}):
+        own = [follower for follower in followers if follower.endpoint == endpoint]
+        if all(follower.is_pattern and follower.version is None for follower in own):  # it never served this name
+            continue
+        errors = [error for follower in own if (error := _find_obstacle(registry, follower, version, stage))]
+        if len(errors) == len(own):  # one of its base models is enough
+            kept = next((f", and keeps {follower.version}" for follower in own if follower.version), "")
+            yield f"endpoint `{endpoint}` cannot follow {version.name}@{stage}{kept}: {errors[0]}"
+
+    for endpoint in _list_driverless(registry, followers, version, stage):
+        yield f"endpoint `{endpoint}` has no driver, so it keeps the version that it serves: {DRIVER_HINT}"
+
+    if stage == "production":
+        for endpoint, served in _find_unstaged(registry, version).items():
+            hint = f"in its job, name the stage `{stage}` of `{version.name}`, then run `lmray endpoints update CONFIG`"
+            yield f"endpoint `{endpoint}` serves {served}, and follows no stage of `{version.name}`: {hint}"
+
+
+def _find_obstacle(registry: Artifacts, follower: Follower, version: Artifact, stage: str) -> ArtifactError | None:
+    if follower.form in ("model", "unmerged"):
+        try:
+            _check_model(registry, follower, version)
+        except ArtifactError as error:
+            return error
+        return None
+
+    error = _find_misfit(registry, follower, version)
+    if error is None or (version.kind == "adapter" and version.base.get("digest") == follower.requirements.digest):
+        return error
+    found = "is a full model" if version.kind == "model" else error.found
+    allowed = f"adapters of `{follower.requirements.source}`"
+    return ArtifactError(error.where, found, allowed=allowed, hint=_suggest_replicas(follower, version.name, stage))
+
+
+def _find_misfit(registry: Artifacts, follower: Follower, version: Artifact) -> ArtifactError | None:
+    """Why the running replicas do not load `version` as an adapter."""
+    try:
+        follower.requirements.check(version)
+        follower.requirements.check_rank(version, registry.store)
+    except ArtifactError as error:
+        return error
+    return None
+
+
+def _suggest_replicas(follower: Follower, name: str, stage: str) -> str:
+    """How a version gets replicas of its own."""
+    ref = f"{name}@{stage}"
+    if follower.form == "canary":
+        return f"it can have no canary; try it on an endpoint of its own: lmray new serve {ref} --name trial"
+
+    refs = dict.fromkeys([ref, *follower.adapters])
+    command = shlex.join(["lmray", "new", "serve", *refs, "--name", follower.endpoint])
+    return f"`{command}` writes a job that serves it; take its models into yours, then `lmray endpoints update CONFIG`"
+
+
+def _check_model(registry: Artifacts, follower: Follower, version: Artifact) -> None:
+    """Raises ArtifactError if `version` cannot replace a base model."""
+    where = f"artifact `{version.ref}`"
+    task = _read_task(registry, version)
+    if task != follower.task:
+        found = f"is {LABELS[task] if task else 'a language model'}, so it does not answer at the same route"
+        raise ArtifactError(where, found, hint=f"serve it apart: lmray new serve {version.ref} --name {task or 'chat'}")
+
+    is_unmerged = follower.form == "unmerged" and version.kind == "adapter"
+    if is_unmerged:
+        follower.requirements.check_size(version, version.num_bytes)
+    for ref in follower.adapters:
+        if ref.partition("@")[0] == version.name:
+            continue
+        adapter = registry.find(ref)
+        has_same_base = adapter.base.get("digest") == version.base.get("digest")
+        if not (has_same_base if is_unmerged else _is_trained_on(adapter, version)):
+            hint = f"promote a version of `{adapter.name}` that fits it, and the endpoint takes both"
+            raise ArtifactError(where, f"does not fit the endpoint's adapter `{ref}`", hint=hint)
+
+
+def _is_trained_on(adapter: Artifact, model: Artifact) -> bool:
+    weights = sorted(name for name in model.files if name.endswith(".safetensors") and "/" not in name)
+    digest = sha256_json([model.files[name]["sha256"] for name in weights])
+    return adapter.base.get("source") == f"artifact:{model.ref}" or adapter.base.get("digest") == digest
+
+
+def _read_task(registry: Artifacts, version: Artifact) -> PoolingTask | None:
+    """Without a checkout, which would copy the weights."""
+    with tempfile.TemporaryDirectory() as folder:
+        for name in ("config.json", MODULES):
+            if (content := registry.read_file(version, name)) is not None:
+                Path(folder, name).write_bytes(content)
+        return find_pooling_task(Path(folder))
+
+
+def _list_driverless(registry: Artifacts, followers: Sequence[Follower], version: Artifact, stage: str) -> list[str]:
+    """The endpoints that need new replicas for `version`, and have no driver to start them."""
+    driven = {lease.endpoint for lease in list_leases(registry.store) if lease.holder == "driver"}
+    unmerged = {one.endpoint for one in followers if one.form == "unmerged" and _find_misfit(registry, one, version)}
+    return sorted((unmerged - driven).union(list_driverless_endpoints(registry.store, f"{version.name}@{stage}")))
+
+
+def _find_unstaged(registry: Artifacts, version: Artifact) -> dict[str, str]:
+    """Endpoint -> the other version of this artifact that it serves, whatever the stages hold."""
+    served = {}
+    for lease in sorted(list_leases(registry.store), key=lambda lease: lease.renewed_at):
+        if lease.follows:
+            served[lease.endpoint] = [ref for ref in lease.versions if ref.startswith(f"{version.name}@")]
+    others = {endpoint: refs[0] for endpoint, refs in served.items() if refs and version.ref not in refs}
+
+    for stage in STAGES:
+        for follower in list_followers(registry.store, version.name, stage):
+            others.pop(follower.endpoint, None)
+    return others
