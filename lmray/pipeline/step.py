@@ -16,7 +16,7 @@ from lmray.evaluate.recheck import pin_versions
 from lmray.evaluate.versions import get_artifact_ref
 from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
 from lmray.job.gate import Gate
-from lmray.job.graph import artifact_of
+from lmray.job.graph import artifact_of, find_references
 from lmray.models.exporting.export import export
 from lmray.pipeline.gates import (
     PRODUCTION_STAGE,
@@ -56,7 +56,20 @@ class ReadyStep:
     def done(self) -> StepRecord | None:
         """The earlier record if the step succeeded with the same key, whatever its gates said."""
         earlier = self.earlier
-        return earlier if earlier is not None and earlier.state == SUCCEEDED and earlier.key == self.key else None
+        if earlier is None or earlier.state != SUCCEEDED or earlier.key != self.key:
+            return None
+        return earlier if self.is_promoted or not _has_target_moved(self.pipeline, self.name, earlier) else None
+
+
+def _has_target_moved(pipeline: PipelineJob, name: str, record: StepRecord) -> bool:
+    """Whether the gated evaluation `name` names a target, like `faq@staging`, that is another version by now."""
+    step = pipeline.steps[name]
+    if not step.gate or not isinstance(step.job, EvaluateJob) or record.version is None:
+        return False
+    ref = get_artifact_ref(step.job.targets[-1])
+    if ref is None or any(find_references(ref)):  # the step's key covers the outputs of other steps
+        return False
+    return Artifacts(open_store(pipeline.storage)).find(ref).ref != record.version
 
 
 def find_cached_record(step: ReadyStep) -> StepRecord | None:
@@ -108,16 +121,19 @@ def run_step(step: ReadyStep, started: StepRecord, run: JobRunner, call: Callabl
 
 
 def _promote(step: ReadyStep, config: Promotion) -> str:
-    """Raises ArtifactError if that would replace a production version that the gates have not compared with."""
+    """Raises ArtifactError if production, or the version that is to replace it, is not the one that the gates saw."""
     artifacts = Artifacts(open_store(step.pipeline.storage))
     version = artifacts.find(config.artifact)
 
     def check() -> None:
         for name, record in step.completed.items():
-            if artifact_of(step.tree, name) == version.name and not _are_current(step, name, record):
+            if artifact_of(step.tree, name) != version.name:
+                continue
+            is_unchecked = record.version != version.ref and _has_target_moved(step.pipeline, name, record)
+            if is_unchecked or not _are_current(step, name, record):
                 found = f"has changed since the gate of step `{name}` passed"
-                hint = "rerun the command, which compares with the version that is there now"
-                raise ArtifactError(f"`{version.name}@{PRODUCTION_STAGE}`", found, hint=hint)
+                hint = "rerun the command, which compares the versions that are there now"
+                raise ArtifactError(f"artifact `{version.name}`", found, hint=hint)
 
     return artifacts.promote(version.ref, config.stage, check=check if config.stage == PRODUCTION_STAGE else None).ref
 

@@ -74,6 +74,21 @@ def test_a_version_that_was_promoted_after_the_gate_is_not_replaced(fake, releas
     assert (verdict["passed"], verdict["bound"], fake.ran) == (False, 0.9, ["production"])
 
 
+def test_a_stage_that_moves_during_its_evaluation_is_evaluated_again(fake, release, make, stages, tmp_path):
+    artifacts = Artifacts(open_store(str(tmp_path / "store")))
+
+    def stage(key):
+        artifacts.promote(artifacts.register("colours", tmp_path / "adapter", base={}, run_key=key).ref, "staging")
+
+    stage("checked")
+    before = stages()["production"]
+    evaluation = EVALUATE | {"targets": [{"label": "tuned", "adapter": "colours@staging"}]}
+    job = make({"evaluate": {"job": evaluation, "gate": GATE}, "promote": {"promote": {"artifact": "colours@staging"}}})
+    fake.before["evaluate"] = lambda: stage("unchecked")
+    assert fake(job).status == "failed" and stages()["production"] == before
+    assert fake(job).status == "succeeded" and fake.ran == ["evaluate"]
+
+
 def test_a_finished_pipeline_stays_done_when_production_moves(fake, release, promote_better):
     fake(release())
     promote_better()
