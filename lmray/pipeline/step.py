@@ -17,6 +17,7 @@ from lmray.evaluate.versions import get_artifact_ref
 from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of, find_references
+from lmray.logs import get_logger
 from lmray.models.exporting.export import export
 from lmray.pipeline.gates import (
     PRODUCTION_STAGE,
@@ -29,9 +30,12 @@ from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecor
 from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
 from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
-from lmray.runs.archive import RESTART_HINT, archive_runs
+from lmray.removal.runs import check_export_archivable
+from lmray.runs.archive import archive_runs, is_run_conflict
 from lmray.storage.store import open_store
 from lmray.units import human_seconds
+
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -205,8 +209,9 @@ def _run_job(job: Job, run: JobRunner) -> Result:
     try:
         result = run(job)
     except ConfigError as error:
-        if RESTART_HINT not in (error.hint or ""):
+        if not is_run_conflict(error):
             raise
+        logger.info(f"{error.where} is repeated, because it {error.found}")
         return run(job, restart=True)
     output = getattr(job.job if isinstance(job, SweepJob) else job, "output", None)
     wanted = getattr(output, "artifact", None)
@@ -224,6 +229,12 @@ def _run_export(step: ReadyStep, config: Export, started: StepRecord, call: Call
     has_output = is_ours and folder.is_dir() and any(folder.iterdir())
     if has_output and earlier is not None and earlier.state == RUNNING and earlier.key == step.key:
         return started.finish(SUCCEEDED, gives=outputs)
+
+    if has_output:
+        try:
+            check_export_archivable(open_store(step.pipeline.storage), step.pipeline.name, folder)
+        except (ArtifactError, OSError) as error:  # the record keeps the folder, which a later attempt may archive
+            return started.finish(FAILED, error=str(error), gives=outputs)
     with archive_runs([folder] if has_output else ()):
         call(step.name, write_artifact, step.pipeline.storage, config.artifact, folder, config.format)
     return started.finish(SUCCEEDED, gives=outputs)
