@@ -18,7 +18,7 @@ _MODEL_FILE = _match_any(
     r"(adapter_model|model(-\d+(-of-\d+)?)?)\.safetensors(\.index\.json)?",
     r"((adapter|generation|tokenizer|processor|(video_)?preprocessor|sentence_[\w-]+)_)?config\.json",
     r"(added_tokens|chat_template|config_sentence_transformers|decision|lmray_chat|manifest|modules)\.json",
-    r"(pruning|quantization|rope_scaling|special_tokens_map|tokenizer|vocab)\.json",
+    r"(chat_settings|pruning|quantization|rope_scaling|rounding|special_tokens_map|tokenizer|vocab)\.json",
     r"(tokenizer|spiece|spm|sentencepiece\.bpe)\.model|(merges|vocab)\.txt|model\.gguf|recipe\.yaml|README\.md",
     r"(chat_template|additional_chat_templates/[^/]+)\.jinja",
     r"\d+_[A-Za-z]+/(config\.json|model\.safetensors)",  # the modules of an embedder
