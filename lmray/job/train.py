@@ -184,6 +184,11 @@ class TrainJob(Job):
         return "model" if self.method.prunes or not self.method.is_generative else self.adapter.artifact_kind
 
     @property
+    def merges_adapter(self) -> bool:
+        """Whether it trains an adapter, and saves a full model with that adapter merged in."""
+        return self.kept == "model" and self.adapter.artifact_kind == "adapter"
+
+    @property
     def quantize(self) -> str | None:
         return self.output and self.output.quantize
 

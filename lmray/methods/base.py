@@ -271,6 +271,11 @@ class Method(ComponentConfig):
         return self.prunes and not self.slices
 
     @property
+    def saves_classifier(self) -> bool:
+        """Whether the result is the base model as a sequence classifier, which a merge can write without loading it."""
+        return False
+
+    @property
     def distills(self) -> bool:
         """Whether the loss compares the logits with a teacher's, which may be the model itself in another state."""
         return False

@@ -54,6 +54,11 @@ class Reward(Method):
     center_rewards_coefficient: Annotated[float, Field(ge=0.0)] = 0.0
     """Weight of the penalty that centers scores around zero, which makes reward models comparable; 0.01 is typical."""
 
+    @property
+    def saves_classifier(self) -> bool:
+        # A subclass with another head or finalizer is saved by its finalizer.
+        return type(self).with_head is Reward.with_head and type(self).finalizer is Reward.finalizer
+
     def with_head(self, model: Any) -> Any:
         from lmray.models.loading.classifier import add_score_head
 

@@ -3,9 +3,12 @@ evaluates of it. Rank 0 holds at most one full model at a time; see `sharded_eva
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from gc import collect
 from pathlib import Path
 from typing import Any
@@ -17,6 +20,7 @@ from lmray.components import SHARDINGS
 from lmray.config import Component
 from lmray.context import RunContext
 from lmray.job import TrainArgs, TrainJob
+from lmray.logs import get_logger
 from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods._masking import make_fused_kernels
 from lmray.methods.base import ModelFinalizer
@@ -35,7 +39,8 @@ from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.loading.weight_files import save_model
 from lmray.models.lora_delta import LoraDeltas, apply_deltas
-from lmray.models.merge_in_memory import merge_and_round
+from lmray.models.merge_in_memory import measure_rounding, merge_and_round
+from lmray.models.merge_rounding import MergeRounding
 from lmray.models.precision import cast_weights, disable_input_casts, get_stored_dtype
 from lmray.models.quiet import quiet
 from lmray.resources.hardware import release_heap, set_mmap_threshold
@@ -54,6 +59,7 @@ from lmray.train.teacher import Teacher
 NO_DELTAS: LoraDeltas = {}
 SIZE_FACTS = ("disk_bytes", "host_bytes")
 """Facts in the plan's `model` that depend on the placement, and so belong in no result."""
+logger = get_logger(__name__)
 
 
 def make_policy(
@@ -281,6 +287,8 @@ class TrainedModel:
     """Loads the result, once that is a quantized model."""
     _num_finalized: int | None = None
     """The number of parameters after the conversion."""
+    _keeps_float32: bool = False
+    """Whether it is saved in float32, because the dtype of the base model's files would lose the adapter's update."""
 
     def load(self) -> torch.nn.Module:
         """The model to evaluate, in the form in which it is saved."""
@@ -295,7 +303,12 @@ class TrainedModel:
         assert self.finalizer is not None
         if not self.is_finalized:
             shared.release_model()  # the conversion may change base weights that a sweep's next trial would reuse
-            model = self.finalizer.finalize(self._load_trained(), self._save_dtype)
+            is_base_quantized = self.job.merges_adapter and self.job.model.quantization
+            model = self._load_on_original_weights() if is_base_quantized else self._load_trained()
+            if self.job.merges_adapter and self._save_dtype != torch.float32:
+                self._widen_or_warn(measure_rounding(model, self._save_dtype))
+
+            model = self.finalizer.finalize(model, self._save_dtype)
             set_packed_attention(model, self.plan.packed_attention)
             self.weights = model
             self.is_finalized = True
@@ -312,7 +325,37 @@ class TrainedModel:
 
     @property
     def _save_dtype(self) -> torch.dtype:
-        return choose_save_dtype(self.job, self.plan, self.prepared)
+        return torch.float32 if self._keeps_float32 else choose_save_dtype(self.job, self.plan, self.prepared)
+
+    def _widen_or_warn(self, rounding: MergeRounding) -> None:
+        """Answers a lossy merge. A model gets no wider than it was in training, since it might then not fit where it is
+        used, and a pruned model no wider than its base."""
+        where = f"run `{self.job.name}`"
+        hint = "train for more steps, or with a higher `train.learning_rate`"
+        if self.job.method.prunes:
+            rounding.warn_if_lossy(where, hint=hint)
+        elif self.plan.dtype != "float32":
+            rounding.warn_if_lossy(where, hint=f"{hint}; a run with `model.dtype=float32` keeps all of it")
+        elif rounding.is_lossy:
+            message = "%s: the model is saved in float32, since %s would keep only %.0f%% of the adapter's update"
+            logger.info(message, where, rounding.dtype, 100 * rounding.kept)
+            self._keeps_float32 = True
+
+    @contextmanager
+    def _open_adapter_folder(self) -> Iterator[Path]:
+        """A folder with the trained adapter, which is saved for the block if it is in memory."""
+        if isinstance(self.weights, Path):
+            yield self.weights
+            return
+        with tempfile.TemporaryDirectory() as scratch:
+            self.job.adapter.save(self.weights, Path(scratch))
+            yield Path(scratch)
+
+    def _load_on_original_weights(self) -> torch.nn.Module:
+        """The trained adapter on the unquantized base model, on the CPU. Quantized weights cannot hold a merge."""
+        base = load_model(self.prepared.model.folder, self.plan.dtype, **_load_options(self.job, self.plan))
+        with self._open_adapter_folder() as adapter:
+            return PeftModel.from_pretrained(self.job.method.with_head(base), str(adapter), torch_device="cpu")
 
     def _load_trained(self) -> torch.nn.Module:
         """The model as it was trained: the one in memory, or else loaded from its folder."""
@@ -363,13 +406,34 @@ class TrainedModel:
         self._num_finalized = load_empty_model(folder).num_parameters()
 
     def _merge_on_disk(self, folder: Path) -> None:
-        """Merges the saved adapter into the pruned model's files a weight at a time, without loading the model."""
-        assert isinstance(self.weights, Path)
-        write_merged(self.prepared.model.folder, self.weights, folder)
+        """Merges the adapter into the base model's files a weight at a time, without loading the model. Those are the
+        original weights, also if they were quantized for training."""
+        spec = self.job.model
+        is_classifier = self.job.method.saves_classifier
+        shared.release_model()  # a sweep's next trial must not reuse a base model whose head was replaced
+        with self._open_adapter_folder() as adapter:
+            merge = partial(
+                write_merged,
+                self.prepared.model.folder,
+                adapter,
+                folder,
+                rope_scaling=spec.rope_scaling,
+                trust_remote_code=spec.trust_remote_code,
+                as_classifier=is_classifier,
+            )
+            is_stored_dtype = self._save_dtype == self.prepared.load_config(self.job).dtype
+            rounding = merge(dtype="auto" if is_stored_dtype else str(self._save_dtype).removeprefix("torch."))
+            self._widen_or_warn(rounding)
+            if rounding.is_lossy and self._keeps_float32:
+                shutil.rmtree(folder)
+                merge(dtype="float32")
+
+        pooling = "rerank" if is_classifier else None  # a reranker is a sequence classifier too
+        saved = load_empty_model(folder, trust_remote_code=spec.trust_remote_code, pooling=pooling)
+        self._num_finalized = saved.num_parameters()
         self.weights = folder
         self.finalizer = None
         self.is_finalized = True
-        self._num_finalized = load_empty_model(folder).num_parameters()
 
 
 class RecoveryFinalizer:

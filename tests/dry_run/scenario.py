@@ -24,6 +24,7 @@ from lmray.resources.hardware import Machine
 from lmray.testing.families import make_image_bytes
 from lmray.testing.jobs import write_jsonl
 from lmray.train.callbacks.base import TrainerCallback
+from lmray.train.planning.evaluation import merges_on_disk
 from lmray.train.planning.memory import CUDA_OVERHEAD
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
@@ -88,7 +89,9 @@ def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
         with meter:
             return {"phases": {"peer": _describe(run_peer(job, prepared, meter))}}
 
-    report = run_job(job, plan, prepared, meter, folder, stops=plan.sharding["name"] == "fsdp2")
+    # A merge on disk uses no GPU, and would write the whole model. The matrix runs it on a small one.
+    stops = plan.sharding["name"] == "fsdp2" or merges_on_disk(job, plan.loading)
+    report = run_job(job, plan, prepared, meter, folder, stops=stops)
     shipped_nodes = make_nodes(GPUS[shipped.resources.accelerator_type or "H100"])
     shipped_plan = make_plan(shipped.changed({"train.max_steps": 100}), machines=shipped_nodes)
     return report | {

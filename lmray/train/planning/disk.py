@@ -58,7 +58,7 @@ def estimate_disk(
     is_in_store = "weights" in sharding.sharded_state and job.adapter.artifact_kind == "model"
     sizes = {
         "checkpoint": weights + optimizer + (4 * shape.trained if job.train.weight_averaging else 0),
-        "result": shape.base * DTYPE_BYTES[dtype] if job.method.prunes else saved,
+        "result": shape.base * DTYPE_BYTES[dtype] if job.method.prunes or job.merges_adapter else saved,
         "best": saved if saves_best else 0,
         "is_in_store": int(is_in_store),
         "gathered": saved if "weights" in sharding.sharded_state and not is_in_store else 0,

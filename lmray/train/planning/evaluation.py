@@ -41,8 +41,9 @@ def evaluates_on_shards(job: TrainJob, loading: str) -> bool:
 
 
 def merges_on_disk(job: TrainJob, loading: str) -> bool:
-    """Whether the recovery's adapter is merged into the pruned model a weight at a time, on no GPU."""
-    return job.method.slices and job.adapter.artifact_kind == "adapter" and loading == "by part"
+    """Whether the job's adapter is merged into its base model's files a weight at a time, on no GPU."""
+    is_sharded_recovery = job.method.slices and loading == "by part"
+    return job.merges_adapter and (job.method.saves_classifier or is_sharded_recovery)
 
 
 def list_unsharded_tasks(job: TrainJob, loading: str) -> list[Task]:
@@ -139,7 +140,7 @@ def check_evaluation_fits(
         return
     allowed = f"{human_bytes(capacity)} per GPU"
     size = f"the unsharded weights take {human_bytes(shape.loaded_bytes)}"
-    if job.kept == "model" and job.adapter.artifact_kind == "adapter" and not merges_on_disk(job, loading):
+    if job.merges_adapter and not merges_on_disk(job, loading):
         found = f"`{job.method.name}` merges its adapter on one GPU after training, and {size}"
         raise CapacityError("method", found, allowed=allowed, hint="use a smaller model, or larger GPUs")
     if tasks := list_unsharded_tasks(job, loading):
