@@ -17,7 +17,7 @@ from lmray.units import human_bytes
 if TYPE_CHECKING:
     from lmray.artifacts.artifact import Artifact, Artifacts
 
-COLUMNS = ("artifact", "kind", "stages", "base", "size", "created", "owner", "score", "endpoints")
+COLUMNS = ("artifact", "kind", "stages", "base", "size", "created", "owner", "score", "rows", "endpoints")
 app = typer.Typer(help="Model registry: list, promote, export and import models and adapters.", no_args_is_help=True)
 ArtifactArgument = Annotated[str, typer.Argument(metavar="ARTIFACT", help="NAME, NAME@STAGE or NAME@VERSION.")]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of an artifact.")]
@@ -54,7 +54,8 @@ def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
             served_by = None if endpoints is None else endpoints.get(version.ref, [])
             rows.append(summary | {"score": asdict(score) if score else None, "endpoints": served_by})
 
-            cells = summary | {"owner": format_owner(version.owner), "score": score or "-"}
+            cells = summary | {"owner": format_owner(version.owner), "score": score}
+            cells["rows"] = score.digest[:6] if score and score.digest else None
             cells["endpoints"] = "?" if served_by is None else ",".join(served_by)
             lines.append([cells[column] or "-" for column in COLUMNS])
 
