@@ -37,7 +37,7 @@ from lmray.models.loading.load import get_pad_token_id, load_config, load_empty_
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.quantization import check_compressed_tensors, is_compressed
 from lmray.models.loading.source import find_model
-from lmray.models.pooling.spec import find_pooling_task
+from lmray.models.saved import SavedModel
 from lmray.resources.hardware import is_out_of_memory
 from lmray.runs.listing import list_run_names
 from lmray.storage.files import (
@@ -243,7 +243,7 @@ def export_quantized(
 def _check_language_model(artifacts: Artifacts, artifact: Artifact) -> None:
     """Raises ArtifactError for an embedder, a reranker or a reward model. An embedder may load as a language model, and
     would pass the accuracy check as one, though the weights of its other modules are lost."""
-    if artifact.kind == "model" and find_pooling_task(artifacts.checkout(artifact)):
+    if not SavedModel.from_artifact(artifacts, artifact).is_language_model:
         hint = "export it as it is, without `--quantize`"
         raise ArtifactError(f"artifact `{artifact.ref}`", "generates no text, and is not quantized", hint=hint)
 
@@ -299,5 +299,9 @@ def _find_job(artifacts: Artifacts, artifact: Artifact) -> TrainJob | None:
                 if not store.fetch(f"{place}/{JOB}", Path(scratch, JOB)):
                     raise ArtifactError(f"{store.location}/{place}", f"has no {JOB}", hint="add `--job job.yaml`")
                 job = load_stored_job(TrainJob, Path(scratch, JOB))
-            return job and job.model_copy(update={"storage": job.storage or store.location})
+            if job is None:
+                return None
+            # Whoever trained it trusted the model's code on their machines, which says nothing for this user.
+            model = job.model.model_copy(update={"trust_remote_code": False})
+            return job.model_copy(update={"storage": job.storage or store.location, "model": model})
     return None

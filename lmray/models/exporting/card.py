@@ -20,17 +20,36 @@ from lmray.artifacts.stages import read_store_json
 from lmray.errors import ArtifactError, LmrayError
 from lmray.metrics.names import METRICS
 from lmray.models.builtin import BUILTIN_MODELS
+from lmray.models.chat import DECISION_FILE
 from lmray.models.exporting.export import ADAPTER_FORMATS
 from lmray.models.kinds import CausalLm, ImageTextToText, get_model_kind
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation, parse_cached_repo_id
 from lmray.models.loading.load import load_config
-from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED, find_base
+from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED, open_saved_model
+from lmray.models.saved import ADAPTER_CONFIG, SavedModel
 from lmray.models.vision.processor import ImageProcessor
 from lmray.redaction import redact_urls
 from lmray.units import human_count
 
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf", "gguf-lora": "gguf"}
 """The Hub's `library_name` for each export format."""
+PIPELINE_TAGS = {
+    "generate": "text-generation",
+    "reward": "text-classification",
+    "embed": "sentence-similarity",
+    "rerank": "text-ranking",
+}
+"""The Hub's `pipeline_tag` for each task. A decision model has none: no pipeline would ask its question."""
+TASK_NOTES = {
+    "decide": (
+        f"It is a decision model, and its chat may be nonsense. `{DECISION_FILE}` has the question that it was trained "
+        "on, and the token that stands for each choice. Served by lmray, it answers at `/v1/decisions`."
+    ),
+    "reward": "It is a reward model: its one logit is the score of a conversation in its chat template.",
+    "embed": "It is an embedder: `encode_query` and `encode_document` turn texts into vectors.",
+    "rerank": "It is a reranker: `predict` scores pairs of a query and a document.",
+}
+POOLING_CLASSES = {"embed": "SentenceTransformer", "rerank": "CrossEncoder"}
 HYPERPARAMETERS = (
     "data.max_length", "train.learning_rate", "train.optim.name", "train.lr_scheduler_type.name",
     "train.global_batch_size",
@@ -62,9 +81,13 @@ class ModelCard:
         return f"---\n{head}---\n\n" + "\n\n".join(parts) + "\n"
 
     @cached_property
+    def _saved(self) -> SavedModel:
+        return SavedModel.from_artifact(self.artifacts, self.artifact)
+
+    @cached_property
     def base(self) -> PublicModel:
-        merge_base = self.artifact.base.get("merge_base") if self.format in ("hf", "gguf") else None
-        return find_public_model(merge_base or self.artifact.base.get("source"), self.artifacts)
+        merge_source = None if self.format in ADAPTER_FORMATS else self._saved.base.merge_source
+        return find_public_model(merge_source or self._saved.base.source, self.artifacts)
 
     def _make_front_matter(self) -> dict[str, Any]:
         relation = "adapter" if self.format in ADAPTER_FORMATS else "finetune"
@@ -73,9 +96,12 @@ class ModelCard:
         kind = str(self._adapter.get("peft_type", "")).lower() or None
         tags = [tag for tag in ("lmray", method, kind) if tag]
         license = {"license": self.base.license} if self.base.license else {}
-        library = LIBRARIES[self.format]
-        task = "image-text-to-text" if self._takes_images else "text-generation"
-        return {"library_name": library, **base, **license, "pipeline_tag": task, "tags": tags}
+        library = "sentence-transformers" if self._saved.pooling else LIBRARIES[self.format]
+        tag = PIPELINE_TAGS.get(self._saved.task)
+        if tag and self._takes_images:
+            tag = "image-text-to-text"
+        pipeline = {"pipeline_tag": tag} if tag else {}
+        return {"library_name": library, **base, **license, **pipeline, "tags": tags}
 
     def _render_summary(self) -> str:
         what = "An adapter of" if self.format in ADAPTER_FORMATS else "A model derived from"
@@ -95,8 +121,10 @@ class ModelCard:
     def _list_training_details(self) -> Iterator[tuple[str, str]]:
         plan = self._plan
         fields = self._fields()
-        if digest := self.artifact.base.get("digest"):
+        if digest := self._saved.base.digest:
             yield "base model weights", f"SHA-256 `{digest}`"
+        if quantization := self._saved.base.quantization:
+            yield "base model quantization", f"`{quantization}` during training"
         if fields:
             yield "method", f"`{fields.get('method.name')}`"
             sources = (format_data_name(str(item.get("source"))) for item in fields.get("data.train") or ())
@@ -123,15 +151,35 @@ class ModelCard:
                 yield name.removeprefix("eval."), f"{value:.4g}", shown, metric.help if metric else ""
 
     def _render_usage(self) -> Iterator[str]:
+        if note := TASK_NOTES.get(self._saved.task):
+            yield note
         if self.format.startswith("gguf"):
             (file,) = (path.name for path in self.folder.glob("*.gguf"))
             merged = f"--hf-repo {self.repo} --hf-file {file}"
             adapter = f"--model BASE_MODEL.gguf --lora {file}"
             yield f"```sh\nllama-cli {merged if self.format == 'gguf' else adapter}\n```"
             return
+        yield "```python\n" + "\n".join(self._list_loading_lines()) + "\n```"
+        if self._saved.task == "reward":
+            yield "With lmray, as a reward of `grpo` or `raft`:"
+            yield f"```yaml\nrewards: [{{name: model, source: {self.repo}}}]\n```"
+            return
+        yield "With lmray, to evaluate, serve or fine-tune it:"
+        base_flag = f" --base {self.base.source or 'FOLDER'}" if self.format == "peft" else ""
+        yield f"```sh\nlmray artifacts add {HUB_PREFIX}{self.repo} --name {self.artifact.name}{base_flag}\n```"
+
+    def _list_loading_lines(self) -> list[str]:
+        """The Python code that loads the model with the head of its task."""
+        if pooling := self._saved.pooling:
+            model_class = POOLING_CLASSES[pooling]
+            return [f"from sentence_transformers import {model_class}", "", f'model = {model_class}("{self.repo}")']
+
         base = self.base.id or "FOLDER OF THE BASE MODEL"
         tokenizer = self.repo if (self.folder / "tokenizer_config.json").is_file() else base
-        auto_class = (ImageTextToText if self._takes_images else CausalLm).auto_class.__name__
+        if self._saved.task == "reward":
+            auto_class = "AutoModelForSequenceClassification"
+        else:
+            auto_class = (ImageTextToText if self._takes_images else CausalLm).auto_class.__name__
         has_processor = self._takes_images and (tokenizer == base or ImageProcessor.find(self.folder))
         name, loader = ("processor", "AutoProcessor") if has_processor else ("tokenizer", "AutoTokenizer")
         lines = [f"from transformers import {auto_class}, {loader}", ""]
@@ -141,20 +189,17 @@ class ModelCard:
             lines += [f'model = PeftModel.from_pretrained(base, "{self.repo}")']
         else:
             lines += [f'model = {auto_class}.from_pretrained("{self.repo}")']
-        yield "```python\n" + "\n".join([*lines, f'{name} = {loader}.from_pretrained("{tokenizer}")']) + "\n```"
-        yield "With lmray, to evaluate, serve or fine-tune it:"
-        base_flag = f" --base {self.base.source or 'FOLDER'}" if self.format == "peft" else ""
-        yield f"```sh\nlmray artifacts add {HUB_PREFIX}{self.repo} --name {self.artifact.name}{base_flag}\n```"
+        return [*lines, f'{name} = {loader}.from_pretrained("{tokenizer}")']
 
     @cached_property
     def _takes_images(self) -> bool:
         """Whether it is a multimodal model, or an adapter of one."""
-        if self.format.startswith("gguf"):
+        if self.format.startswith("gguf") or not self._saved.is_language_model:
             return False
         try:
-            folder = self.folder if self.format == "hf" else find_base(self.artifacts, self.artifact).folder
+            folder = self.folder if self.format == "hf" else open_saved_model(self._saved).folder
             return get_model_kind(load_config(folder)).takes_images
-        except (LmrayError, KeyError):  # a classifier, remote code, or a base model that is not at hand
+        except LmrayError:  # remote code, or a base model that is not at hand
             return ImageProcessor.find(self.folder) is not None
 
     def _fields(self) -> Mapping[str, Any]:
@@ -174,9 +219,7 @@ class ModelCard:
 
     @cached_property
     def _adapter(self) -> Mapping[str, Any]:
-        if self.artifact.kind != "adapter":
-            return {}
-        return json.loads((self.artifacts.checkout(self.artifact) / "adapter_config.json").read_text(encoding="utf-8"))
+        return json.loads(self.artifacts.read_file(self.artifact, ADAPTER_CONFIG) or b"{}")
 
 
 def format_data_name(source: str) -> str:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import tempfile
 from dataclasses import asdict
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
+from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.errors import ArtifactError, LmrayError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.fidelity import Fidelity, Sequences, check_fidelity
 from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapter
@@ -18,12 +20,12 @@ from lmray.models.exporting.llama_cpp import QUANTIZE, find_program
 from lmray.models.exporting.modelfile import MODELFILE, render_modelfile
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.load import load_empty_model
-from lmray.models.loading.merge_to_disk import write_merged
+from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.progress import track_writing
-from lmray.models.loading.source import find_base, find_merge_base
-from lmray.models.pooling.spec import find_pooling_task, save_prompts
-from lmray.models.rope import RopeScaling
-from lmray.storage.files import move_folder, write_json
+from lmray.models.loading.source import open_saved_model
+from lmray.models.pooling.spec import save_prompts
+from lmray.models.saved import ADAPTER_CONFIG, BASE_NAME_KEY, CHAT_SETTINGS_FILE, SavedBase, SavedModel
+from lmray.storage.files import move_folder, read_json, write_json
 
 FORMATS = ("hf", "peft", "gguf", "gguf-lora")
 ADAPTER_FORMATS = ("peft", "gguf-lora")
@@ -45,6 +47,7 @@ def export(
     compare: bool = True,
     sequences: Sequences = (),
     progress: ProgressCallback = ignore_progress,
+    trust_remote_code: bool = False,
 ) -> Fidelity | None:
     """Writes `artifact` to the folder `target`, atomically.
 
@@ -53,36 +56,39 @@ def export(
     a single file with matrices of `gguf_type`, a Modelfile for Ollama, and the model's files that are no weights.
     `gguf-lora`: the adapter as a GGUF file. With `compare`, a quantized file is compared with the original on the token
     ids `sequences`, or else on general texts; the result is returned and written beside it.
+    `trust_remote_code` lets the Python code of the model, or of its base, run for a merge.
 
     Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, a base model that is missing
     or has changed since training, or a quantized file that is far from the original; CapacityError if `gguf_type` needs
     `llama-quantize` and there is none.
     """
     check_export_options(artifact, format, dtype, gguf_type)
-    is_converted = artifact.kind == "model" and artifact.gguf_file is None and (format, dtype) != ("hf", "auto")
-    if is_converted and find_pooling_task(artifacts.checkout(artifact)):
+    saved = SavedModel.from_artifact(artifacts, artifact, trust_remote_code=trust_remote_code)
+    if not saved.is_language_model and (format, dtype) != ("hf", "auto"):
         hint = "export it as it is, without `--format` and `--dtype`"
         raise ArtifactError(f"artifact `{artifact.ref}`", "generates no text, and is not converted", hint=hint)
     check_new_folder(target)
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
         written = Path(scratch, format)
         fidelity = None
-        if artifact.gguf_file is not None:
-            shutil.copytree(artifacts.checkout(artifact), written)
-            (written / MODELFILE).write_text(render_modelfile(written, artifact.gguf_file), encoding="utf-8")
+        if saved.weights == "gguf":
+            _copy_files(artifacts.checkout(artifact), written, artifact, progress)
+            (written / MODELFILE).write_text(render_modelfile(written, GGUF_FILE), encoding="utf-8")
         elif format == "gguf":
+            opened = open_saved_model(saved, for_merge=True)
             fidelity = _write_gguf(
-                artifacts, artifact, written, type=gguf_type, compare=compare, sequences=sequences, progress=progress
+                opened, artifact, written, type=gguf_type, compare=compare, sequences=sequences, progress=progress
             )
         elif format == "gguf-lora":
-            _write_gguf_adapter(artifacts, artifact, written, gguf_type)
-        elif format == "peft" or (artifact.kind == "model" and dtype == "auto"):
-            folder = _checkout_adapter(artifacts, artifact) if format == "peft" else artifacts.checkout(artifact)
-            with track_writing(written, artifact.num_bytes, progress):
-                shutil.copytree(folder, written)
-            save_prompts(written, {})  # an imported embedder, or one of an earlier release, may lack `document`
+            _write_gguf_adapter(open_saved_model(saved), artifact, written, gguf_type)
+        elif format == "peft":
+            _copy_files(_rename_weights(saved, artifacts.checkout(artifact)), written, artifact, progress)
+            _name_base(written, saved.base)
+        elif saved.is_adapter or dtype != "auto":
+            _write_full_model(open_saved_model(saved, for_merge=True), artifact, written, dtype, progress)
         else:
-            _write_full_model(artifacts, artifact, written, dtype, progress)
+            _copy_files(artifacts.checkout(artifact), written, artifact, progress)
+            save_prompts(written, {})  # an imported embedder, or one of an earlier release, may lack `document`
         move_folder(written, target)
     return fidelity
 
@@ -94,14 +100,34 @@ def check_new_folder(target: Path) -> None:
     target.absolute().parent.mkdir(parents=True, exist_ok=True)
 
 
-def _checkout_adapter(artifacts: Artifacts, artifact: Artifact) -> Path:
-    """The adapter's files, with the weight names of the published model. They need no base model unless renamed."""
-    folder = artifacts.checkout(artifact)
+def _copy_files(folder: Path, target: Path, artifact: Artifact, progress: ProgressCallback) -> None:
+    with track_writing(target, artifact.num_bytes, progress):
+        shutil.copytree(folder, target)
+
+
+def _rename_weights(saved: SavedModel, folder: Path) -> Path:
+    """The adapter in `folder`, with the weight names of the published model. It needs no base model unless renamed."""
     try:
-        base = find_base(artifacts, artifact)
-    except (LmrayError, KeyError):
+        base = open_saved_model(saved).folder
+    except LmrayError:
         return folder
-    return match_adapter_to_base(folder, base.folder)
+    return match_adapter_to_base(folder, base)
+
+
+def _name_base(adapter: Path, base: SavedBase) -> None:
+    """Makes the adapter name its job's model. PEFT has saved the folder that was loaded, often one in a worker's cache.
+    That folder also had the chat settings, which therefore get a file."""
+    config = read_json(adapter / ADAPTER_CONFIG, hint="register the adapter again")
+    if BASE_NAME_KEY not in config or base.source is None or not _is_pretrained_name(base.source):
+        return
+    write_json(adapter / ADAPTER_CONFIG, config | {BASE_NAME_KEY: base.source, "revision": base.revision})
+    if base.chat:
+        write_json(adapter / CHAT_SETTINGS_FILE, base.chat.to_record())
+
+
+def _is_pretrained_name(source: str) -> bool:
+    """Whether `source` is a Hub id or a folder. Of any other model, PEFT can load only lmray's local copy."""
+    return not (source in BUILTIN_MODELS or source.endswith(".gguf") or re.match(r"\w+:", source))
 
 
 def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:
@@ -130,17 +156,11 @@ def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type:
 
 
 def _write_full_model(
-    artifacts: Artifacts, artifact: Artifact, target: Path, dtype: str, progress: ProgressCallback, gguf_type: str = ""
+    opened: OpenedModel, artifact: Artifact, target: Path, dtype: str, progress: ProgressCallback, gguf_type: str = ""
 ) -> None:
     """Writes a full model in `dtype`, perhaps for a file of `gguf_type`; an adapter is merged into its base model."""
-    folder = artifacts.checkout(artifact)
-    is_full = artifact.kind == "model"
-    base, adapter = (folder, None) if is_full else (find_merge_base(artifacts, artifact).folder, folder)
-    scaling = None if is_full else RopeScaling.from_record(artifact.base)
     final_dtype = "float16" if gguf_type == "f16" else None
-    rounding = write_merged(
-        base, adapter, target, dtype=dtype, final_dtype=final_dtype, rope_scaling=scaling, progress=progress
-    )
+    rounding = opened.write_merged(target, dtype=dtype, final_dtype=final_dtype, progress=progress)
     rounding.warn_if_lossy(
         f"artifact `{artifact.ref}`", hint=_suggest_lossless_export(artifact.ref, gguf=bool(gguf_type))
     )
@@ -154,17 +174,17 @@ def _suggest_lossless_export(ref: str, *, gguf: bool = False) -> str:
     return f"`{command} --dtype float32` keeps all of it, if it is loaded in float32; or use the adapter unmerged"
 
 
-def _write_gguf_adapter(artifacts: Artifacts, artifact: Artifact, target: Path, type: str) -> None:
-    base = find_base(artifacts, artifact).folder
-    check_architecture(base)
-    if RopeScaling.from_record(artifact.base) is not None:
+def _write_gguf_adapter(opened: OpenedModel, artifact: Artifact, target: Path, type: str) -> None:
+    assert opened.adapter is not None
+    check_architecture(opened.folder)
+    if opened.rope_scaling is not None:
         found = "was trained with RoPE scaling, which a GGUF adapter cannot hold"
         hint = "merge it: `--format gguf`"
         raise ArtifactError(f"artifact `{artifact.ref}`", found, hint=hint)
     target.mkdir()
     write_gguf_adapter(
-        artifacts.checkout(artifact),
-        load_empty_model(base),
+        opened.adapter,
+        load_empty_model(opened.folder),
         target / f"{artifact.name}.gguf",
         name=artifact.name,
         type="f32" if type == "auto" else type,
@@ -172,7 +192,7 @@ def _write_gguf_adapter(artifacts: Artifacts, artifact: Artifact, target: Path, 
 
 
 def _write_gguf(
-    artifacts: Artifacts,
+    opened: OpenedModel,
     artifact: Artifact,
     target: Path,
     *,
@@ -182,13 +202,12 @@ def _write_gguf(
     progress: ProgressCallback,
 ) -> Fidelity | None:
     """Writes a folder with the GGUF file, its Modelfile, its fidelity if measured, and the model's other files."""
-    model = target.with_name("model")
-    if artifact.kind == "adapter":
-        check_architecture(find_base(artifacts, artifact).folder)
+    model = opened.folder
+    check_architecture(model)
+    if opened.adapter is not None:
+        model = target.with_name("model")
         dtype = {"auto": "auto", "bf16": "bfloat16"}.get(type, "float32")
-        _write_full_model(artifacts, artifact, model, dtype, progress, type)
-    else:
-        model = artifacts.checkout(artifact)
+        _write_full_model(opened, artifact, model, dtype, progress, type)
     target.mkdir()
     file = target / f"{artifact.name}.gguf"
     write_gguf(model, file, type=type, name=artifact.name, progress=progress)

@@ -21,6 +21,7 @@ from lmray.models.exporting.fidelity import Sequences
 from lmray.models.exporting.modelfile import MODELFILE
 from lmray.models.importing.folder import FOLDER_LAYOUTS, TOKENIZER_FILES
 from lmray.models.loading.hub import HUB_PREFIX, LOGIN_HINT, XET_HINT, HubLocation, translate_hub_errors
+from lmray.models.saved import CHAT_SETTINGS_FILE, SavedModel
 from lmray.storage.files import write_json
 
 MANAGED_FILES = (
@@ -29,8 +30,11 @@ MANAGED_FILES = (
     "*.gguf",
     MODELFILE,
     FIDELITY_FILE,
+    CHAT_SETTINGS_FILE,
 )
 """Files that a push may write; stale ones from an earlier push are deleted."""
+DEFAULT_FORMATS = {"adapter": "peft", "full": "hf", "compressed": "hf", "gguf": "gguf"}
+"""The format that leaves each form of weights as it is."""
 logger = get_logger(__name__)
 
 
@@ -46,6 +50,7 @@ def publish(
     compare: bool = True,
     sequences: Sequences = (),
     progress: ProgressCallback = ignore_progress,
+    trust_remote_code: bool = False,
 ) -> str:
     """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), creating it if needed, and returns its URL.
 
@@ -56,13 +61,7 @@ def publish(
     location = HubLocation.parse(target)
     if not target.startswith(HUB_PREFIX) or location.folder or location.revision:
         raise ArtifactError(f"--push {target}", "is not a repository", allowed=f"{HUB_PREFIX}OWNER/NAME")
-    if not format:
-        if artifact.kind == "adapter":
-            format = "peft"
-        elif artifact.gguf_file:
-            format = "gguf"
-        else:
-            format = "hf"
+    format = format or DEFAULT_FORMATS[SavedModel.from_artifact(artifacts, artifact).weights]
     check_export_options(artifact, format, dtype, gguf_type)
     with translate_hub_errors(location):
         if get_token() is None:
@@ -82,6 +81,7 @@ def publish(
             compare=compare,
             sequences=sequences,
             progress=progress,
+            trust_remote_code=trust_remote_code,
         )
         if fidelity is not None:
             logger.info(f"{gguf_type} against the original: {fidelity}")

@@ -41,7 +41,10 @@ def find_adapter(
     folder = Path(adapter).expanduser()
     if (folder / "adapter_config.json").is_file():
         _check_weights(folder)
-        check_same_scaling(f"adapter in {folder}", RopeScaling.from_folder(folder), rope_scaling)
+        saved = SavedModel.from_folder(folder)
+        check_same_scaling(str(saved), saved.base.rope_scaling, rope_scaling)
+        if saved.base.chat:  # only an exported folder records them
+            check_same_chat(str(saved), saved.base.chat, base.chat)
         if read_vocabulary(folder, base.folder) is not None:
             hint = f"import it, and use the artifact: lmray artifacts add {shlex.quote(str(folder))} --name NAME"
             raise ArtifactError(f"adapter in {folder}", f"has tokens that `{base.source}` lacks", hint=hint)
