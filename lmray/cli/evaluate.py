@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import CLIENT, AsJson, clean_stdout, emit, format_yaml, print_stderr
+from lmray.cli.output import CLIENT, AsJson, TrustRemoteCode, clean_stdout, emit, format_yaml, print_stderr
 from lmray.errors import ArtifactError, ConfigError, did_you_mean
 
 if TYPE_CHECKING:
@@ -67,6 +67,7 @@ def evaluate(
     seed: Annotated[int, typer.Option(help="With --review: seed for the left-right order.")] = 0,
     votes: Annotated[Path | None, typer.Option(help="Votes file from a review page, to add to the run.")] = None,
     as_json: AsJson = False,
+    trust_remote_code: TrustRemoteCode = False,
 ) -> None:
     """Evaluate and compare models, or have people review their completions."""
     if review is not None:
@@ -77,7 +78,7 @@ def evaluate(
         from lmray.cli.run import run_supervised
 
         arguments = (targets or (), tasks, data or (), model, mapping, split, by)
-        arguments += (max_examples, max_new_tokens, name, by_prompt, engine, gpus)
+        arguments += (max_examples, max_new_tokens, name, by_prompt, engine, gpus, trust_remote_code)
         if CLIENT.get() is not None:
             _submit_evaluation(arguments, as_json)
         run_supervised(_run_evaluation, (arguments, as_json), {"kind": "evaluate"}, as_json=as_json)

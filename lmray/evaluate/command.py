@@ -26,9 +26,8 @@ from lmray.data.spec import DataSource
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob
 from lmray.logs import get_logger
-from lmray.models.chat import ChatSettings
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
-from lmray.models.rope import RopeScaling
+from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
 from lmray.storage.files import read_json
 from lmray.storage.store import open_store
 
@@ -64,6 +63,7 @@ class EvaluateCommand:
     """Written like a task: `vllm:max_length=4096`."""
     gpus: int | None = None
     """Default: with an engine that splits the model, all of this machine's; otherwise none."""
+    trust_remote_code: bool = False
 
 
 def make_job(args: EvaluateCommand) -> EvaluateJob:
@@ -74,7 +74,8 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         raise ConfigError("--by", f"`{args.by}` groups a split, but no split is given", hint="add `--split 0.2`")
     targets = [target.removeprefix(ARTIFACT_PREFIX) for target in args.targets]
     labels = _make_labels(targets)
-    model = {"source": args.model} if args.model else _infer_base_model(targets)
+    saved = {target: _read_target(target) for target in sorted(set(targets) - {BASE})}
+    model = _make_model_section(args, saved, with_base=BASE in targets)
     if args.mapping:
         sources = [{"source": source, "mapping": _parse_mapping(args.mapping)} for source in args.data]
     else:
@@ -89,7 +90,10 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         "name": args.name or "-".join(["evaluate", *labels])[:64],
         "model": model,
         **({"data": {"train": sources, "eval": held_out}} if sources else {}),
-        "targets": [{"label": label, **_target_fields(target)} for label, target in zip(labels, targets, strict=True)],
+        "targets": [
+            {"label": label, **_target_fields(target, saved.get(target))}
+            for label, target in zip(labels, targets, strict=True)
+        ],
         "evaluate": {"tasks": tasks} | {key: value for key, value in limits.items() if value is not None},
         "resources": {"gpus_per_worker": args.gpus or 0},
     }
@@ -158,7 +162,7 @@ def _can_read(mapping: Mapping, row: DataRow) -> bool:
 def _list_mappings(target: str) -> list[Any]:
     """The mappings of the data that `target` was trained on; for a merged or exported model, those of its parents."""
     folder = Path(target).expanduser()
-    if _is_adapter(folder) or _is_model(folder):
+    if is_saved_folder(folder):
         path = folder.resolve().with_name("result.json")
         result = read_json(path, hint="add `--mapping`") if folder.name in KINDS and path.is_file() else {}
         return result.get("details", {}).get("origin", {}).get("mappings", [])
@@ -174,7 +178,7 @@ def _make_labels(targets: Sequence[str]) -> list[str]:
     labels: list[str] = []
     for target in targets:
         folder = Path(target).expanduser()
-        if _is_adapter(folder) or _is_model(folder):
+        if is_saved_folder(folder):
             folder = folder.resolve()
             label = folder.parent.name if folder.name in KINDS else folder.name
         else:
@@ -185,90 +189,72 @@ def _make_labels(targets: Sequence[str]) -> list[str]:
     return labels
 
 
-def _target_fields(target: str) -> dict[str, str]:
-    """The `adapter:` or `model:` field of a target. Folders become absolute, as a worker's directory may differ."""
+def _read_target(target: str) -> SavedModel:
+    """A folder becomes absolute, as a worker's directory may differ."""
     folder = Path(target).expanduser()
-    if target == BASE:
+    if is_saved_folder(folder):
+        return SavedModel.from_folder(folder.resolve())
+    artifacts = Artifacts(open_store())
+    return SavedModel.from_artifact(artifacts, artifacts.find(target))
+
+
+def _target_fields(target: str, saved: SavedModel | None) -> dict[str, str]:
+    """The `adapter:` or `model:` field of a target; none for the base model."""
+    if saved is None:
         return {}
-    if _is_adapter(folder):
-        return {"adapter": str(folder.resolve())}
-    if _is_model(folder):
-        return {"model": str(folder.resolve())}
-    artifact = Artifacts(open_store()).find(target)
-    return {"model": ARTIFACT_PREFIX + target} if artifact.kind == "model" else {"adapter": target}
+    folder = str(saved.location) if isinstance(saved.location, Path) else None
+    return {"adapter": folder or target} if saved.is_adapter else {"model": folder or ARTIFACT_PREFIX + target}
 
 
-def _is_adapter(folder: Path) -> bool:
-    return (folder / "adapter_config.json").is_file()
+def _make_model_section(args: EvaluateCommand, saved: dict[str, SavedModel], *, with_base: bool) -> dict[str, Any]:
+    """The job's `model:`. It is quantized if all targets were trained for that, since it applies to them all."""
+    section = {"source": args.model} if args.model else _infer_base_model(saved, with_base=with_base)
+    trained = {target: model.base.quantization if model.is_adapter else None for target, model in saved.items()}
+    is_shared = len(set(trained.values())) == 1 and not args.model and not args.engine
+    for target, quantization in trained.items():
+        if quantization and is_shared:
+            section["quantization"] = quantization
+            logger.info(f"{target}: its base model runs in {quantization}, as in training")
+        elif quantization:
+            logger.warning(f"{target} was trained in {quantization} and runs unquantized, so its scores may differ")
+    return section | {"trust_remote_code": args.trust_remote_code}
 
 
-def _is_model(folder: Path) -> bool:
-    return (folder / "config.json").is_file()
+def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[str, Any]:
+    """The `model:` section, whatever the order of the targets: the base of the adapters, or else of the full models."""
+    adapters = {target: model for target, model in saved.items() if model.is_adapter}
+    if saved and not adapters and not with_base:
+        return {"source": min(_target_fields(target, model)["model"] for target, model in saved.items())}
+    for adapter in adapters.values():
+        if adapter.base.source is None:
+            raise ArtifactError(str(adapter), "does not name its base model", hint="add `--model MODEL`")
 
-
-def _infer_base_model(targets: Sequence[str]) -> dict[str, Any]:
-    """The `model:` section, whatever the order of `targets`: the base of the adapters, or else of the full models."""
-    fields = {target: _target_fields(target) for target in sorted(set(targets) - {BASE})}
-    adapters = [target for target in fields if "adapter" in fields[target]]
-    if fields and not adapters and BASE not in targets:
-        return {"source": min(one["model"] for one in fields.values())}
-
-    bases = [base for target in adapters or fields if (base := _read_base(target)) is not None]
+    bases = {target: model.base for target, model in (adapters or saved).items() if model.base.source}
     if not bases:
         raise ConfigError("--model", "none given, and no target names one", hint="add `--model MODEL`")
     if not adapters:  # beside a model and one that was made from it, `base` is where both began
-        bases = [base for base in bases if not base.section["source"].startswith(ARTIFACT_PREFIX)] or bases
+        roots = {target: base for target, base in bases.items() if not str(base.source).startswith(ARTIFACT_PREFIX)}
+        bases = roots or bases
 
     # An artifact knows more about its base than a folder does.
-    chosen = next((base for base in bases if base.digest), bases[0])
-    for other in bases:
-        if not _is_same_base(chosen, other):
-            found = f"{chosen.target} and {other.target} have different base models, or other prompts for theirs"
+    chosen = next((target for target, base in bases.items() if base.digest), min(bases))
+    for other, base in bases.items():
+        if not _is_same_base(bases[chosen], base):
+            found = f"{chosen} and {other} have different base models, or other prompts for theirs"
             hint = "evaluate them separately" if adapters else "add `--model MODEL`, or leave out `base`"
             raise ConfigError("TARGET", found, hint=hint)
-    return chosen.section
+    return bases[chosen].to_model_section()
 
 
-@dataclass(frozen=True)
-class _BaseModel:
-    """What a target records of its base model."""
-
-    target: str
-    section: dict[str, Any]
-    digest: str | None = None
-
-    def find_digest(self) -> str:
-        return self.digest or find_model(self.section["source"], weights=False).digest
-
-
-def _read_base(target: str) -> _BaseModel | None:
-    """None for a full model whose base is unknown."""
-    folder = Path(target).expanduser()
-    if _is_adapter(folder):
-        config = read_json(folder / "adapter_config.json", hint="copy the adapter again")
-        source = config.get("base_model_name_or_path") if isinstance(config, dict) else None
-        if not source:
-            raise ArtifactError(str(folder), "does not name its base model", hint="add `--model MODEL`")
-        scaling = RopeScaling.from_folder(folder)
-        return _BaseModel(target, {"source": source, "rope_scaling": scaling and dump(scaling)})
-    if _is_model(folder):
-        return None
-
-    base = Artifacts(open_store()).find(target).base
-    if not base.get("source"):
-        return None
-    section = ChatSettings.from_record(base).to_record()
-    section |= {name: base.get(name) for name in ("source", "revision", "rope_scaling")}
-    if base.get("prompts"):
-        section["prompts"] = base["prompts"]
-    return _BaseModel(target, section, base.get("digest"))
-
-
-def _is_same_base(one: _BaseModel, other: _BaseModel) -> bool:
+def _is_same_base(one: SavedBase, other: SavedBase) -> bool:
     """Chat settings are not compared here: the job checks them for each target."""
-    if one.section.get("prompts") != other.section.get("prompts"):  # they would apply to all embedders
+    if one.prompts != other.prompts:  # they would apply to all embedders
         return False
-    return one.section["source"] == other.section["source"] or one.find_digest() == other.find_digest()
+    return one.source == other.source or _find_digest(one) == _find_digest(other)
+
+
+def _find_digest(base: SavedBase) -> str:
+    return base.digest or find_model(str(base.source), base.revision, weights=False).digest
 
 
 def _parse_mapping(text: str) -> Any:

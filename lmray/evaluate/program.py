@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 import yaml
-from peft import PeftModel
 
 from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.evaluations import Scores
@@ -31,6 +30,7 @@ from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.question import PosedQuestion
 from lmray.data.responses import check_responses
 from lmray.data.retrieval import read_retrieval_examples
+from lmray.data.spec import DataSpec
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.tokenize import encode_prompt
@@ -77,6 +77,7 @@ from lmray.models.loading.load import (
     load_tokenizer,
     read_stop_token_ids,
 )
+from lmray.models.loading.opened import attach_adapter
 from lmray.models.loading.quantization import check_compressed_tensors, check_not_prequantized, is_compressed
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
@@ -133,10 +134,12 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         _warn_of_unread(job, examples, base)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
+    distinct = {model.folder: model for model in (base, *models.values())}.values()
+    configs = [load_config(model.folder, **_get_model_options(job, model, base)) for model in distinct]
+    job = _fit_default_length(job, [get_max_positions(config) for config in configs])
     packs = True
-    for resolved in {model.folder: model for model in (base, *models.values())}.values():
+    for resolved, config in zip(distinct, configs, strict=True):
         options = _get_model_options(job, resolved, base)
-        config = load_config(resolved.folder, **options)
         if job.engine is None and is_compressed(config) and not job.model.quantization:
             check_compressed_tensors("model.source")
         elif job.engine is None or job.engine.needs_weights:
@@ -175,6 +178,16 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared
+
+
+def _fit_default_length(job: EvaluateJob, context_lengths: Sequence[int | None]) -> EvaluateJob:
+    """`job`, with the default of `data.max_length` lowered to the shortest context. The default is told by its value,
+    since a submitted job spells out every field. Episodes keep it: there it is part of the task."""
+    default = DataSpec.model_fields["max_length"].default
+    if job.data is None or job.data.max_length != default or find_episode_task(job.evaluate.tasks):
+        return job
+    data = job.data.model_copy(update={"max_length": min([default, *filter(None, context_lengths)])})
+    return job.model_copy(update={"data": data})
 
 
 def measure_target_lengths(job: EvaluateJob, prepared: PreparedEvaluation, num_fewshot: int) -> Lengths | None:
@@ -526,7 +539,7 @@ def _select_on_model(
     handles = [None if adapter is None else f"target_{index}" for index, adapter in enumerate(adapters)]
     for adapter, handle in zip(adapters, handles, strict=True):
         if adapter is not None and handle is not None:
-            model = _attach_adapter(model, adapter.folder, handle)
+            model = attach_adapter(model, adapter.folder, handle)
     for adapter, handle in zip(adapters, handles, strict=True):
         if handle is not None:
             model.set_adapter(handle)
@@ -614,18 +627,3 @@ def _find_adapter(job: EvaluateJob, adapter: str | None, base: ResolvedModel) ->
     if adapter is None:
         return None
     return find_adapter(adapter, base, storage=job.storage, rope_scaling=job.model.rope_scaling)
-
-
-def _attach_adapter(model: Any, folder: Path, handle: str) -> Any:
-    device = str(model.device)  # or PEFT loads it onto any visible GPU
-    try:
-        if isinstance(model, PeftModel):
-            model.load_adapter(str(folder), handle, torch_device=device)
-            return model
-        return PeftModel.from_pretrained(model, str(folder), adapter_name=handle, torch_device=device).eval()
-    except torch.OutOfMemoryError:
-        raise
-    except (ValueError, KeyError, TypeError, RuntimeError) as error:
-        lines = str(error).strip().splitlines() or [type(error).__name__]
-        hint = "pass the base model it was trained on as `--model` or `model.source`"
-        raise ArtifactError(f"adapter in {folder}", f"does not match the model: {lines[0][:200]}", hint=hint) from None

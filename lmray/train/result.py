@@ -261,6 +261,9 @@ def _collect_details(
         "datasets": trainer.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
     }
+    # A LoftQ adapter is saved for the original weights.
+    if job.kept == "adapter" and not job.adapter.init_reads_quantization_error:
+        origin["quantization"] = job.model.quantization
     details["origin"] = {name: value for name, value in origin.items() if value}
     details["peak_memory_bytes_by_worker"] = list(peaks)
     details["deltas"] = deltas_json({label: evaluation.task_scores for label, evaluation in evaluations.items()})
