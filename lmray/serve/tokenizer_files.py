@@ -13,8 +13,9 @@ from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.chat import DECISION_FILE
 from lmray.models.loading.chat_folder import build_chat_folder
-from lmray.models.loading.source import find_merge_base
+from lmray.models.loading.source import open_saved_model
 from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.models.saved import SavedModel
 from lmray.models.vision.processor import ImageProcessor, get_image_processor
 from lmray.resources.torch_process import open_torch_process
 from lmray.serve.plan import ServePlan, check_out, get_artifact_ref
@@ -40,8 +41,8 @@ def _may_need_torch(plan: ServePlan) -> bool:
     ref = get_artifact_ref(plan.source)
     if ref is None:
         return plan.source in BUILTIN_MODELS or plan.source.startswith("pypi:") or plan.source.endswith(".gguf")
-    artifact = Artifacts(open_store(plan.store)).find(ref)
-    return artifact.kind != "model" or artifact.gguf_file is not None
+    artifacts = Artifacts(open_store(plan.store))
+    return SavedModel.from_artifact(artifacts, artifacts.find(ref)).weights in ("adapter", "gguf")
 
 
 def _check_out_files(plan: ServePlan) -> Path:
@@ -52,13 +53,15 @@ def _check_out_files(plan: ServePlan) -> Path:
 
     artifacts = Artifacts(open_store(plan.store))
     artifact = artifacts.find(ref)
-    if artifact.gguf_file is not None:  # its tokenizer is in the file of its weights
+    saved = SavedModel.from_artifact(artifacts, artifact)
+    if saved.weights == "gguf":  # its tokenizer may be in the file of its weights
         return check_out(plan)
 
-    write = _copy_small_files if artifact.kind == "model" else _write_merged_tokenizer
-    folder = build_once(
-        cache_root() / "models" / VERSION / f"{artifact.id}-{plan.digest[:12]}", partial(write, artifacts, artifact)
-    )
+    if saved.is_adapter:
+        write = partial(_write_merged_tokenizer, saved)
+    else:
+        write = partial(_copy_small_files, artifacts, artifact)
+    folder = build_once(cache_root() / "models" / VERSION / f"{artifact.id}-{plan.digest[:12]}", write)
     if not plan.chat:
         return folder
     return build_chat_folder(folder, plan.chat, digest=plan.digest).folder
@@ -73,10 +76,12 @@ def _copy_small_files(artifacts: Artifacts, artifact: Artifact, target: Path) ->
             raise ArtifactError(f"artifact `{artifact.ref}`", f"its file `{name}` is missing or corrupt in the store")
 
 
-def _write_merged_tokenizer(artifacts: Artifacts, artifact: Artifact, target: Path) -> None:
+def _write_merged_tokenizer(saved: SavedModel, target: Path) -> None:
     """Writes what `write_merged` puts beside the weights."""
-    base = find_merge_base(artifacts, artifact).folder
-    adapter = artifacts.checkout(artifact)
+    opened = open_saved_model(saved, for_merge=True)
+    base = opened.folder
+    adapter = opened.adapter
+    assert adapter is not None
     tokenizer = load_tokenizer(adapter if (adapter / "tokenizer_config.json").is_file() else base, chat=False)
     tokenizer.save_pretrained(target)
     for processor in (get_image_processor(tokenizer), ImageProcessor.find(base)):

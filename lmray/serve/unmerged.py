@@ -17,8 +17,8 @@ from lmray.artifacts.stages import STAGES
 from lmray.errors import ArtifactError
 from lmray.job.serve import SingleModelJob
 from lmray.logs import get_logger
-from lmray.models.chat import ChatSettings
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
+from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
 from lmray.serve.gpu_defaults import get_engine_name
 from lmray.serve.plan import ServePlan, UnmergedModel
@@ -29,8 +29,7 @@ logger = get_logger(__name__)
 
 def read_base_section(adapter: Artifact) -> dict[str, Any]:
     """The `model` section of a job that serves `adapter` unmerged."""
-    section = {name: adapter.base[name] for name in ("source", "revision", "rope_scaling") if adapter.base.get(name)}
-    return section | ChatSettings.from_record(adapter.base).to_record()
+    return SavedBase.from_artifact(adapter).to_model_section()
 
 
 def find_reason_to_merge(adapter: Artifact, job: SingleModelJob) -> str | None:

@@ -12,6 +12,7 @@ from lmray.adapters.lora import Lora
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
+from lmray.models.saved import SavedModel
 from lmray.storage.store import open_store
 
 FIELD = "adapter.init_from"
@@ -35,10 +36,12 @@ def check_initial_adapter(job: TrainJob, model_digest: str) -> None:
     """Raises ConfigError unless the job can go on from it, on the model with `model_digest`."""
     if (artifact := find_initial_adapter(job)) is None:
         return
-    if artifact.kind != "adapter" or artifact.base.get("digest") != model_digest or job.method.prunes:
+    artifacts = Artifacts(open_store(job.storage))
+    saved = SavedModel.from_artifact(artifacts, artifact)
+    if not saved.is_adapter or saved.base.digest != model_digest or job.method.prunes:
         found = f"`{artifact.ref}` is not an adapter for the model that this job trains"
         raise ConfigError(FIELD, found, hint=f"train on top of it instead: `model.source=artifact:{artifact.ref}`")
-    folder = Artifacts(open_store(job.storage)).checkout(artifact)
+    folder = artifacts.checkout(artifact)
     stored = json.loads((folder / "adapter_config.json").read_text(encoding="utf-8"))
     for name in SCALE_FIELDS:
         own = getattr(job.adapter, name)
