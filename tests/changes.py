@@ -33,6 +33,7 @@ RELATED = {
     ("lmray/pruning/",): ("distributed/test_prune.py", "distributed/test_atp.py"),
     ("lmray/data/",): ("contracts/test_templates.py", "numerics/test_packing.py"),
     ("lmray/serve/", "lmray/on_ray/serve", "lmray/engines/"): SERVING,
+    ("lmray/models/loading/", "lmray/models/exporting/"): ("contracts/test_saved.py",),
     ("lmray/engines/",): ("contracts/test_speculation.py", "unit/test_paced_vllm.py"),
     ("lmray/protocol/",): ("unit/serve/*", "e2e/test_client_libraries.py"),
     ("lmray/teams/", "lmray/api_jobs/"): ("e2e/test_fine_tuning_api.py",),
