@@ -9,7 +9,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.cli.output import AsJson, Yes, clean_stdout, confirm_removal, emit, format_table, format_yaml, print_stderr
+from lmray.cli.output import (
+    AsJson,
+    TrustRemoteCode,
+    Yes,
+    clean_stdout,
+    confirm_removal,
+    emit,
+    format_table,
+    format_yaml,
+    print_stderr,
+)
 from lmray.cli.owners import confirm_promotion
 from lmray.errors import ConfigError
 from lmray.units import human_bytes
@@ -242,6 +252,7 @@ def export(
     ] = False,
     store: StoreOption = None,
     as_json: AsJson = False,
+    trust_remote_code: TrustRemoteCode = False,
 ) -> None:
     """Export an artifact to a folder or to the Hugging Face Hub."""
     if (target is None) == (push is None):
@@ -249,6 +260,9 @@ def export(
         raise ConfigError("lmray artifacts export", problem, allowed="FOLDER, or --push hf:OWNER/NAME")
     if private and push is None:
         raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
+    if trust_remote_code and (quantize is not None or (format or "").startswith("gguf")):
+        problem = "a model that needs its own code can be neither quantized nor written as GGUF"
+        raise ConfigError("--trust-remote-code", problem, allowed="--format hf or peft, without --quantize")
     registry = _open_registry(store)
     version = registry.find(artifact)
     if quantize is not None or job is not None:
@@ -264,17 +278,42 @@ def export(
         gguf_type = str(quantize)
     if push is not None:
         url = _publish(
-            registry, version, push, format, private=private, dtype=dtype, gguf_type=gguf_type, compare=compare
+            registry,
+            version,
+            push,
+            format,
+            private=private,
+            dtype=dtype,
+            gguf_type=gguf_type,
+            compare=compare,
+            trust_remote_code=trust_remote_code,
         )
         emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
     assert target is not None
-    value = _write_folder(registry, version, target, format or "hf", dtype=dtype, gguf_type=gguf_type, compare=compare)
+    value = _write_folder(
+        registry,
+        version,
+        target,
+        format or "hf",
+        dtype=dtype,
+        gguf_type=gguf_type,
+        compare=compare,
+        trust_remote_code=trust_remote_code,
+    )
     emit(value, str(target), as_json=as_json)
 
 
 def _write_folder(
-    registry: Artifacts, version: Artifact, target: Path, format: str, *, dtype: str, gguf_type: str, compare: bool
+    registry: Artifacts,
+    version: Artifact,
+    target: Path,
+    format: str,
+    *,
+    dtype: str,
+    gguf_type: str,
+    compare: bool,
+    trust_remote_code: bool,
 ) -> dict[str, Any]:
     """Writes `version` to `target`, and returns what the command prints as JSON."""
     from lmray.audit.log import record
@@ -294,6 +333,7 @@ def _write_folder(
             gguf_type=gguf_type,
             compare=compare,
             sequences=sequences,
+            trust_remote_code=trust_remote_code,
             progress=progress,
         )
     record(registry.store, "artifact.export", version.ref, folder=str(target.absolute()), format=format)
@@ -314,6 +354,7 @@ def _publish(
     dtype: str,
     gguf_type: str,
     compare: bool,
+    trust_remote_code: bool,
 ) -> str:
     """Pushes `version` to the Hub, and returns its URL."""
     from lmray.audit.log import record
@@ -334,6 +375,7 @@ def _publish(
             gguf_type=gguf_type,
             compare=compare,
             sequences=sequences,
+            trust_remote_code=trust_remote_code,
             progress=progress,
         )
     record(registry.store, "artifact.export", version.ref, repository=repository, private=private)
