@@ -32,6 +32,7 @@ from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
 from lmray.removal.runs import check_export_archivable
 from lmray.runs.archive import archive_runs, is_run_conflict
+from lmray.serve.promotion_warnings import list_promotion_warnings
 from lmray.storage.store import open_store
 from lmray.units import human_seconds
 
@@ -139,7 +140,10 @@ def _promote(step: ReadyStep, config: Promotion) -> str:
                 hint = "rerun the command, which compares the versions that are there now"
                 raise ArtifactError(f"artifact `{version.name}`", found, hint=hint)
 
-    return artifacts.promote(version.ref, config.stage, check=check if config.stage == PRODUCTION_STAGE else None).ref
+    artifacts.promote(version.ref, config.stage, check=check if config.stage == PRODUCTION_STAGE else None)
+    for warning in list_promotion_warnings(artifacts, version, config.stage):
+        logger.warning("%s: %s", step.name, warning)
+    return version.ref
 
 
 def _pin_candidate(job: Job, version: str | None) -> Job:

@@ -31,7 +31,7 @@ def initialize_stages(job: ServeJob, actor: str | None = None) -> None:
         except OSError as error:
             hint = f"with write access to the store: lmray artifacts promote {newest} {ref.at}"
             raise ArtifactError(f"artifact `{ref}`", f"is empty, and cannot be set: {error}", hint=hint) from None
-        logger.info("%s: %s was empty, and is now %s", job.name, ref, newest)
+        logger.info("%s: %s was empty, and is now %s", job.name, ref, version.ref)
         if is_colleague(version.owner, actor):
             logger.warning("%s: the %s", job.name, describe_newest(version))
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.stages import STAGES
+from lmray.audit.owners import format_owner, is_colleague
 from lmray.config import Document
 from lmray.config.writer import Scaffold, fill_template
 from lmray.errors import ArtifactError, CapacityError
@@ -181,6 +182,8 @@ def _describe(group: Versions, entry: Mapping[str, Any]) -> list[str]:
     for ref, artifact in group.items():
         if artifact.kind == "adapter":
             lines.append(f"adapter    {ref}: {artifact.ref}")
+        if is_colleague(artifact.owner):
+            lines.append(f"owner      {artifact.ref} was made by {format_owner(artifact.owner)}")
         if DECISION_FILE in artifact.files:
             lines.append(f"decisions  {ref}: ask it at /v1/decisions, since its chat may be nonsense")
     if len(group) > 1:

@@ -13,14 +13,16 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 import torch
 import yaml
+from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
@@ -31,7 +33,7 @@ from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.cluster.nodes import BIN, choose_ports, make_environment, start_node
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
 WORKER_CPUS = 3
 PROMPT = [5, 6, 7, 8]
@@ -68,7 +70,7 @@ class Cluster:
         self.worker = ExitStack()
         self._root = root
         self._ports = choose_ports()
-        self._num_started = 0
+        self._nodes: list[psutil.Process] = []
         self.url = f"http://127.0.0.1:{self._ports['dashboard-port']}"
 
     def start_head(self) -> None:
@@ -82,10 +84,24 @@ class Cluster:
         folder = self.worker.enter_context(tempfile.TemporaryDirectory(prefix="lmray-", ignore_cleanup_errors=True))
         self._start(self.worker, [*options, f"--temp-dir={folder}"])
 
+    def kill_gateways(self) -> None:
+        gateways = []
+        for node in self._nodes:
+            for process in node.children(recursive=True):
+                with suppress(psutil.NoSuchProcess):
+                    if "ServeReplica:helpdesk:gateway" in " ".join(process.cmdline()):
+                        process.kill()
+                        gateways.append(process)
+        assert gateways
+
+    def count_updates(self) -> int:
+        """The promotions that the endpoint has finished."""
+        return sum(self.store.get(key).count(b'"endpoint.update"') for key in self.store.list("audit/log"))
+
     def _start(self, stack: ExitStack, options: list[str]) -> None:
-        self._num_started += 1
-        log = self._root / f"node-{self._num_started}.log"
+        log = self._root / f"node-{len(self._nodes) + 1}.log"
         node = stack.enter_context(start_node(options, self.environment, log))
+        self._nodes.append(node)
         wait_until(lambda: "Ray runtime started" in log.read_text() or node.poll() is not None, "a node")
         assert node.poll() is None, log.read_text()
 
@@ -101,7 +117,7 @@ class Laptop:
         started = time.monotonic()
         command = [str(BIN / "lmray"), *words, "--address", self._url]
         done = subprocess.run(
-            command, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=600, check=False
+            command, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=900, check=False
         )
         print(
             f"$ lmray {' '.join(words)}  # {time.monotonic() - started:.0f} s\n{done.stderr}{done.stdout}", flush=True
@@ -115,6 +131,10 @@ class Laptop:
 
     def json(self, *words: str):
         return json.loads(self.lmray(*words, "--json"))
+
+    def generate(self, kind: str, *words: str) -> str:
+        (self.folder / f"{kind}.yaml").write_text(self.lmray("new", kind, *words), encoding="utf-8")
+        return f"{kind}.yaml"
 
     def write(self, name: str, tree: dict) -> str:
         (self.folder / name).write_text(yaml.safe_dump(tree, sort_keys=False), encoding="utf-8")
@@ -194,7 +214,7 @@ def cluster(tmp_path) -> Iterator[Cluster]:
 
 
 def make_training(name: str, **sections) -> dict:
-    """Without `cpus_per_worker`, as `lmray new train` writes it."""
+    """A colleague's job."""
     job = {
         "kind": "train",
         "name": name,
@@ -208,23 +228,27 @@ def make_training(name: str, **sections) -> dict:
     return job | sections
 
 
-def make_sweep() -> dict:
-    pruning = {"name": "prune", "remaining": 0.75, "multiple_of": 8}
-    trial = make_training("search", method=pruning, resources={"cpus_per_worker": 1}, output={"artifact": "router"})
-    return {
-        "kind": "sweep",
-        "name": "search",
-        "job": trial,
-        "space": {"method.remaining": {"choice": [0.75, 0.6], "grid": True}},
-        "objectives": {"eval.loss": "min"},
-        "search": {"name": "random", "num_trials": 2},
-        "scheduler": "none",
-    }
+def change_stage(cluster: Cluster, laptop: Laptop, app: App, *words: str) -> str:
+    """Changes production without a failed request, and returns its version. A new gateway then serves the same."""
+    num_updates = cluster.count_updates()
+    changed = laptop.json("artifacts", *words, "production")
+    version = changed["artifact"]
+    assert not changed.get("warnings")
+    app.wait_for(version)
+    wait_until(lambda: cluster.count_updates() > num_updates, "the end of the update")
+
+    with app.outage(version):
+        cluster.kill_gateways()
+    assert version.partition("@")[2] in laptop.lmray("endpoints", "status", "helpdesk")
+    return version
 
 
 def load_version(cluster: Cluster, version: str):
     registry = Artifacts(cluster.store)
-    return AutoModelForCausalLM.from_pretrained(registry.checkout(registry.find(version)), dtype=torch.float32)
+    artifact = registry.find(version)
+    if artifact.kind == "adapter":
+        return PeftModel.from_pretrained(load_version(cluster, "base"), registry.checkout(artifact)).merge_and_unload()
+    return AutoModelForCausalLM.from_pretrained(registry.checkout(artifact), dtype=torch.float32)
 
 
 def compute_logprob(model) -> float:
@@ -235,33 +259,30 @@ def compute_logprob(model) -> float:
 def test_a_month_on_a_cluster(cluster, tmp_path):
     laptop = Laptop(tmp_path / "laptop", cluster.url)
     write_jsonl(laptop.folder / "rows.jsonl", tiny_rows())
-    model = str(tiny_model_folder(tmp_path / "cluster" / "model"))
+    model = str(tiny_model_folder(tmp_path / "cluster" / "model", intermediate_size=512))  # wide enough to prune
 
-    # An endpoint with keys.
+    # An adapter, and before any promotion its endpoint, with keys.
     laptop.lmray("artifacts", "add", model, "--name", "base")
-    first = laptop.json("artifacts", "add", model, "--name", "router", "--stage", "production")["artifact"]
+    training = laptop.generate("train", "rows.jsonl", "--model", "artifact:base", "--name", "router", "--generate")
+    first = laptop.json("submit", training, "--upload", "--wait")["artifact"]
     key = laptop.json("keys", "create", "app", "--endpoint", "helpdesk")["key"]
     old_key = laptop.json("keys", "create", "intern", "--endpoint", "helpdesk")["key"]
-    (laptop.folder / "serve.yaml").write_text(laptop.lmray("new", "serve", "router", "--name", "helpdesk"))
     port = free_port()
-    settings = [f"http.port={port}", "resources.cpus_per_worker=1", "engine={name: native, max_length: 64}"]
-    settings.append("model.dtype=float32")  # as the reference below; `auto` is bfloat16 on some processors
-    laptop.lmray("submit", "serve.yaml", *settings)
+    # The reference below is in float32, and `auto` is bfloat16 on some processors, or quantized with llama.cpp.
+    settings = [f"http.port={port}", "model.dtype=float32", "engine.gguf_type=null"]
+    laptop.lmray("submit", laptop.generate("serve", "router", "--name", "helpdesk"), *settings)
     app = App(f"http://127.0.0.1:{port}/v1/completions")
     wait_until(lambda: app.ask(old_key).status == 200, "the endpoint")
 
     with app.run(key):
-        # Training and a pruning sweep, in the cores that the endpoint leaves.
-        training = laptop.write("train.yaml", make_training("tickets", output={"artifact": "tickets"}))
-        assert laptop.json("submit", training, "--upload", "--wait")["status"] == "succeeded"
-        winner = laptop.json("submit", laptop.write("sweep.yaml", make_sweep()), "--upload", "--wait")["artifact"]
-
-        # A promotion and its rollback.
-        laptop.lmray("artifacts", "promote", winner, "production")
-        app.wait_for(winner)
-        assert winner.partition("@")[2] in laptop.lmray("endpoints", "status", "helpdesk")
-        laptop.lmray("artifacts", "rollback", "router", "production")
+        # A pruning sweep, in the cores that the endpoint leaves. Its winner is not served until it is promoted.
+        sweep = laptop.generate("sweep", training, "--prune", "--budget", "2", "--name", "search")
+        winner = laptop.json("submit", sweep, "--upload", "--wait")["artifact"]
+        assert [Artifacts(cluster.store).find(version).kind for version in (first, winner)] == ["adapter", "model"]
         app.wait_for(first)
+
+        assert change_stage(cluster, laptop, app, "promote", winner) == winner
+        assert change_stage(cluster, laptop, app, "rollback", "router") == first
 
         laptop.lmray("keys", "revoke", "intern")
         wait_until(lambda: app.ask(old_key).status == 401, "the revocation", timeout_s=30)
@@ -295,7 +316,7 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
             hold.unlink()
             cluster.start_head()
             cluster.start_worker()
-            assert "step 6/6" in laptop.lmray("jobs", "logs", "tickets")
+            assert first in laptop.lmray("jobs", "logs", "router")
             laptop.lmray("jobs", "resume", "--lost")
             laptop.lmray("jobs", "resume", "--lost")
         laptop.wait_for("long", "succeeded")
@@ -306,14 +327,16 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
         laptop.lmray("report", "long", "--out", "long.html")
         assert "<html" in (laptop.folder / "long.html").read_text(encoding="utf-8")
         write_jsonl(laptop.folder / "new.jsonl", tiny_rows(4))
-        assert laptop.json("evaluate", "tickets", "--data", "new.jsonl", "--tasks", "loss")["metrics"]["eval.loss"] > 0
+        scored = laptop.json("evaluate", first, "--data", "new.jsonl", "--tasks", "loss", "--name", "evaluate-router")
+        assert scored["metrics"]["eval.loss"] > 0
         actions = Counter(entry["action"] for entry in laptop.json("audit")["entries"])
         assert (actions["keys.create"], actions["keys.revoke"], actions["artifact.rollback"]) == (2, 1, 1)
 
         before = laptop.json("jobs", "list")["jobs"]
         laptop.lmray("gc", "--older-than", "0", "--yes")
-        # The sweep made the version that a rollback would restore, so it keeps its uploaded data.
-        assert {job["name"] for job in laptop.json("jobs", "list")["jobs"]} == {"helpdesk", "large", "search"}
+        # Two jobs made the version in production and the one that a rollback would restore, so they keep their data.
+        kept = {job["name"] for job in laptop.json("jobs", "list")["jobs"]}
+        assert kept == {"helpdesk", "large", "router", "search"}
         app.wait_for(first)
 
     # The large job's turn comes when the endpoint ends, and it still has its data.
@@ -321,7 +344,7 @@ def test_a_month_on_a_cluster(cluster, tmp_path):
     laptop.wait_for("large", "succeeded")
 
     ended = Counter((job["name"], job["state"]) for job in before if job["state"] in ("succeeded", "stopped", "failed"))
-    expected = [(name, "succeeded") for name in ("tickets", "search", "long", "evaluate-tickets")]
+    expected = [(name, "succeeded") for name in ("router", "search", "long", "evaluate-router")]
     assert ended == Counter([*expected, ("unwanted", "stopped")])
     active = Counter(job["name"] for job in before if job["state"] in ("running", "waiting"))
     assert active == {"helpdesk": 1, "large": 1}

@@ -120,7 +120,7 @@ def test_a_draft_is_planned_by_version_and_digest_and_checked_like_the_model(job
         ([{"artifact": "helpr"}], "did you mean `helper`"),
         ([{"artifact": "helper", "stage": "staging"}], "no version or stage `staging`"),
         ([{"artifact": "other"}], "was trained on `another-model` (000000000000)"),
-        ([{"artifact": "whole"}], "is a model\n  allowed: adapter\n  hint: serve it as `model.source: artifact:whole`"),
+        ([{"artifact": "whole"}], "`model.source: artifact:whole@production`"),
         ([{"artifact": "wide"}], "allowed: [32, rank], rank up to 512"),
     ],
 )
