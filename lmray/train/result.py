@@ -21,7 +21,9 @@ from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.evaluate.score_digests import hash_loss, hash_scores
 from lmray.job import TrainJob
+from lmray.methods.base import list_validation_metrics
 from lmray.metrics.events import EventLog
+from lmray.metrics.names import UNQUANTIZED_PREFIX
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.redaction import redact_urls
 from lmray.storage.files import MANIFEST, folder_digests, write_json
@@ -193,10 +195,8 @@ def _collect_model_metrics(
 
     if trainer.job.quantize:
         # The evaluations during training measured the unquantized model, which is not the result.
-        unquantized_loss = metrics.get("eval.loss")
-        metrics = {name: value for name, value in metrics.items() if not name.startswith("eval.")}
-        if unquantized_loss is not None:
-            metrics["train.unquantized_loss"] = unquantized_loss
+        for name in [name for name in metrics if name.startswith("eval.")]:
+            metrics[UNQUANTIZED_PREFIX + name.removeprefix("eval.")] = metrics.pop(name)
 
     for evaluation in evaluations.values():
         metrics.update(evaluation.metrics)
@@ -210,7 +210,8 @@ def _hash_scores(
     job = trainer.job
     prepared = trainer.prepared
     held_out = get_held_out(prepared)
-    of_tasks = [name for evaluation in evaluations.values() for name in evaluation.metrics]
+    own = set(list_validation_metrics(job.method)) - {"eval.loss"}  # a quantized model's evaluation has them too
+    of_tasks = [name for evaluation in evaluations.values() for name in evaluation.metrics if name not in own]
     opponent = (prepared.model.digest, None, 0)
     digests = hash_scores(of_tasks, job.evaluate, held_out, prepared.tokenizer, opponent=opponent, storage=job.storage)
 

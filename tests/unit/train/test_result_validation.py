@@ -39,14 +39,17 @@ def make_job(tiny_model, tmp_path):
 @pytest.mark.parametrize("name", ["dpo", "kto", "orpo", "simpo", "grpo", "raft", "distill"])
 def test_a_merge_in_a_later_attempt_repeats_the_metrics_of_training(make_job, name, tmp_path):
     job = make_job(name)
-    trained = run_here(job, tmp_path / "scratch").metrics
+    first = run_here(job, tmp_path / "scratch")
+    trained = first.metrics
     job = job.changed({"output.quantize": "merged"})
-    merged = run_here(job, tmp_path / "scratch").metrics
+    second = run_here(job, tmp_path / "scratch")
+    merged = second.metrics
 
     assert trained[list_validation_metrics(job.method)[0]] > 0
     for metric in list_validation_metrics(job.method):
         assert merged[metric] == pytest.approx(trained[metric], abs=1e-4), metric
         assert merged[metric.replace("eval.", "train.unquantized_")] == trained[metric]
+        assert second.details["origin"]["score_digests"][metric] == first.details["origin"]["score_digests"][metric]
     assert ("eval.loss" in merged) == (job.method.rollout_config is None)  # the prompts have no answers
     assert set(get_default_objectives(job)) <= set(merged)
 
