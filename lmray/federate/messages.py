@@ -9,6 +9,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from lmray.artifacts.evaluations import make_digest
+
 PLANNED_KEYS = frozenset(
     {"model.dtype", "model.quantization", "adapter.r", "adapter.rank_pattern", "adapter.target_modules"}
     | {"train.per_device_train_batch_size", "train.gradient_accumulation_steps", "train.gradient_checkpointing"}
@@ -76,3 +78,20 @@ class EvalRequest:
     """Whether this is the final evaluation, which runs all of the job's tasks, also on the base model."""
     weights: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     """Job overrides of the base model's dtype or quantization, by site."""
+
+
+class SiteMetrics(dict[str, float]):
+    """A site's held-out metrics, with the digest of each score. Another organization's site sends only the numbers:
+    a digest would confirm a guess of its rows."""
+
+    digests: Mapping[str, str] = {}
+
+
+def join_digests(by_site: Mapping[str, Mapping[str, float]], metric: str) -> str | None:
+    """The digest of the sites' mean of `metric`; None unless every site has given one."""
+    digests = []
+    for metrics in by_site.values():
+        if not isinstance(metrics, SiteMetrics) or metric not in metrics.digests:
+            return None
+        digests.append(metrics.digests[metric])
+    return digests[0] if len(digests) == 1 else make_digest(sorted(digests))

@@ -12,7 +12,7 @@ from lmray.config import dump_for_run_key
 from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.federate.jobs import get_storage
-from lmray.federate.messages import EvalRequest
+from lmray.federate.messages import EvalRequest, join_digests
 from lmray.federate.plan import SitePlan, get_plans
 from lmray.federate.record import ADAPTER_FOLDER, RoundRecord, get_round_folder, read_rounds
 from lmray.federate.report import write_report
@@ -65,19 +65,25 @@ def finalize_federation(
     if job.job.model.rope_scaling is not None:
         job.job.model.rope_scaling.save(adapter)
     metrics = _summarize_rounds(rounds)
+    accepted = next(record for record in rounds if record.number == best_round)
+    digests = {"eval.loss": accepted.loss_digest}
     if job.job.evaluate.tasks:
         request = make_eval_request(best_adapter, get_plans(rounds[-1].standing), is_last=True)
-        metrics |= _average_metrics([*sites.evaluate(request, ()).values()])
+        by_site = sites.evaluate(request, ())
+        averaged = _average_metrics([*by_site.values()])
+        metrics |= averaged
+        digests |= {name: join_digests(by_site, name) for name in averaged}
+    origin = {"score_digests": {name: digest for name, digest in digests.items() if digest is not None}}
     metrics["run.seconds"] = round(seconds, 3)
     run_key = sha256_json(dump_for_run_key(job))
-    lineage = {"kind": "adapter", "base": dict(setup.base), "parents": (), "run_key": run_key}
+    lineage = {"kind": "adapter", "base": dict(setup.base), "parents": (), "run_key": run_key, "origin": origin}
     details: dict[str, Any] = {"adapter": str(adapter), "round": best_round, "rounds": len(rounds), **lineage}
     artifact = None
     if job.job.output is not None and job.job.output.registry:
         artifacts = Artifacts(open_store(get_storage(job)))
         base = job.job.output.extend_base(setup.base)
         name = job.job.output.artifact
-        artifact = artifacts.register(name, adapter, base=base, kind="adapter", run_key=run_key, metrics=metrics).ref
+        artifact = artifacts.register(name, adapter, base=base, run_key=run_key, metrics=metrics, origin=origin).ref
     result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
     write_report(folder, job, rounds, result)
     write_json(folder / RESULT_FILE, result.to_json())

@@ -26,7 +26,7 @@ from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError
 from lmray.federate.aggregation import SiteUpload, factors_from_arrays, make_aggregation_mode
 from lmray.federate.jobs import JOB_FILE, check_federation, get_aggregator
-from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, SecureMean, TrainRequest, TrainResult
+from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, SecureMean, TrainRequest, TrainResult, join_digests
 from lmray.federate.outcome import RESULT_FILE, finalize_federation, make_eval_request
 from lmray.federate.plan import (
     RoundTiming,
@@ -178,7 +178,7 @@ class Coordinator:
         pool = ThreadPoolExecutor(len(self.job.sites) + 1, thread_name_prefix="lmray-site")
         try:
             if not self.last.losses:
-                self.last = replace(self.last, losses=self._evaluate(pool, None))
+                self.last = replace(self.last, losses=_select_losses(self._evaluate(pool, None)))
                 self.setup.log(f"before the first round: held-out loss {self.last.best_loss:.4f}")
             for number in range(self.last.number + 1, self.job.rounds + 1):
                 self._run_round(pool, number)
@@ -433,25 +433,29 @@ class Coordinator:
         for share in shares:
             merged = self.mode.aggregate(global_adapter, updates, fraction=share)
             self.mode.write(folder / ADAPTER_FOLDER, merged, self.setup.config)
-            losses = self._evaluate(pool, folder / ADAPTER_FOLDER)
+            evaluated = self._evaluate(pool, folder / ADAPTER_FOLDER)
+            losses = _select_losses(evaluated)
             common = losses.keys() & previous.losses.keys()
             loss, bound = (mean_loss(by_site, common or by_site) or 0.0 for by_site in (losses, previous.losses))
             if not common or protect.tolerance is None or loss <= bound + protect.tolerance:
                 write_atomic(folder / GLOBAL_ADAPTER_FILE, merged)
                 note = "" if share == 1.0 else f"applied {share:.0%} of the update: the full update was worse"
                 best_losses = {**previous.losses, **losses}
-                return RoundRecord(number, True, mean_loss(losses, losses), number, 0, best_losses, note)
+                accepted = RoundRecord(number, True, mean_loss(losses, losses), number, 0, best_losses, note)
+                if losses.keys() != best_losses.keys():  # a busy site's loss is still that of an earlier round
+                    return accepted
+                return replace(accepted, loss_digest=join_digests(evaluated, "eval.loss"))
             if loss <= bound * (1 + protect.max_loss_increase):
                 write_atomic(folder / GLOBAL_ADAPTER_FILE, merged)
                 return replace(rejected, loss=loss, ahead=number, words="slightly worse: the next round starts from it")
         return replace(rejected, loss=loss, ahead=0, words="the held-out loss is worse than before")
 
-    def _evaluate(self, pool: ThreadPoolExecutor, adapter: Path | None) -> dict[str, tuple[float, float]]:
-        """Held-out loss and number of examples by evaluating site, of `adapter` or else of the base model."""
+    def _evaluate(self, pool: ThreadPoolExecutor, adapter: Path | None) -> Mapping[str, Mapping[str, float]]:
+        """Held-out metrics by evaluating site, of `adapter` or else of the base model."""
         future = pool.submit(self.sites.evaluate, make_eval_request(adapter, self.plans), tuple(self.in_flight))
         while wait([future], timeout=POLL_S).not_done:
             pass
-        return {name: (metrics["eval.loss"], metrics["rows"]) for name, metrics in future.result().items()}
+        return future.result()
 
     def _log_round(self, record: RoundRecord) -> None:
         counted = sum(outcome.state == "counted" for outcome in record.sites.values())
@@ -523,3 +527,8 @@ def get_next_state(state: SiteState, number: int, reply: RequestAndReply | None,
         return SiteState(plan=state.plan)
     own = f"from-{request.since:04d}/left/{request.ends:08d}"
     return replace(state, since=request.since, step=request.ends, own=own, sent=number, changes=dict(request.changes))
+
+
+def _select_losses(by_site: Mapping[str, Mapping[str, float]]) -> dict[str, tuple[float, float]]:
+    """Each site's held-out loss and number of examples."""
+    return {name: (metrics["eval.loss"], metrics["rows"]) for name, metrics in by_site.items()}

@@ -74,6 +74,8 @@ class RoundRecord:
     standing: Mapping[str, SiteState] = field(default_factory=dict)
     weighting: Literal["rows", "samples"] = "samples"
     """What the sites are weighted by, in this and all later rounds. The default is for records of earlier releases."""
+    loss_digest: str | None = None
+    """Of an accepted round: the digest of `best_loss` as a score, if it is known."""
 
     @property
     def best_loss(self) -> float | None:

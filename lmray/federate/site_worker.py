@@ -17,7 +17,7 @@ from lmray.errors import RemoteError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.federate.aggregation import AggregationMode
 from lmray.federate.jobs import without_experts
-from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
+from lmray.federate.messages import EvalRequest, SiteMetrics, TrainRequest, TrainResult
 from lmray.job import EvaluateJob, Target, TrainJob
 from lmray.metrics.events import read_events
 from lmray.models.loading.load import load_tokenizer
@@ -129,7 +129,10 @@ class SiteWorker:
         free_memory()  # or the next round would hold two models
         base = result.details["targets"].get("base", {})
         metrics = {name.replace("eval.", "base.", 1): value for name, value in base.items()} | dict(result.metrics)
-        return {"rows": len(prepared.held_out.examples), **metrics}
+        reply = SiteMetrics({"rows": len(prepared.held_out.examples), **metrics})
+        digests = result.details["score_digests"][tuned.label]
+        reply.digests = digests | {name.replace("eval.", "base.", 1): digest for name, digest in digests.items()}
+        return reply
 
 
 def load_plain_tokenizer(job: TrainJob, model: ResolvedModel) -> Any:

@@ -10,10 +10,14 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from lmray.artifacts.artifact import Artifacts
 from lmray.federate import site_worker
 from lmray.federate.jobs import make_site_job
 from lmray.federate.record import read_rounds
 from lmray.models.tensors import load_tree
+from lmray.pipeline.rescoring import make_evaluation, read_scores, score_version
+from lmray.runner.in_process import run_in_process
+from lmray.storage.store import open_store
 from lmray.testing.jobs import curve, run_here
 
 
@@ -41,6 +45,17 @@ def test_loss_falls_over_rounds(make, run):
     print("\n".join(log))
     assert [one.counts for one in rounds] == [True] * 3 and len(requests) == 9
     assert rounds[-1].best_loss < rounds[0].best_loss
+
+
+@pytest.mark.slow
+def test_a_gate_can_measure_the_score_on_shared_rows_again(make, run, tiny_data):
+    changes = {"output": {"artifact": "shared"}, "data__eval": {"split": None, "sources": [{"source": str(tiny_data)}]}}
+    job = make(count=2, rounds=1, job=changes)
+    result, _ = run(job)
+    version = Artifacts(open_store(job.storage)).find(result.artifact)
+    again = score_version(make_evaluation(job, version.ref), version, run_in_process, role="production")
+    comparable = again.select_comparable(read_scores(job, result).digests)
+    assert comparable["eval.loss"] == pytest.approx(result.metrics["eval.loss"], rel=1e-5)
 
 
 def test_replanned_site_retains_optimizer_state(make, run):
