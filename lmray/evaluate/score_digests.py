@@ -15,6 +15,7 @@ from lmray.artifacts.evaluations import make_digest
 from lmray.config import dump_for_run_key
 from lmray.data.base import Example
 from lmray.data.caching.digests import hash_splits
+from lmray.data.images.files import drop_embedded
 from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.evaluate.evaluator import EvalData
 from lmray.evaluate.retention import tokenize_retention
@@ -96,5 +97,5 @@ def _hash_columns(examples: Iterable[Example]) -> str:
     """A task may read any column, for choices, a rubric or an environment."""
     digest = hashlib.sha256()
     for example in examples:
-        digest.update(json.dumps(dict(example.columns), default=repr).encode())
+        digest.update(json.dumps(drop_embedded(dict(example.columns)), default=repr).encode())
     return digest.hexdigest()

@@ -13,7 +13,7 @@ from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.spec import ModelSpec
 from lmray.storage.store import open_store
 
-BASE_SETTINGS = ("rope_scaling", *RECORDED_FIELDS)
+BASE_SETTINGS: tuple[str, ...] = ("rope_scaling", *RECORDED_FIELDS)
 """The fields of `model` that an adapter runs with as it was trained. A full model has them in its own files."""
 
 
@@ -63,7 +63,7 @@ def _have_same_base(one: Artifact, other: Artifact) -> bool:
 
 
 def _make_full_model_spec(spec: ModelSpec, version: Artifact, *, keeps_quantization: bool) -> ModelSpec:
-    changes: dict[str, object] = dict.fromkeys(("revision", *BASE_SETTINGS))
+    changes: dict[str, object] = {"revision": None, **dict.fromkeys(BASE_SETTINGS)}
     changes["source"] = ARTIFACT_PREFIX + version.ref
     if version.run_key:  # an embedder that was trained here has its prompts in its files
         changes["prompts"] = None
