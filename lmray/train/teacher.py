@@ -57,7 +57,8 @@ class Teacher:
         """Raises the errors of `load_model`."""
         config = prepared.config
         quantization = config.spec.quantization
-        opened = prepared.model.open(trust_remote_code=prepared.trust_remote_code)
+        trust_remote_code = prepared.trust_remote_code
+        opened = prepared.model.open(trust_remote_code=trust_remote_code)
         model = opened.load_language_model(dtype, device=device, quantization=quantization)
         settings = [prepared.digest, dtype, quantization, prepared.num_tokens, config.top_k, config.temperature]
         cache = TopKCache(data_cache_root() / "teachers" / VERSION / sha256_json([transformers.__version__, settings]))

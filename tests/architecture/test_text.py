@@ -64,8 +64,14 @@ def test_files_of_the_repository_are_small():
     assert [name_of(path) for path in files() if path.stat().st_size > 1_000_000] == []
 
 
-JOB_SAYS = ("trust_remote_code", "job.model.trust_remote_code")
-"""A model's own code is off unless a job asks for it: what is passed on is the job's word, never a literal."""
+JOB_SAYS = (
+    "trust_remote_code",
+    "job.model.trust_remote_code",
+    "args.trust_remote_code",
+    "saved.trust_remote_code",
+    "self.saved.trust_remote_code",
+)
+"""A model's own code is off unless a job or a flag asks for it: what is passed on is that word, never a literal."""
 
 
 def switches(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
