@@ -15,7 +15,7 @@ def test_export_waits_until_its_folder_is_no_staged_adapters_base(fake, make, tm
     def run(rate: float) -> str:
         steps = {
             "train": {"job": TRAIN | {"train": {"learning_rate": rate}}},
-            "ship": {"export": {"artifact": "${steps.train.artifact}", "format": "merged", "folder": str(folder)}},
+            "ship": {"export": {"artifact": "${steps.train.artifact}", "format": "hf", "folder": str(folder)}},
         }
         return fake(make(steps), call=lambda *arguments: write_json(folder / "config.json", rate)).status
 
