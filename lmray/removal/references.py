@@ -6,6 +6,7 @@ has no index of that, so their own records are read. What cannot be listed, read
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import os
 import re
@@ -20,7 +21,7 @@ from typing import Literal
 
 from lmray.artifacts import leases
 from lmray.artifacts.artifact import Artifact, decode_version, name_unquantized
-from lmray.artifacts.stages import StageLog
+from lmray.artifacts.stages import StageLog, list_earlier_versions
 from lmray.errors import ArtifactError
 from lmray.launcher import job_files, records
 from lmray.launcher.gc import list_needed
@@ -215,6 +216,7 @@ class References:
 
     def _read_open_jobs(self) -> Iterator[tuple[Reference, object]]:
         sources = {}
+        adapter_records = {}
         for job in list_needed(self.jobs):
             if job.name in self._ignored and job.kind != "serve":
                 continue
@@ -225,15 +227,47 @@ class References:
                 sources[f"{job_files.FOLDER}/{job.resumes}/{job_files.JOB_FILE}"] = reference
             if job.kind == "serve" and (job.state == "lost" or job.resumes):  # it starts with what it last served
                 sources[f"endpoints/{job.name}/last-served.json"] = reference
+                adapter_records[reference] = f"endpoints/{job.name}/last-served-adapters.json"
+                sources[adapter_records[reference]] = reference
 
-        for key, content in self._reader.read(sources).items():
+        documents = self._reader.read(sources)
+        for key, content in documents.items():
             if key.endswith(job_files.JOB_FILE):
-                yield sources[key], self._reader.parse(key, content)
+                reference = sources[key]
+                document = self._reader.parse(key, content)
+                yield reference, document
+                if reference in adapter_records and adapter_records[reference] not in documents:
+                    yield reference, list(self._list_fallback_adapters(document))
                 continue
             try:
                 yield sources[key], [model["version"] for model in json.loads(content)]
             except (KeyError, TypeError, ValueError):
                 raise self._reader.make_damage_error(key) from None
+
+    def _list_fallback_adapters(self, job: object) -> Iterator[str]:
+        """The versions that an endpoint of an earlier release, which recorded no adapters, may resume with. Its base
+        model is not known here, so they are the latest of each base that its stages have held."""
+        for field, text in _list_strings(job):
+            if field[-2:] != ("adapters", "artifact"):
+                continue
+            pattern, _, stage = text.partition("@")
+            for name in fnmatch.filter(self._newest, pattern):
+                latest = {}
+                for version in self._list_held_versions(name, stage):
+                    if version.kind == "adapter":
+                        latest.setdefault(json.dumps(version.base, sort_keys=True), version.ref)
+                yield from latest.values()
+
+    def _list_held_versions(self, name: str, stage: str) -> list[Artifact]:
+        """The current and earlier versions of a stage, latest first. Without a stage, all versions."""
+        if not stage:
+            return [version for version in reversed(self.versions.values()) if version.name == name]
+
+        stages = StageLog(self._store, name)
+        with explain_read_errors(self._store):
+            ids = [stages.current().get(stage, ""), *list_earlier_versions(stages.entries(), stage)]
+        refs = [f"{name}@{id[:12]}" for id in ids]
+        return [self.versions[ref] for ref in refs if ref in self.versions]
 
     def _read_team_work(self) -> Iterator[tuple[Reference, object]]:
         """A team's job or batch has no job record while it is held back or paused."""

@@ -93,6 +93,23 @@ def test_lost_endpoint_and_paused_team_job_keep_their_versions(registry):
         plan_removal(registry, ["parent"])
 
 
+@pytest.mark.parametrize("has_record", [True, False])
+def test_lost_endpoint_keeps_the_adapter_that_its_stage_has_left_behind(registry, has_record):
+    sources = ("tiny", "tiny", "other", "other")
+    versions = [register(registry, "faq", source, run_key=str(index)) for index, source in enumerate(sources)]
+    for version in versions:
+        registry.promote(version.ref, "production")
+    add_job(registry, "chat", {"adapters": [{"artifact": "f*", "stage": "production"}]}, kind="serve", state="lost")
+
+    free, kept = versions[:2]
+    if has_record:
+        free, kept = kept, free
+        write_json(registry.store.root / "endpoints/chat/last-served-adapters.json", [{"version": kept.ref}])
+    assert plan_removal(registry, [free.ref]).versions == (free,)
+    with pytest.raises(ArtifactError, match="lost job `chat`"):
+        plan_removal(registry, [kept.ref])
+
+
 def test_version_that_becomes_a_rollback_target_while_the_user_is_asked_stays(registry):
     first = register(registry, "faq")
     removal = plan_removal(registry, ["faq"])
