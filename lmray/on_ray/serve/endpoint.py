@@ -159,7 +159,9 @@ class Service:
             raise ConfigError("fine_tuning", "needs a Jobs API, which this Ray lacks", hint="restart the endpoint")
         self._phases.set_phase(PREPARING)
         initialize_stages(job, actor)
-        plans = prepare_on_cluster(job, previous=(running.job, running.plans), ended=self._should_stop)
+        plans = prepare_on_cluster(
+            job, previous=(running.job, self._rollout.list_kept_plans()), ended=self._should_stop
+        )
         log_engines(job, plans)
         check_evaluations(job, known=running.job.evaluations)
         new = EndpointState(job, plans, *size_replicas(job, _list_kept_cores(job, running)))

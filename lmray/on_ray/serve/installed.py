@@ -62,7 +62,7 @@ def survey_engines(
         engine = get_preferred_engine(one)
         if engine is None:
             continue
-        before = running_jobs.get(key)
+        before = running_jobs[key] if key in running_plans else None
         if _list_nodes(request):
             installed[key] = _ask_nodes(engine, request, ended)
         elif before is not None and before.resources == one.resources and get_preferred_engine(before) == engine:

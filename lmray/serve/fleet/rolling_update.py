@@ -133,6 +133,8 @@ class RollingUpdater:
         self._deployments = deployments
         self._failing: set[str | None] = set()
         """Groups whose last deployment failed."""
+        self._unstarted: set[str] = set()
+        """Models that `start` went on without."""
 
     def start(self, *, needs_all: bool = True) -> None:
         """Starts all groups at once, and blocks until they are ready. Raises RemoteError if they do not start. Without
@@ -152,6 +154,7 @@ class RollingUpdater:
                     if needs_all or num_failed == len(groups) or self.ended():
                         raise
                     logger.error("%s", error)
+                    self._unstarted.add(group.name)
             self._deployments.await_running(self.serving, None)
             self._deployments.save(self.serving)
 
@@ -204,6 +207,17 @@ class RollingUpdater:
             self._deployments.put(self.serving, group)
             self._deployments.save(self.serving)
             return True
+
+    def list_kept_plans(self) -> dict[str, ServePlan]:
+        """The plans that an update may reuse. A base model that did not start with the endpoint and is still down is
+        resolved again, since its files may have been mended."""
+        down = set[str]()
+        for group in self.serving.list_groups():
+            if group.name not in self._unstarted or self._deployments.count_replicas(group):
+                continue
+            if group.job.autoscaling.min_replicas or self._deployments.has_given_up(group):  # else it is scaled to zero
+                down.add(group.name)
+        return {key: plan for key, plan in self.serving.plans.items() if plan.model_name not in down}
 
     def is_running(self, name: str) -> bool:
         """Whether the last deployment of the model `name` started."""

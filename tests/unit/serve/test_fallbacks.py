@@ -19,7 +19,7 @@ from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
-from tests.unit.serve.deployments import FakeDeployments, merging_job, serving_of
+from tests.unit.serve.deployments import FakeDeployments, merging_job, serving_of, with_models
 
 pytestmark = pytest.mark.integration
 
@@ -156,3 +156,16 @@ def test_resume_needs_the_replicas_of_only_one_model(tmp_path):
     deployments.fails.add("tiny")
     with pytest.raises(RemoteError):
         rollout.start(needs_all=False)
+
+
+def test_update_resolves_a_model_again_only_while_it_has_not_started(tmp_path):
+    deployments = FakeDeployments()
+    job = with_models(merging_job(str(tmp_path)), good="a", bad="b")
+    rollout = RollingUpdater(deployments, serving_of(job), ended=lambda: False)
+    deployments.fails = {"b"}
+    rollout.start(needs_all=False)
+    deployments.num_replicas = {"a": 0, "b": 0}
+    assert list(rollout.list_kept_plans()) == ["good"]
+
+    deployments.num_replicas["b"] = 1
+    assert list(rollout.list_kept_plans()) == ["good", "bad"]
