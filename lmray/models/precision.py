@@ -120,8 +120,8 @@ def allow_mixed_norms(model: torch.nn.Module) -> None:
             module.forward = partial(_run_mixed_norm, module)
 
 
-def _run_mixed_norm(norm: torch.nn.LayerNorm, hidden: torch.Tensor) -> torch.Tensor:
+def _run_mixed_norm(norm: torch.nn.LayerNorm, input: torch.Tensor) -> torch.Tensor:
     dtype = torch.promote_types(norm.weight.dtype, norm.bias.dtype)
     weight = norm.weight.to(dtype)
     bias = norm.bias.to(dtype)
-    return torch.nn.functional.layer_norm(hidden, norm.normalized_shape, weight, bias, norm.eps)
+    return torch.nn.functional.layer_norm(input, norm.normalized_shape, weight, bias, norm.eps)

@@ -18,7 +18,7 @@ import lmray
 from lmray.components import TASKS
 from lmray.config import dump, read_document
 from lmray.job import TrainArgs
-from lmray.metrics.names import METRICS
+from lmray.metrics.names import METRICS, UNQUANTIZED_PREFIX
 from tests.architecture.source import ROOT, assert_none, docstrings, files, name_of, nodes_of, python_files, tree_of
 
 PREFIXES = sorted({name.partition(".")[0] for name in METRICS} | {"base"})
@@ -85,6 +85,7 @@ def test_every_name_reported_is_in_the_list():
     files = [path for path in python_files("lmray", "jobs") if path.parent.name != "convert"]  # it names job fields
     assert files
     allowed = job_keys() | {"run.remove"}  # an action in the audit log
+    allowed.add(UNQUANTIZED_PREFIX)  # a listed name follows it
     odd = (f"{name_of(path)}: {one}" for path in files for one in unknown_names(tree_of(path), allowed))
     assert_none(odd, "hint: add them to lmray/metrics/names.py with unit and help")
 

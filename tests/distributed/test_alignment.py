@@ -8,6 +8,7 @@ from lmray.errors import ConfigError
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
+from lmray.train.program import read_finished_result
 from tests.support.ranks import train_ranks
 
 OWN = {"rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_questions": 5, "num_generations": 4}
@@ -90,3 +91,27 @@ def test_shared_prefixes_and_cached_references_on_two_ranks(job, tmp_path, shard
     train_ranks(shared)
     for name in ("train.loss", "train.grad_norm", "eval.preference_loss"):
         assert curve(shared, name) == pytest.approx(curve(alone, name), abs=1e-5, rel=1e-5), name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("method", "sharding"), [("kto", "fsdp2"), ("grpo", "ddp")])
+def test_rank_0_validates_a_merged_result_alone(job, method, sharding):
+    shared = job("shared", method, 2, sharding=sharding, output={"artifact": "tuned", "quantize": "merged"})
+    train_ranks(shared)
+    metric = shared.method.objective().metric_for_best
+    assert read_finished_result(run_folder(shared)).metrics[metric] == pytest.approx(
+        curve(shared, metric)[-1], abs=1e-4
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sharding", ["ddp", {"name": "deepspeed", "stage": 2}], ids=["ddp", "deepspeed"])
+def test_rounds_of_equal_rewards_are_skipped_on_all_ranks(job, tmp_path, sharding):
+    settings = {"method__num_questions": 1, "method__num_generations": 2, "train__max_steps": 10}
+    settings["method__rewards"] = [{"name": "regex", "pattern": "[a-zA-Z]"}]
+    alone = job("alone", "raft", 1, **settings)
+    shared = job("shared", "raft", 2, sharding=sharding, **settings)
+    run_here(alone, tmp_path / "scratch")
+    train_ranks(shared)
+    assert any(curve(alone)) and not all(curve(alone))
+    assert curve(shared) == pytest.approx(curve(alone), abs=1e-3)
