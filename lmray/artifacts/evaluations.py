@@ -1,11 +1,15 @@
-"""Evaluation history of an artifact: one object per evaluation in `artifacts/NAME/evaluations/`."""
+"""Evaluation history of an artifact: one object per evaluation in `artifacts/NAME/evaluations/`.
+
+The digests of its scores are in `artifacts/NAME/score-digests/`, under the same file name. Endpoints and colleagues may
+run an earlier release, which takes a record with a new field for corrupt.
+"""
 
 from __future__ import annotations
 
 import json
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 
 from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.stages import encode_document
@@ -76,6 +80,8 @@ class Evaluations:
         name = evaluation.version.partition("@")[0]
         content = {**asdict(evaluation), "time": round(time.time(), 3)}
         key = f"artifacts/{name}/evaluations/{time.time_ns()}.json"
+        if digests := content.pop("digests"):  # first, so that no reader finds the record without them
+            self._store.put(_get_digests_key(key), encode_document(digests))
         self._store.put(key, encode_document(content))
 
     def history(self, name: str) -> list[Evaluation]:
@@ -89,7 +95,21 @@ class Evaluations:
 
     def _read(self, key: str) -> Evaluation:
         try:
-            return Evaluation(**json.loads(self._store.get(key) or b""))
+            evaluation = Evaluation(**json.loads(self._store.get(key) or b""))
         except (ValueError, TypeError):
             where = f"{self._store.location}/{key}"
             raise ArtifactError(where, "is not an evaluation record", hint="remove the file") from None
+        return replace(evaluation, digests=self._read_digests(_get_digests_key(key)))
+
+    def _read_digests(self, key: str) -> dict[str, str]:
+        content = self._store.get(key)
+        try:
+            return {} if content is None else dict(json.loads(content))
+        except (ValueError, TypeError):
+            where = f"{self._store.location}/{key}"
+            raise ArtifactError(where, "does not hold the digests of scores", hint="remove the file") from None
+
+
+def _get_digests_key(record_key: str) -> str:
+    artifact, _, file = record_key.rsplit("/", 2)
+    return f"{artifact}/score-digests/{file}"

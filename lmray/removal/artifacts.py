@@ -22,7 +22,7 @@ from lmray.storage.files import ABANDONED_AFTER_S
 from lmray.storage.store import Store
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_HISTORY_FILE = re.compile(r"stages\.json|(evaluations|log)/[^/]+\.json")
+_HISTORY_FILE = re.compile(r"stages\.json|(evaluations|score-digests|log)/[^/]+\.json")
 """What lmray keeps in an artifact's folder beside the versions."""
 
 
