@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -117,7 +117,7 @@ def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:
         return {"source": source}
 
     _, head = read_head(source, split="validation")
-    shared = _join_mappings(list(mappings.values()))
+    shared = _join_mappings(source, list(mappings.values()))
     if shared is None:
         options = [f"`--mapping {shlex.quote(json.dumps(dump(one), ensure_ascii=False))}`" for one in mappings.values()]
         found = f"{' and '.join(mappings)} were trained with different mappings, and all targets get the same rows"
@@ -138,10 +138,10 @@ def _find_mapping(source: str, target: str) -> Mapping | None:
     return None
 
 
-def _join_mappings(mappings: Sequence[Mapping]) -> Mapping | None:
+def _join_mappings(source: str, mappings: Sequence[Mapping]) -> Mapping | None:
     """The mapping that serves for all of `mappings`, if there is one. A decision model is asked its own question, so
     the rows only need to allow the labels of all."""
-    if all(dump(mapping) == dump(mappings[0]) for mapping in mappings):
+    if all(dump(mapping) == dump(mappings[0]) for mapping in mappings) or _read_alike(source, mappings):
         return mappings[0]
 
     decisions = [mapping for mapping in mappings if isinstance(mapping, Decision)]
@@ -150,6 +150,22 @@ def _join_mappings(mappings: Sequence[Mapping]) -> Mapping | None:
     widest = max(decisions, key=lambda one: len(one.choices))
     choices = {format_choice(choice): choice for one in (widest, *decisions) for choice in one.choices}
     return widest.model_copy(update={"choices": tuple(choices.values())})
+
+
+def _read_alike(source: str, mappings: Sequence[Mapping]) -> bool:
+    """Whether `mappings` make the same example of every row, as `alpaca` and its two columns by name may."""
+    if len({getattr(mapping, "image", None) for mapping in mappings}) > 1:
+        return False
+
+    opened, head = read_head(source, split="validation")
+    for row in chain(head, opened.rows):
+        try:
+            examples = [replace(mapping.to_example(row), columns={}) for mapping in mappings]
+        except DataError:
+            return False
+        if any(example != examples[0] for example in examples):
+            return False
+    return True
 
 
 def _can_read(mapping: Mapping, row: DataRow) -> bool:
@@ -225,11 +241,10 @@ def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[
     adapters = {target: model for target, model in saved.items() if model.is_adapter}
     if saved and not adapters and not with_base:
         return {"source": min(_target_fields(target, model)["model"] for target, model in saved.items())}
-    for adapter in adapters.values():
-        if adapter.base.source is None:
-            raise ArtifactError(str(adapter), "does not name its base model", hint="add `--model MODEL`")
 
     bases = {target: model.base for target, model in (adapters or saved).items() if model.base.source}
+    if adapters and not bases:
+        raise ArtifactError(str(adapters[min(adapters)]), "does not name its base model", hint="add `--model MODEL`")
     if not bases:
         raise ConfigError("--model", "none given, and no target names one", hint="add `--model MODEL`")
     if not adapters:  # beside a model and one that was made from it, `base` is where both began
@@ -237,24 +252,32 @@ def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[
         bases = roots or bases
 
     # An artifact knows more about its base than a folder does.
-    chosen = next((target for target, base in bases.items() if base.digest), min(bases))
-    for other, base in bases.items():
-        if not _is_same_base(bases[chosen], base):
-            found = f"{chosen} and {other} have different base models, or other prompts for theirs"
-            hint = "evaluate them separately" if adapters else "add `--model MODEL`, or leave out `base`"
-            raise ConfigError("TARGET", found, hint=hint)
+    names = sorted(bases, key=lambda target: (not bases[target].digest, target))
+    is_one_source = len({base.source for base in bases.values()}) == 1
+    digests = {} if is_one_source else {target: _find_digest(target, bases[target]) for target in names}
+    chosen = next(filter(digests.get, names), names[0])
+
+    # Chat settings are not compared here: the job checks them for each target.
+    for other in names:
+        if bases[other].prompts != bases[chosen].prompts:  # they would apply to all embedders
+            found = f"{chosen} and {other} were trained with different prompts"
+            raise ConfigError("TARGET", found, hint="add `--model MODEL`, or leave out `base`")
+        if digests.get(other) in (None, digests.get(chosen)):
+            continue
+        found = f"{chosen} and {other} have different base models"
+        if adapters:
+            raise ConfigError("TARGET", found, hint="evaluate them separately")
+        logger.warning(f"{found}; `base` is that of {chosen}, unless `--model MODEL` names another")
     return bases[chosen].to_model_section()
 
 
-def _is_same_base(one: SavedBase, other: SavedBase) -> bool:
-    """Chat settings are not compared here: the job checks them for each target."""
-    if one.prompts != other.prompts:  # they would apply to all embedders
-        return False
-    return one.source == other.source or _find_digest(one) == _find_digest(other)
-
-
-def _find_digest(base: SavedBase) -> str:
-    return base.digest or find_model(str(base.source), base.revision, weights=False).digest
+def _find_digest(target: str, base: SavedBase) -> str | None:
+    """None, with a warning, if an adapter's folder names a path on the machine that trained it."""
+    source = str(base.source)
+    if base.digest is None and source.startswith(("/", ".", "~")) and not Path(source).expanduser().exists():
+        logger.warning(f"{target}: its base model {source} is not here, so it gets that of the other targets")
+        return None
+    return base.digest or find_model(source, base.revision, weights=False).digest
 
 
 def _parse_mapping(text: str) -> Any:

@@ -191,7 +191,7 @@ def test_the_order_of_targets_chooses_no_mapping(adapter, tmp_path):
     register("ruled", name="columns", prompt="text", completion="label", system="rules")
     with pytest.raises(ConfigError, match="different mappings") as caught:
         build(command("ruled", "plain", data=[str(file)]))
-    _, pasted = shlex.split(caught.value.hint.split("`")[-2])
+    _, pasted = shlex.split(str(caught.value.hint).split("`")[-2])
     assert build(command("ruled", "plain", data=[str(file)], mapping=pasted)).data.train[0].mapping.system == "rules"
 
 
@@ -200,5 +200,31 @@ def test_the_order_of_targets_chooses_no_base_model(adapter, tiny_model):
         Artifacts(open_store()).register(name, tiny_model, base={"source": name, "digest": name}, kind="model")
     assert build(command("one", str(adapter))).model.source == str(tiny_model)
     assert build(command("one", "two")).model == build(command("two", "one")).model
+    assert build(command("base", "one", "two")).model == build(command("base", "two", "one")).model
+
+    for name in ("three", "four"):
+        Artifacts(open_store()).register(name, adapter, base={"source": name, "digest": name})
     with pytest.raises(ConfigError, match="different base models"):
-        build(command("base", "one", "two"))
+        build(command("three", "four"))
+
+
+@pytest.mark.parametrize("named", [None, "/another/machine/model"])
+def test_a_folder_without_its_base_model_gets_that_of_the_other_target(adapter, tiny_model, tmp_path, named):
+    copied = tiny_adapter_folder(tiny_model, tmp_path / "copied", seed=2)
+    config = copied / "adapter_config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"base_model_name_or_path": named}))
+    assert build(command(str(adapter), str(copied))).model.source == str(tiny_model)
+
+
+def test_mappings_that_read_every_row_alike_are_not_refused(adapter, tmp_path):
+    columns = {"name": "columns", "prompt": "instruction", "completion": "output"}
+    for name, mapping in {"one": {"name": "alpaca"}, "two": columns}.items():
+        Artifacts(open_store()).register(name, adapter, base={"source": "m"}, origin={"mappings": [mapping]})
+
+    file = tmp_path / "test.csv"
+    file.write_text("instruction,input,output\n" + "where is it,,here\n" * 300)
+    assert build(command("one", "two", data=[str(file)])).data == build(command("two", "one", data=[str(file)])).data
+
+    file.write_text(file.read_text() + "where is it,the key,here\n")
+    with pytest.raises(ConfigError, match="different mappings"):
+        build(command("one", "two", data=[str(file)]))
