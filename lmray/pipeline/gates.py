@@ -18,10 +18,11 @@ from lmray.job import EvaluateJob, Job, PipelineJob
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of
 from lmray.pipeline.record import GateResult
-from lmray.pipeline.rescoring import can_score_again, make_evaluation, score_version
+from lmray.pipeline.rescoring import can_score_again, make_evaluation, quantize_as_trained, score_version
 from lmray.programs import JobRunner
 from lmray.redaction import redact_urls
 from lmray.storage.store import open_store
+from lmray.train.method_scores import read_registered_scores
 
 PRODUCTION_STAGE = "production"
 BASE_MODEL = "the base model"
@@ -63,11 +64,22 @@ def evaluate_gates(
         return tuple(_check_gate(gate, metrics, None) for gate in parsed)
 
     candidate = Scores(metrics, digests or {})
-    comparison = _Comparison(candidate, _find_stored(job, production, candidate.digests))
     measurable = {name for name in wanted if can_score_again(job, name)}
+    stored = _find_stored(job, production, candidate.digests)
+    if version and any(map(is_score, wanted - measurable - stored.keys())):
+        # Either version may be of an earlier release, whose run tells what its scores were measured on.
+        store = open_store(job.storage)
+        registered = read_registered_scores(store, Artifacts(store).find(version))
+        same = {
+            name: one for name, one in registered.digests.items() if registered.metrics.get(name) == metrics.get(name)
+        }
+        candidate = Scores(metrics, {**same, **candidate.digests})
+        stored |= read_registered_scores(store, production).select_comparable(candidate.digests)
+
+    comparison = _Comparison(candidate, stored)
     if run is not None and (version or isinstance(job, EvaluateJob)) and measurable - comparison.production.keys():
         try:
-            comparison = _score_again(make_evaluation(job, version), production, comparison, measurable, run)
+            comparison = _score_again(job, version, production, comparison, measurable, run)
         except LmrayError as error:
             hint = "once that is mended, rerun the command; or remove the gate for one run"
             comparison = replace(
@@ -91,15 +103,18 @@ def evaluate_gates(
 
 
 def _score_again(
-    evaluation: EvaluateJob, production: Artifact, stored: _Comparison, wanted: set[str], run: JobRunner
+    job: Job, registered: str | None, production: Artifact, stored: _Comparison, wanted: set[str], run: JobRunner
 ) -> _Comparison:
-    """`stored`, completed by the scores `wanted` of `production`, on the rows of `evaluation`."""
+    """`stored`, completed by the scores `wanted` of `production`, on the rows of the step's `job`. `registered` is the
+    version that the job made."""
+    evaluation = make_evaluation(job, registered)
+    of_production = evaluation if isinstance(job, EvaluateJob) else quantize_as_trained(evaluation, production)
     candidate = stored.candidate
-    found = {**stored.production, **_find_evaluated(evaluation, production, candidate.digests, only=wanted)}
+    found = {**stored.production, **_find_evaluated(of_production, production, candidate.digests, only=wanted)}
     if wanted <= found.keys():
         return _Comparison(candidate, found)
 
-    scores = score_version(evaluation, production, run, role="production")
+    scores = score_version(of_production, production, run, role="production")
     missing = wanted - found.keys()
     differing = missing - scores.select_comparable(candidate.digests).keys()
     ref = get_artifact_ref(evaluation.targets[-1])
@@ -210,7 +225,7 @@ def check_gates(job: PipelineJob, tree: Mapping[str, Any], names: Sequence[str])
             production = find_production_version(job.storage, artifact)
             if production is None:
                 continue
-            registered = Scores.from_version(production)
+            registered = read_registered_scores(open_store(job.storage), production)
             if gate.production not in registered.select_comparable(registered.digests):
                 lack = NO_SCORE if gate.production in production.metrics else "has no such metric"
                 problem = f"`{gate.text}`: {production.ref} in production {lack}"

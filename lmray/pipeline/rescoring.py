@@ -75,6 +75,16 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
     )
 
 
+def quantize_as_trained(evaluation: EvaluateJob, version: Artifact) -> EvaluateJob:
+    """`evaluation`, with the quantization that the adapter `version` was trained for. That of a QLoRA candidate would
+    make another adapter look worse than it is. Earlier releases recorded neither digests nor the quantization."""
+    is_recorded = "score_digests" in version.origin and "train.steps" in version.metrics  # a federation omits it
+    if version.kind != "adapter" or not is_recorded:
+        return evaluation
+    model = evaluation.model.model_copy(update={"quantization": version.origin.get("quantization")})
+    return evaluation.model_copy(update={"model": model})
+
+
 def _get_training(job: Job) -> TrainJob:
     training = job.job if isinstance(job, SweepJob | FederateJob) else job
     assert isinstance(training, TrainJob)

@@ -10,10 +10,9 @@ from statistics import median_high
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
-from lmray.artifacts.evaluations import is_score, make_digest
+from lmray.artifacts.evaluations import is_score
 from lmray.config import dump
 from lmray.context import Result, RunContext
-from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.errors import ArtifactError
 from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json
@@ -34,6 +33,7 @@ from lmray.train.final_evaluation import (
     quantize_final_model,
 )
 from lmray.train.initial_adapter import find_initial_adapter
+from lmray.train.method_scores import hash_method_score
 from lmray.train.model import TrainedModel
 from lmray.train.planning.preflight import compute_cost
 from lmray.train.record import RESULT, RESULT_DIGESTS
@@ -217,20 +217,10 @@ def _hash_scores(
 
     validation = hash_validation(prepared).tokens if prepared.eval_sequences else None
     for name in [name for name in metrics if is_score(name) and name not in digests]:
-        as_validated = "eval." + name.partition(".")[2].removeprefix("unquantized_")
-        formula = job.method.get_metric_settings(as_validated)
-        if name == "train.loss":
-            tokens = [
-                hash_tokenizer(prepared.tokenizer),
-                job.data.max_length,
-                job.data.over_long,
-                job.data.mask_history,
-            ]
-            digests[name] = make_digest([trainer.plan.data["digest"], tokens, dump(job.method)])
-        elif as_validated == "eval.loss" and not formula:
-            digests[name] = hash_loss(held_out)
-        else:  # a method's own metric may be relative to the base model, as DPO's rewards are
-            digests[name] = make_digest([validation, formula, prepared.model.digest, job.evaluate.max_examples])
+        digest = hash_method_score(
+            job, name, model=prepared.model.digest, data=trainer.plan.data["digest"], validation=validation
+        )
+        digests[name] = digest or hash_loss(held_out)
     return digests
 
 

@@ -5,13 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from lmray.artifacts.artifact import Artifacts
 from lmray.context import LocalContext
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.runner.in_process import run_in_process
-from lmray.storage.store import run_folder
+from lmray.storage.store import open_store, run_folder
 from lmray.train.record import read_record
 from lmray.train.reporting.compare import RunComparison
-from tests.unit.pipeline.conftest import PROMOTE
+from tests.unit.pipeline.conftest import PROMOTE, TRAIN
 
 
 @pytest.mark.slow
@@ -55,3 +56,23 @@ def test_production_of_another_kind_is_scored_on_the_new_rows(tiny_model, tmp_pa
 
     records = [read_record(Path(step["run"])) for step in (bad, good, same_rows)]
     assert not RunComparison(records[:2]).best("eval.loss") and RunComparison(records[1:]).best("eval.loss")
+
+
+@pytest.mark.parametrize(("trained", "candidate"), [(None, "nf4"), ("nf4", None)])
+def test_production_keeps_its_own_quantization(fake, make, tmp_path, trained, candidate):
+    fake(make({"train": {"job": TRAIN}}, name="earlier"))
+    artifacts = Artifacts(open_store(str(tmp_path / "store")))
+    facts = {"metrics": {"train.steps": 1}, "origin": {"score_digests": {}, "quantization": trained}}
+    version = artifacts.register("colours", tmp_path / "adapter", base={"source": "x"}, run_key="first", **facts)
+    artifacts.promote(version.ref, "production")
+    used = {}
+    run = fake.run
+
+    def record(job):
+        used[job.name.rpartition(".")[2]] = job.model.quantization
+        return run(job)
+
+    fake.run = record
+    job = TRAIN | {"model": {"source": "smollm2-135m", "quantization": candidate}}
+    fake(make({"train": {"job": job, "gate": ["eval.loss <= production.eval.loss"]}}))
+    assert used == {"train": candidate, "production": trained, "candidate": candidate}
