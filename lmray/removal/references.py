@@ -21,7 +21,7 @@ from typing import Literal
 
 from lmray.artifacts import leases
 from lmray.artifacts.artifact import Artifact, decode_version, name_unquantized
-from lmray.artifacts.stages import StageLog, list_earlier_versions
+from lmray.artifacts.stages import STAGES, StageLog, list_earlier_versions
 from lmray.errors import ArtifactError
 from lmray.launcher import job_files, records
 from lmray.launcher.gc import list_needed
@@ -236,6 +236,7 @@ class References:
                 reference = sources[key]
                 document = self._reader.parse(key, content)
                 yield reference, document
+                yield reference, list(self._list_first_versions(document))
                 if reference in adapter_records and adapter_records[reference] not in documents:
                     yield reference, list(self._list_fallback_adapters(document))
                 continue
@@ -243,6 +244,15 @@ class References:
                 yield sources[key], [model["version"] for model in json.loads(content)]
             except (KeyError, TypeError, ValueError):
                 raise self._reader.make_damage_error(key) from None
+
+    def _list_first_versions(self, job: object) -> Iterator[str]:
+        """The newest versions that an endpoint with `initialize_stages` has yet to promote."""
+        if not isinstance(job, dict) or not job.get("initialize_stages"):
+            return
+        for field, text in _list_strings(job):
+            name, _, stage = _parse_artifact_name(field, text).partition("@")
+            if name in self._newest and stage in STAGES and not self._list_held_versions(name, stage):
+                yield self._newest[name].ref
 
     def _list_fallback_adapters(self, job: object) -> Iterator[str]:
         """The versions that an endpoint of an earlier release, which recorded no adapters, may resume with. Its base

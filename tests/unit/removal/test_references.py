@@ -69,6 +69,8 @@ def test_job_keeps_the_version_that_it_reads_until_it_ends(registry):
         {"space": {"adapter.init_from": {"choice": ["faq"]}}},
         {"targets": [{"adapter": "faq"}]},
         {"adapters": [{"artifact": "faq", "stage": version.id[:8]}]},
+        {"model": {"source": "artifact:faq@production"}, "initialize_stages": True},
+        {"models": [{"adapters": [{"artifact": "faq", "stage": "production"}]}], "initialize_stages": True},
     ]
     for job in jobs:
         add_job(registry, "next", job, state="lost")
