@@ -25,7 +25,7 @@ from lmray.storage.store import open_store
 
 MAX_PREDECESSORS = 10
 """Earlier versions of a stage that are tried; each may need a download or a merge."""
-_MATCHES_NOTHING = ServedAdapter(artifact="@*")
+MATCHES_NOTHING = ServedAdapter(artifact="@*")
 """With a pattern, the engine is sized for adapters that are promoted later, as it is for a stage."""
 Pinned = Mapping[str, str | None] | None
 """The `source` and `revision` to take in place of the job's."""
@@ -141,7 +141,7 @@ class FallbackPlanner:
             elif adapter.artifact in versions:
                 adapters.append(adapter.model_copy(update={"stage": versions[adapter.artifact]}))
         if any(not adapter.merged and adapter not in adapters for adapter in self._named):
-            adapters.append(_MATCHES_NOTHING)
+            adapters.append(MATCHES_NOTHING)
         plan = self._prepare(job.model_copy(update={"adapters": tuple(adapters)}), pinned)
 
         # The plan names the job's stages again, which the endpoint goes on to follow.

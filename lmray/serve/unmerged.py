@@ -20,6 +20,7 @@ from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
 from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
+from lmray.serve.fallbacks import MATCHES_NOTHING
 from lmray.serve.gpu_defaults import get_engine_name
 from lmray.serve.plan import ServePlan, UnmergedModel
 from lmray.storage.store import open_store
@@ -60,9 +61,11 @@ def plan_unmerged(
     if artifact.kind == "adapter":
         settings = job.model.model_dump(exclude_defaults=True, exclude={"source"})
         base = ModelSpec.model_validate(read_base_section(artifact) | settings)
-        if registry.stages(artifact.name).get(stage) != artifact.id:  # as when an endpoint resumes its last version
-            own = own.model_copy(update={"stage": ArtifactRef.parse(artifact.ref).at})
-        on_base = job.model_copy(update={"model": base, "adapters": (own, *others)})
+        adapters = (own, *others)
+        if stage and registry.stages(artifact.name).get(stage) != artifact.id:  # a resume takes the last served version
+            pinned = own.model_copy(update={"stage": ArtifactRef.parse(artifact.ref).at})
+            adapters = (pinned, *others, MATCHES_NOTHING)
+        on_base = job.model_copy(update={"model": base, "adapters": adapters})
         if (reason := find_reason_to_merge(artifact, on_base)) is None:
             # The base model's usual name may be that of another entry of `models`, or of the artifact itself.
             is_name_taken = name or base.source.removeprefix(ARTIFACT_PREFIX).partition("@")[0] == artifact.name

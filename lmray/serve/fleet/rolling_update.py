@@ -323,7 +323,7 @@ class RollingUpdater:
 def _has_same_replicas(new: ServePlan, old: ServePlan) -> bool:
     """Whether at most the version of an adapter differs, which replicas and gateways follow by themselves."""
     if new.unmerged is None:
-        return new is old
+        return new == old
     return replace(new, adapters=old.adapters, unmerged=old.unmerged) == old
 
 

@@ -19,6 +19,7 @@ from lmray.scheduling.queue import Cluster, NodeSpec, count_cores
 from lmray.serve.access import check_access
 from lmray.serve.engine_choice import Availability
 from lmray.serve.fleet.rolling_update import EndpointState
+from lmray.serve.fleet.stages import record_last_served
 from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.serve.summary import describe_model
@@ -91,6 +92,25 @@ def test_engine_is_chosen_where_the_job_runs(
     assert list(plans[""].adapters) == ["faq"]
     assert plans[""].supports_images == (engine != "llama_cpp")
     assert reason in "".join(describe_model(job, plans[""])[1])
+
+
+def test_vllms_rank_grows_with_a_promotion_and_does_not_shrink_at_a_resume(tiny_model, tmp_path, install):
+    install("vllm")
+    registry = Artifacts(open_store())
+    register(tiny_model, tmp_path)
+    registry.promote("faq", "production")
+    job = generate(GPUS)
+    plans = prepare_models(job, is_running=True, nodes=GPUS)
+    record_last_served(EndpointState(job, plans, {"": 1}))
+    register(tiny_model, tmp_path / "second", rank=65)
+    second = registry.promote("faq", "production")
+
+    resumed = prepare_models(job, is_running=True, is_resumed=True, nodes=GPUS)
+    assert resumed[""].adapters == plans[""].adapters and list_engines(job, resumed) == list_engines(job, plans)
+
+    promoted = plan_promotion(job, resumed, resumed[""].model_name, f"artifact:{second.ref}")
+    [engine] = list_engines(job, promoted)
+    assert (engine.name, engine.max_lora_rank, promoted[""].adapters) == ("vllm", 128, {"faq": second.id})
 
 
 def test_plan_names_the_adapter_that_vllm_cannot_run(tiny_model, tmp_path, install):
