@@ -201,7 +201,7 @@ def _record_gates(step: ReadyStep, checked: StepRecord) -> None:
     """Records the verdicts in the audit log, under the version that the step made or evaluated."""
     last = step.config.targets[-1] if isinstance(step.config, EvaluateJob) else None
     evaluated = last and (last.adapter or (last.model or "").removeprefix("artifact:"))
-    target = checked.gives.get("artifact") or evaluated or step.pipeline.name
+    target = checked.gives.get("artifact") or checked.version or evaluated or step.pipeline.name
     action = "gate.fail" if checked.failed_gate else "gate.pass"
     verdicts = [one.describe() for one in checked.verdicts]
     store = open_store(step.pipeline.storage)

@@ -5,8 +5,11 @@ So it serves no later version until that is promoted, and the first rollback ret
 
 from __future__ import annotations
 
-from lmray.artifacts.artifact import ArtifactRef, Artifacts, describe_newest
+from functools import partial
+
+from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
 from lmray.artifacts.stages import STAGES
+from lmray.audit.log import AuditLog
 from lmray.audit.owners import is_colleague
 from lmray.errors import ArtifactError
 from lmray.job.serve import ServeJob, SingleModelJob
@@ -17,9 +20,30 @@ from lmray.storage.store import open_store
 logger = get_logger(__name__)
 
 
+class _StageUsedError(Exception):
+    """Somebody else has made the first promotion meanwhile."""
+
+
 def is_unused_stage(registry: Artifacts, ref: ArtifactRef) -> bool:
     """Whether `ref` names a stage that has never held a version. One that was withdrawn is meant to be empty."""
     return ref.at in STAGES and all(change["stage"] != ref.at for change in registry.stage_history(ref.name))
+
+
+def describe_failed_gate(registry: Artifacts, version: Artifact) -> str | None:
+    """Says which gate has refused `version`, and has not passed it since; None if there is none. Only the audit log
+    keeps a verdict after its pipeline has run again or was removed."""
+    passed = set[str]()
+    for entry in AuditLog(registry.store).read(newest_first=True):
+        if entry.target != version.ref:
+            continue
+        if entry.action == "artifact.register":
+            break
+        gate = f"the gate of step `{entry.details.get('step')}` in pipeline `{entry.details.get('pipeline')}`"
+        if entry.action == "gate.pass":
+            passed.add(gate)
+        elif entry.action == "gate.fail" and gate not in passed:
+            return f"{version.ref} did not pass {gate}"
+    return None
 
 
 def initialize_stages(job: ServeJob, actor: str | None = None) -> None:
@@ -27,13 +51,20 @@ def initialize_stages(job: ServeJob, actor: str | None = None) -> None:
     for ref, newest in _find_first_versions(job).items():
         registry = Artifacts(open_store(job.storage), actor=actor, audit_details={"endpoint": job.name})
         try:
-            version = registry.promote(newest, str(ref.at))
+            version = registry.promote(newest, str(ref.at), check=partial(_check_unused, registry, ref))
+        except _StageUsedError:
+            continue
         except OSError as error:
             hint = f"with write access to the store: lmray artifacts promote {newest} {ref.at}"
             raise ArtifactError(f"artifact `{ref}`", f"is empty, and cannot be set: {error}", hint=hint) from None
         logger.info("%s: %s was empty, and is now %s", job.name, ref, version.ref)
         if is_colleague(version.owner, actor):
             logger.warning("%s: the %s", job.name, describe_newest(version))
+
+
+def _check_unused(registry: Artifacts, ref: ArtifactRef) -> None:
+    if not is_unused_stage(registry, ref):
+        raise _StageUsedError
 
 
 def assume_first_versions(job: SingleModelJob) -> SingleModelJob:
@@ -52,7 +83,7 @@ def assume_first_versions(job: SingleModelJob) -> SingleModelJob:
 
 
 def _find_first_versions(job: ServeJob) -> dict[ArtifactRef, ArtifactRef]:
-    """Each unused `NAME@STAGE` of `job` -> the newest `NAME@VERSION`."""
+    """Each unused `NAME@STAGE` of `job` -> the newest `NAME@VERSION`. Raises ArtifactError if a gate refused it."""
     if not job.initialize_stages:
         return {}
 
@@ -63,4 +94,9 @@ def _find_first_versions(job: ServeJob) -> dict[ArtifactRef, ArtifactRef]:
         refs += [ArtifactRef(adapter.artifact, adapter.stage) for adapter in one.adapters if not adapter.is_pattern]
 
     registry = Artifacts(open_store(job.storage))
-    return {ref: ArtifactRef.parse(registry.find(ref.name).ref) for ref in refs if is_unused_stage(registry, ref)}
+    newest = {ref: registry.find(ref.name) for ref in refs if is_unused_stage(registry, ref)}
+    for ref, version in newest.items():
+        if failure := describe_failed_gate(registry, version):
+            hint = f"to serve it all the same: lmray artifacts promote {version.ref} {ref.at}"
+            raise ArtifactError(f"artifact `{ref}`", f"is empty, and the newest version {failure}", hint=hint)
+    return {ref: ArtifactRef.parse(version.ref) for ref, version in newest.items()}

@@ -18,7 +18,7 @@ from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
 from lmray.models.pooling.spec import find_pooling_task
 from lmray.serve.access import check_port
 from lmray.serve.engine_choice import find_availability
-from lmray.serve.first_promotion import is_unused_stage
+from lmray.serve.first_promotion import describe_failed_gate, is_unused_stage
 from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.serve.unmerged import find_reason_to_merge, read_base_section
@@ -91,6 +91,9 @@ def scaffold_serve_job(
 
     summary = [line for group, entry in zip(groups, entries, strict=True) for line in _describe(group, entry)]
     summary += [f"stage      {ref} is empty: the endpoint promotes the newest version when it starts" for ref in unused]
+    for ref in served:
+        if ref.at is None and (reason := _find_reason_not_to_promote(registry, artifacts[ref], is_named=bool(names))):
+            summary.append(f"stage      {ref} follows no stage, because {reason}")
     summary += [f"skipped    {ref.name}: belongs to another model" for ref in artifacts if ref not in served]
     if any(_is_pooling(artifacts[ref]) for ref in served):
         return Scaffold(_render(values, entries, initializes=bool(unused)), tuple(summary))
@@ -111,7 +114,8 @@ def _is_pooling(artifact: Artifact) -> bool:
 
 
 def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
-    """Resolves `names`; one without a stage means production, unless that was withdrawn."""
+    """Resolves `names`; one without a stage means production, unless that was withdrawn or must stay empty."""
+    is_named = bool(names)
     names = names or [name for name in registry.names() if _is_served_by_default(registry, name)]
     refs = [ArtifactRef.parse(name) for name in names]
     if not refs:
@@ -122,7 +126,9 @@ def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
     for ref in refs:
         production = ArtifactRef(ref.name, STAGE)
         if ref.at is None and is_unused_stage(registry, production):
-            artifacts[production] = registry.find(ref)
+            newest = registry.find(ref)
+            may_promote = _find_reason_not_to_promote(registry, newest, is_named=is_named) is None
+            artifacts[production if may_promote else ref] = newest
         elif ref.at is None and STAGE in registry.stages(ref.name):
             artifacts[production] = registry.find(production)
         else:
@@ -131,6 +137,14 @@ def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
             hint = f"write a job for each version: lmray new serve {ref} --name NAME"
             raise ArtifactError(f"artifact `{ref.name}`", "is named twice", hint=hint)
     return artifacts
+
+
+def _find_reason_not_to_promote(registry: Artifacts, version: Artifact, *, is_named: bool) -> str | None:
+    """Why the endpoint must not put `version` in production, where other endpoints and gates would take it too."""
+    is_anonymous = str(version.owner).startswith("job:")  # a plain `ray job submit`, which may be the user's own
+    if not is_named and not is_anonymous and is_colleague(version.owner):
+        return "it is a colleague's, and the command did not name it"
+    return describe_failed_gate(registry, version)
 
 
 def _is_served_by_default(registry: Artifacts, name: str) -> bool:

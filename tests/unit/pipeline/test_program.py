@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
+from lmray.artifacts.leases import LeaseHolder
 from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.job import ServeJob
 from lmray.runs.archive import RESTART_HINT
+from lmray.serve.first_promotion import initialize_stages
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.waiting import wait_until
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
@@ -199,6 +202,33 @@ def test_corrupt_step_record_is_reported(fake, make):
     path.write_text("[]", encoding="utf-8")
     with pytest.raises(ArtifactError, match="not a step record"):
         fake(job)
+
+
+@pytest.mark.parametrize("target", ["${steps.train.artifact}", "colours"])
+def test_endpoint_makes_no_first_promotion_until_the_gate_passes(fake, make, stages, target):
+    def make_gated(minimum: float):
+        evaluation = EVALUATE | {"targets": [{"label": "tuned", "adapter": target}]}
+        step = {"job": evaluation, "gate": [f"eval.exact_match >= {minimum}"], "after": ["train"]}
+        return make({"train": {"job": TRAIN}, "evaluate": step})
+
+    strict = make_gated(0.9)
+    tree = {"name": "chat", "model": {"source": "artifact:colours@production"}, "initialize_stages": True}
+    endpoint = ServeJob.model_validate(tree | {"storage": strict.storage})
+    assert fake(strict).status == "failed"
+    with pytest.raises(ArtifactError, match="`evaluate` in pipeline `release`"):
+        initialize_stages(endpoint)
+    assert stages() == {}
+
+    assert fake(make_gated(0.1)).status == "already-done"
+    initialize_stages(endpoint)
+    assert "production" in stages()
+
+
+def test_promotion_names_an_endpoint_that_cannot_follow(fake, make, caplog):
+    job = make(STEPS)
+    LeaseHolder(open_store(job.storage), "helpdesk", "gateway").hold(["colours@0123456789ab"], ["colours@production"])
+    assert fake(job).status == "succeeded"
+    assert "`helpdesk`" in caplog.text
 
 
 def test_gates_and_promotions_are_in_the_audit_log_once(fake, make):

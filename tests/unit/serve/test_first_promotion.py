@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.job import ServeJob
 from lmray.serve.first_promotion import assume_first_versions, initialize_stages
@@ -38,3 +39,19 @@ def test_neither_a_check_nor_a_job_without_the_field_promotes(tmp_path):
 
     assert checked.adapters[0].stage == version.id[:12] and small.artifacts.stages("faq") == {}
     assert "initialize_stages" not in dump(make_job(small, "faq")), "its submission id would change"
+
+
+def test_promotion_during_the_start_is_kept(tmp_path, monkeypatch):
+    small = SmallStore(tmp_path)
+    chosen = small.keep("faq")
+    small.keep("faq", "2")
+    promote = Artifacts.promote
+
+    def promote_second(registry, ref, stage, **options):
+        promote(registry, chosen.ref, stage)
+        return promote(registry, ref, stage, **options)
+
+    monkeypatch.setattr(Artifacts, "promote", promote_second)
+    initialize_stages(make_job(small, "faq", initialize_stages=True))
+
+    assert small.artifacts.stages("faq") == {"production": chosen.id}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import threading
 
 import pytest
@@ -9,6 +10,7 @@ import yaml
 from peft import LoraConfig, get_peft_model
 
 from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.audit.log import record
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
@@ -16,7 +18,7 @@ from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.stages import StageFollower, record_last_served
-from lmray.serve.prepare import prepare_models
+from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
@@ -145,3 +147,32 @@ def test_full_model_starts_with_as_many_replicas_as_the_adapter_had(train, prune
     endpoint.promote(pruned)
 
     assert endpoint.deployments.done[0] == f"artifact:{pruned.ref} x4, starting with 3"
+
+
+def test_adapter_planned_in_a_child_process_redeploys_nothing(train, pruned):
+    train(1, name="faq")
+    endpoint = Endpoint("faq", pruned.ref)
+    second = Artifacts(open_store()).promote(train(2, name="faq").ref, "production")
+    serving = endpoint.rollout.serving
+    plans = plan_promotion(endpoint.job, serving.plans, "faq/base", f"artifact:{second.ref}")
+    endpoint.deployments.done.clear()
+
+    endpoint.rollout.replace(serving, "faq/base", pickle.loads(pickle.dumps(plans)))
+
+    assert endpoint.deployments.done == [] and endpoint.describe()["faq/base"][1] == {"faq": second.id}
+
+
+def test_generated_job_promotes_neither_a_refused_version_nor_a_colleagues_unless_named(train, monkeypatch):
+    registry = Artifacts(open_store())
+    owners = {"theirs": "user:bob", "submitted": "job:1", "refused": "user:alice", "mine": "user:alice"}
+    for seed, (name, owner) in enumerate(owners.items()):
+        monkeypatch.setenv("LMRAY_ACTOR", owner)
+        train(seed, name=name)
+    record(registry.store, "gate.fail", registry.find("refused").ref, pipeline="release", step="evaluate")
+
+    [(_, adapters)] = Endpoint().describe().values()
+    assert adapters.keys() == owners.keys()
+    assert set(filter(registry.stages, owners)) == {"submitted", "mine"}
+
+    Endpoint("theirs", "refused")
+    assert set(filter(registry.stages, owners)) == {"submitted", "mine", "theirs"}
