@@ -23,7 +23,8 @@ function lossCell(version, live) {
   if (!live || version === live || version.metrics["eval.loss"] === undefined) return loss;
   const digest = version.score_digests["eval.loss"];
   if (digest && digest === live.score_digests["eval.loss"]) return loss;
-  return [loss, " ", h("span.quiet", digest && live.score_digests["eval.loss"] ? "(other rows)" : "(maybe other rows)")];
+  const note = digest && live.score_digests["eval.loss"] ? "(other rows)" : "(maybe other rows)";
+  return [loss, " ", h("span.quiet", note)];
 }
 
 function versionsTable(model, shown, change, errors) {
