@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.engines.base import Engine, EngineConfig, EngineLaunch, Placement
+from lmray.engines.best_available import BestAvailable
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.resources.torch_process import hide_torch_from_transformers, open_torch_process
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
@@ -30,6 +31,7 @@ def start_replica(
     report_phase: Callable[[str], None],
 ) -> Engine:
     """Downloads the model of `plan` and starts `config` on it. Raises as `download_model` and `start_engine`."""
+    config = _resolve_engine(plan, config)
     report_phase("downloading")
     if needs_torch(config):
         download_model(plan, config)
@@ -84,10 +86,18 @@ def start_engine(
     """Starts `config` on the model of `plan`, without adapters. Raises as `load_replica_model`."""
     from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
 
+    config = _resolve_engine(plan, config)
     model = load_replica_model(plan, config, dtype=dtype, num_gpus=num_gpus)
     tokenizer = load_tokenizer(check_out(plan), chat=plan.pooling is None)
     options = {"stop_token_ids": get_stop_token_ids(model, tokenizer), "threads": num_cpus, "tokenizer": tokenizer}
     return check_out_engine(plan, config).fit_to(model).start_on(placement or Placement(num_gpus), model, **options)
+
+
+def _resolve_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
+    """The engine that `plan` chose, if the caller passes a job's `best_available`."""
+    if not isinstance(config, BestAvailable) or plan.engine_choice is None:
+        return config
+    return plan.engine_choice.engine.model_copy(update=plan.gpu_defaults.values if plan.gpu_defaults else None)
 
 
 def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num_gpus: float) -> Any:
