@@ -84,7 +84,8 @@ def unknown_names(tree: ast.Module, allowed: set[str]) -> list[str]:
 def test_every_name_reported_is_in_the_list():
     files = [path for path in python_files("lmray", "jobs") if path.parent.name != "convert"]  # it names job fields
     assert files
-    allowed = job_keys() | {"run.remove"}  # an action in the audit log
+    allowed = job_keys() | {"run.remove", "run.replace", "run.restart", "run.restore"}  # actions in the audit log
+    allowed.add("eval.sources")  # a key within a job's `data` section
     allowed.add(UNQUANTIZED_PREFIX)  # a listed name follows it
     odd = (f"{name_of(path)}: {one}" for path in files for one in unknown_names(tree_of(path), allowed))
     assert_none(odd, "hint: add them to lmray/metrics/names.py with unit and help")
