@@ -16,7 +16,7 @@ from lmray.runs.changes import describe_edit, describe_fields, describe_rows, jo
 from lmray.storage.files import read_json
 from lmray.sweep.comparability import describe_measure, find_difference
 from lmray.sweep.record import Trial
-from lmray.sweep.trial_jobs import resolve_trial_job
+from lmray.sweep.trial_jobs import make_trial_job, produces_any, resolve_trial_job
 from lmray.train.planning.prepare import UNKNOWN, prepare_training
 from lmray.train.record import PLAN
 from lmray.train.validation_digests import read_validation_digests
@@ -69,6 +69,33 @@ def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
     if changed:
         found = f"already exists with a different {', '.join(changed)}, so new trials would not compare with its own"
         raise ConfigError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
+
+
+def check_same_references(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> None:
+    """Raises ConfigError if an earlier release scored one of `trials` on rows that new trials leave out."""
+    earlier = []
+    for trial in trials:
+        digests = read_validation_digests(folder / "trials" / trial.id)
+        if trial.state == "finished" and (digests is None or not digests.references):
+            earlier.append(trial)
+
+    wanted = {*sweep.objectives, *sweep.constraints}
+    for trial in select_planned(sweep, folder, earlier):
+        job = make_trial_job(sweep, trial.values, trial.id)
+        kind = get_data_kind(job.method)
+        if kind not in ("unpaired", "prompts"):
+            continue
+
+        prepared = prepare_training(job)
+        scored = prepared.examples.eval
+        if any(produces_any(task, wanted) for task in job.evaluate.tasks):
+            scored = prepared.scored_examples
+        if kind == "prompts" and wanted & {"eval.loss", "eval.perplexity"}:  # KTO's loss always read only references
+            scored = prepared.references
+        if len(scored) < len(prepared.examples.eval):
+            found = f"an earlier release scored trial {trial.id} against undesirable or empty answers too"
+            found += ", so new trials would not compare with it"
+            raise ConfigError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
 
 def explain_other_sources(stored: SweepJob, sweep: SweepJob, folder: Path, others: Sequence[str]) -> ConfigError:

@@ -11,7 +11,9 @@ from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import CALIBRATION_KEY, check_space, counts_calibration_tokens, value_of
 from lmray.job.stored import check_same, list_differences, load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
+from lmray.logs import get_logger
 from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS
+from lmray.methods.base import list_validation_metrics
 from lmray.resources.spec import ONE_WORKER
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.storage import make_run_storage
@@ -27,6 +29,7 @@ PLACEMENT_FIELDS = (
 """Fields of a sweep that do not change what its trials compute."""
 MUTABLE_FIELDS = ("space", "search", "scheduler", "constraints", "pick", "confirm_seeds", "time_budget_s")
 """Fields that may change when a sweep resumes, because its stored trials remain valid."""
+logger = get_logger(__name__)
 
 
 def check_sweep(sweep: SweepJob, folder: Path) -> None:
@@ -34,7 +37,7 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     not be comparable, or if `folder` holds a different sweep with the same name, or one of another model or data."""
     from lmray.sweep.comparability import check_comparable
     from lmray.sweep.feasibility import check_feasible
-    from lmray.sweep.inputs import InputGuard
+    from lmray.sweep.inputs import InputGuard, check_same_references
 
     if sweep.job.data.eval is None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
@@ -75,6 +78,7 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
         check_comparable(sweep, job, [trial.values for trial in scored])
         check_feasible(job, sweep.space)
 
+    check_same_references(sweep, folder, _omit_pruned(sweep, trials))
     guard = InputGuard(sweep, folder)
     for trial in trials:
         guard.check(trial)
@@ -131,6 +135,23 @@ def inherit_calibration(sweep: SweepJob, folder: Path) -> SweepJob:
     if rows != DEFAULT_CALIBRATION_ROWS:  # still left out, or a difference that `check_sweep` names
         return sweep
     return sweep.changed({f"job.{CALIBRATION_KEY}": rows})
+
+
+def inherit_objectives(sweep: SweepJob, folder: Path) -> SweepJob:
+    """`sweep` with the objective `eval.loss` of the one stored in `folder`, if it has today's default. The loss was the
+    default of earlier releases for a quantized result of an online method, whose trials have no other metric."""
+    job = sweep.job
+    if not job.quantize or job.method.rollout_config is None or sweep.is_learning_curve:
+        return sweep
+    stored = read_sweep(folder)
+    if stored is None or stored.objectives != {"eval.loss": "min"}:
+        return sweep
+    default = list_validation_metrics(job.method)[0]
+    if list(sweep.objectives) != [default]:
+        return sweep
+
+    logger.warning("sweep `%s` keeps its objective `eval.loss`; `--restart` ranks by `%s`", sweep.name, default)
+    return sweep.model_copy(update={"objectives": stored.objectives})
 
 
 def read_sweep(folder: Path) -> SweepJob | None:

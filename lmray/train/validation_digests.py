@@ -41,6 +41,8 @@ class ValidationDigests:
     """The rows as they are in their sources, before a prompt is made of their columns, with their expected answers."""
     targets: str = ""
     """The tokenizer with its chat template, which rows are left after tokenization, and their supervised tokens."""
+    references: str = ""
+    """The rows that have a reference answer. Empty in the releases that took every completion for one."""
 
     @property
     def identities(self) -> frozenset[str]:
@@ -76,7 +78,10 @@ def hash_validation(prepared: PreparedTraining) -> ValidationDigests:
         targets.update(sha256_json(example.labels[example.labels >= 0].tolist()).encode())
 
     answers, dialogues, origins = _hash_without_prompts(prepared.examples.eval)
-    return ValidationDigests(rows, kept, tokens.hexdigest(), order, answers, dialogues, origins, targets.hexdigest())
+    references = rows if prepared.reference_examples is None else hash_splits([prepared.reference_examples])
+    return ValidationDigests(
+        rows, kept, tokens.hexdigest(), order, answers, dialogues, origins, targets.hexdigest(), references
+    )
 
 
 def _hash_without_prompts(examples: Iterable[Example]) -> tuple[str, str, str]:

@@ -37,7 +37,7 @@ from lmray.storage.files import check_writable
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
 from lmray.sweep.curve.jobs import check_curve
-from lmray.sweep.jobs import check_sweep, get_train_job, inherit_calibration, localize_timing_job
+from lmray.sweep.jobs import check_sweep, get_train_job, inherit_calibration, inherit_objectives, localize_timing_job
 from lmray.sweep.pareto import pick_best
 from lmray.sweep.program import read_finished_result, run_sweep
 from lmray.sweep.record import Trial, read_trials
@@ -75,6 +75,7 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
     storage = open_run_storage(job)
     storage.pull()
     job = inherit_calibration(job, storage.folder)
+    job = inherit_objectives(job, storage.folder)
     check_sweep(job, storage.folder)
     if job.is_learning_curve:
         check_curve(job, storage.folder)

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import pytest
 
+from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import SweepJob
+from lmray.storage.files import write_json
 from lmray.sweep.comparability import check_comparable
+from lmray.sweep.inputs import check_same_references
+from lmray.sweep.jobs import check_sweep, inherit_objectives
+from lmray.sweep.record import Trial
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.final_evaluation import get_held_out
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
+from lmray.train.validation_digests import hash_validation
 
 GRPO = {"name": "grpo", "rewards": [{"name": "regex", "pattern": "a"}], "num_prompts": 2, "max_completion_length": 2}
 
@@ -59,3 +65,40 @@ def test_without_references_tasks_are_left_out_and_rank_no_sweep(make_job, metho
     with pytest.raises(ConfigError, match=r"eval\.loss") as caught:
         check_comparable(sweep, job)
     assert job.method.objective().metric_for_best in caught.value.hint
+
+
+def make_sweep(job, objectives):
+    space = {"train.learning_rate": {"choice": [0.01, 0.02]}}
+    return SweepJob.model_validate({"name": "rates", "job": job, "space": space, "objectives": objectives})
+
+
+@pytest.mark.slow
+def test_a_sweep_resumes_with_the_default_objective_of_its_release(make_job, tmp_path):
+    job = make_job(GRPO, [True, True]).changed({"output": {"artifact": "tuned", "quantize": "merged"}})
+    sweep = make_sweep(job, {})
+    assert inherit_objectives(sweep, tmp_path).objectives == {"eval.reward": "max"}
+
+    write_json(tmp_path / "job.yaml", dump(make_sweep(job, {"eval.loss": "min"})))
+    check_sweep(inherit_objectives(sweep, tmp_path), tmp_path)
+    with pytest.raises(ConfigError, match="objectives"):
+        check_sweep(inherit_objectives(make_sweep(job, {"eval.f1": "max"}), tmp_path), tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["kto", GRPO], ids=["kto", "grpo"])
+def test_scores_of_all_rows_are_not_ranked_with_scores_of_references(make_job, method, tmp_path):
+    job = make_job(method, [True, False])
+    by_task = make_sweep(job, {"eval.f1": "max"})
+    trials = [Trial(id="first", values={"train.learning_rate": 0.01}, state="finished")]
+    run = tmp_path / "trials" / "first"
+    run.mkdir(parents=True)
+    write_json(run / "plan.json", {})
+    digests = hash_validation(prepare_training(job)).to_json()
+    write_json(run / "validation.json", digests)
+    check_same_references(by_task, tmp_path, trials)
+
+    del digests["references"]  # as in earlier releases
+    write_json(run / "validation.json", digests)
+    check_same_references(make_sweep(job, {}), tmp_path, trials)
+    with pytest.raises(ConfigError, match="first"):
+        check_same_references(by_task, tmp_path, trials)
