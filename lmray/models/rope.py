@@ -115,6 +115,8 @@ class RopeScaling(Config):
         if self.rope_type != DYNAMIC:  # `dynamic` reads this as the original length
             length = int(length * self.factor)
         text.max_position_embeddings = length
+        if type(text).__module__.startswith("transformers.models.phi3.") and self.rope_type != DYNAMIC:
+            _restate_as_longrope(text, unchanged)
 
     def check_savable(self, config: Any) -> None:
         """Raises ConfigError unless `config`, which is not scaled yet, could be saved with the scaling and read back.
@@ -124,7 +126,7 @@ class RopeScaling(Config):
         problem = _find_save_problem(scaled)
         if problem is not None and _find_save_problem(config) is None:
             found = f"a `{config.model_type}` model cannot be saved with `{self.rope_type}`: {problem}"
-            hint = "set `model.rope_scaling=null`, and take a model with a longer context if you need one"
+            hint = "serve an adapter unmerged, or train with another `model.rope_scaling.rope_type`"
             raise ConfigError("model.rope_scaling", found, hint=hint)
 
     def save(self, folder: Path) -> None:
@@ -158,6 +160,33 @@ def check_same_scaling(adapter: str, trained: RopeScaling | None, scaling: RopeS
     hint = f"set `model.rope_scaling: {{{trained}}}`" if trained else "remove `model.rope_scaling`"
     found = f"was trained with RoPE scaling {trained or 'off'}"
     raise ArtifactError(adapter, found, allowed=f"RoPE scaling {scaling or 'off'}, as set by the job", hint=hint)
+
+
+def _restate_as_longrope(text: Any, unscaled: Mapping[str, Any]) -> None:
+    """States the frequencies of the scaled config `text` as `longrope`, the only type that Phi-3's config can hold.
+    Its short and long factors are equal, so no frequency depends on the length of a sequence."""
+    import torch
+    from transformers import ROPE_INIT_FUNCTIONS
+
+    with torch.device("cpu"):
+        frequencies, attention_factor = ROPE_INIT_FUNCTIONS[text.rope_parameters["rope_type"]](text)
+    factors = [
+        unscaled["rope_theta"] ** (-index / len(frequencies)) / frequency
+        for index, frequency in enumerate(frequencies.tolist())
+    ]
+
+    text.original_max_position_embeddings = text.max_position_embeddings
+    text.rope_parameters = {
+        **unscaled,
+        "rope_type": LONGROPE,
+        "factor": 1.0,
+        "short_factor": factors,
+        "long_factor": factors,
+        "attention_factor": attention_factor,
+        "original_max_position_embeddings": text.max_position_embeddings,
+    }
+    if attention_factor != 1:  # vLLM reads the attention factor only by these names
+        text.rope_parameters |= {"short_mscale": attention_factor, "long_mscale": attention_factor}
 
 
 def _find_save_problem(config: Any) -> str | None:

@@ -375,8 +375,7 @@ def _build_plan(
     check_virtual_tokens(job)
     check_reference(job)
     check_pruning(job)
-    is_adapter_begun = previous is not None and job.result_folder == "adapter"  # it can finish, and be served unmerged
-    if job.model.rope_scaling is not None and not is_adapter_begun:
+    if job.model.rope_scaling is not None and job.result_folder != "adapter":  # an adapter is saved without a config
         job.model.rope_scaling.check_savable(prepared.load_config(job))
 
     schedule = compute_schedule(job, count_sequences(prepared), previous)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.models.loading.bucket_models import CHECKSUMS, find_remote_file
 from lmray.models.loading.hub_models import list_shards
@@ -14,6 +15,7 @@ from lmray.train.planning.data_facts import DataFacts, find_data_warnings
 from lmray.train.planning.parts import find_part_warnings
 from lmray.train.planning.placement import Planner
 from lmray.train.planning.precision import find_precision_warnings
+from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.pruning import find_pruning_warnings
 from lmray.train.planning.recurrent import find_recurrent_warnings
 from lmray.train.planning.references import find_reference_warnings
@@ -32,6 +34,7 @@ def find_warnings(
         *find_precision_warnings(job, planner.machines, dtype=planner.dtype, reason=dtype_reason),
         *_find_job_warnings(job, sharding),
         *_find_checksum_warnings(planner.prepared.model),
+        *_find_rope_warnings(job, planner.prepared),
         *find_part_warnings(job, planner.prepared, planner.shape),
         *find_recurrent_warnings(job, planner.shape.model_type, planner.machines, teacher_type=teacher_type),
         *find_calibration_warnings(job, planner.prepared, planner.shape),
@@ -48,6 +51,15 @@ def _find_checksum_warnings(model: ResolvedModel) -> Iterator[str]:
     if any(file is not None and file.sha256 is None for file in files):
         found = f"`{model.source}` has no {CHECKSUMS}, so this run and its adapter fit only this upload of the weights"
         yield f"{found}: before the first training on it, run `sha256sum *.safetensors > {CHECKSUMS}` and upload that"
+
+
+def _find_rope_warnings(job: TrainJob, prepared: PreparedTraining) -> Iterator[str]:
+    if job.model.rope_scaling is None:
+        return
+    try:
+        job.model.rope_scaling.check_savable(prepared.load_config(job))
+    except ConfigError as error:
+        yield f"with this `model.rope_scaling` the adapter cannot be merged: {error.found}"
 
 
 def _find_job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:

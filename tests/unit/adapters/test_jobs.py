@@ -16,6 +16,7 @@ from lmray.errors import ArtifactError, ConfigError
 from lmray.models.exporting.export import export
 from lmray.models.loading.classifier import load_classifier
 from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.models.rope import get_max_positions
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.families import write_image_rows
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
@@ -125,13 +126,37 @@ def test_the_biases_of_layer_norms_train_in_bfloat16(job, adapter, tmp_path):
     assert curve(narrow) == pytest.approx(curve(wide), rel=torch.finfo(torch.bfloat16).eps)
 
 
-@pytest.mark.parametrize("rope_type", ["linear", "dynamic", "yarn", "llama3"])
-def test_rope_scaling_that_cannot_be_saved_is_refused_by_the_plan(job, rope_type):
-    scaling = {"rope_type": rope_type, "factor": 2}
-    make_plan(job("qwen3_moe", model__rope_scaling=scaling))
-    with pytest.raises(ConfigError, match="phi3") as caught:
-        make_plan(job("phi3", model__rope_scaling=scaling))
-    assert caught.value.where == "model.rope_scaling"
+@pytest.mark.parametrize("rope_type", ["linear", "yarn", "llama3"])
+def test_phi3_is_exported_with_the_rope_scaling_of_transformers(job, family, rope_type, tmp_path, monkeypatch):
+    trained = job("phi3", model__rope_scaling={"rope_type": rope_type, "factor": 4})
+    run_here(trained, tmp_path / "scratch")
+    registry = Artifacts(open_store(trained.storage))
+    export(registry, registry.find("tuned"), tmp_path / "hf")
+    exported = AutoModelForCausalLM.from_pretrained(tmp_path / "hf")
+
+    monkeypatch.setattr("lmray.models.rope._restate_as_longrope", lambda *_: None)  # as in earlier versions
+    base = load_model(family("phi3"), "float32", rope_scaling=trained.model.rope_scaling)
+    assert get_max_positions(exported.config) == get_max_positions(base.config)
+    torch.testing.assert_close(exported.model.rotary_emb.inv_freq, base.model.rotary_emb.inv_freq, rtol=1e-6, atol=0)
+    ids = torch.arange(5, 100)[None]
+    expected = PeftModel.from_pretrained(base, run_folder(trained) / "adapter")(input_ids=ids).logits
+    assert (exported(input_ids=ids).logits - expected).norm() < 1e-5 * expected.norm()
+
+
+def test_rope_scaling_that_cannot_be_saved_allows_only_an_unmerged_adapter(job, tmp_path):
+    scaling = {"rope_type": "dynamic", "factor": 2}
+    make_plan(job("qwen3_moe", model__rope_scaling=scaling, adapter="full"))
+    trained = job("phi3", model__rope_scaling=scaling)
+    for changes in ({"adapter": "full"}, {"output.quantize": "merged"}):
+        with pytest.raises(ConfigError, match="phi3") as caught:
+            make_plan(trained.changed(changes))
+        assert caught.value.where == "model.rope_scaling"
+
+    assert any("model.rope_scaling" in warning for warning in make_plan(trained).warnings)
+    run_here(trained, tmp_path / "scratch")
+    registry = Artifacts(open_store(trained.storage))
+    with pytest.raises(ConfigError, match="phi3"):
+        export(registry, registry.find("tuned"), tmp_path / "hf")
 
 
 def test_a_dense_mamba_hybrid_is_not_packed_and_trains_the_planned_weights(tmp_path):
