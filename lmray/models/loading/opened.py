@@ -86,8 +86,11 @@ class OpenedModel:
         progress: ProgressCallback = ignore_progress,
     ) -> MergeRounding:
         """Writes a full model in `dtype` to `target`, with the adapter merged in; see `write_merged`."""
+        from lmray.models.loading.load import load_config
         from lmray.models.loading.merge_to_disk import write_merged
 
+        if self.rope_scaling is not None:
+            self.rope_scaling.check_savable(load_config(self.folder, trust_remote_code=self.saved.trust_remote_code))
         return write_merged(
             self.folder,
             self.adapter,
