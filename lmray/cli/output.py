@@ -94,7 +94,16 @@ def can_ask() -> bool:
     client = CLIENT.get()
     if client is not None:
         return client.has_terminal
-    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+    has_terminal = all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+    return has_terminal and not _is_in_background()
+
+
+def _is_in_background() -> bool:
+    """As after `&`, or under `timeout` in a script. The system suspends such a process when it reads the terminal."""
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) != os.getpgrp()
+    except (AttributeError, OSError):  # Windows, or a terminal that does not control this process
+        return False
 
 
 def confirm(question: str, *, declined: str) -> None:

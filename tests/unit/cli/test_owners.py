@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -158,3 +159,14 @@ def test_a_pipeline_is_asked_about_without_restart(cli, place, train_file, open_
 
     assert cli(place.start, file, *place.options).code == 1
     assert "release.train" in terminal.questions[0] and not started
+
+
+@pytest.mark.parametrize("in_background", [False, True])
+def test_a_command_in_the_background_is_not_asked(cli, tmp_path, open_terminal, monkeypatch, in_background):
+    add_version(open_store(), tmp_path, "user:ann")
+    terminal = open_terminal(True)
+    monkeypatch.setattr(sys.stdin, "fileno", lambda: 0)
+    monkeypatch.setattr(os, "tcgetpgrp", lambda _: os.getpgrp() + in_background)
+
+    assert cli("artifacts", "promote", "faq", "production").code == 0
+    assert bool(terminal.questions) != in_background
