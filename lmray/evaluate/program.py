@@ -88,7 +88,7 @@ from lmray.models.rope import check_positions, get_max_positions
 from lmray.models.vision.processor import ImageProcessor
 from lmray.redaction import redact_urls
 from lmray.resources.hardware import limit_onednn_cache
-from lmray.runs.owner import write_owner
+from lmray.runs.owner import take_over_evaluation
 from lmray.storage.files import folder_digests, read_json, write_atomic, write_json
 from lmray.tasks._judge.plan import check_judge, find_judges, plan_judge
 from lmray.tasks.retention import Retention
@@ -339,11 +339,11 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         prepared = prepare_evaluation(pin_versions(job, artifact_versions))
     if warning := find_length_warning(job, prepared):
         logger.warning(warning)
+    take_over_evaluation(job, ctx.folder)
     if (ctx.folder / RESULT).is_file():
         clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
     for old in (ctx.folder / RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
         old.unlink(missing_ok=True)
-    write_owner(ctx.folder)
     write_atomic(ctx.folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     pinned = pin_versions(job, artifact_versions)
     results = _evaluate_targets(pinned, prepared, ctx, ctx.folder)

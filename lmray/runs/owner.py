@@ -8,14 +8,18 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from lmray.audit.log import get_default_actor
+import yaml
+
+from lmray.audit.log import get_default_actor, record
 from lmray.audit.owners import format_owner, is_colleague
 from lmray.errors import CapacityError, ConfigError, LmrayError
+from lmray.logs import get_logger
 from lmray.runs.archive import RESTART_HINT
 from lmray.storage.files import IN_USE, write_json
 from lmray.storage.store import NamedJob, Store, open_store, read_all
 
 OWNER_FILE = "owner.json"
+logger = get_logger(__name__)
 
 
 def write_owner(folder: Path) -> None:
@@ -27,6 +31,31 @@ def write_owner_if_new(folder: Path) -> None:
     """Call it before the run's job is written. A resumed run keeps its owner, even one that was never recorded."""
     if not (folder / "job.yaml").is_file():
         write_owner(folder)
+
+
+def take_over_evaluation(job: NamedJob, folder: Path) -> None:
+    """Makes the user the owner of the run that the evaluation `job` is about to overwrite. Raises ConfigError if that
+    is a colleague's run of another kind."""
+    path = folder / OWNER_FILE
+    owner = decode_owner(path.read_bytes()) if path.is_file() else None
+    is_inner_run = folder.parent.name != "runs"  # of a sweep or a federation, which anybody may resume
+    if is_inner_run or not is_colleague(owner):
+        write_owner(folder)
+        return
+
+    if not _holds_evaluation(folder):
+        raise ConfigError(f"run `{job.name}`", "already exists, and is not an evaluation", hint=RESTART_HINT)
+
+    write_owner(folder)
+    logger.warning(f"run `{job.name}` belonged to {format_owner(owner)}; this evaluation replaces its results")
+    record(open_store(job.storage), "run.replace", job.name, owner=owner)
+
+
+def _holds_evaluation(folder: Path) -> bool:
+    try:
+        return yaml.safe_load((folder / "job.yaml").read_bytes())["kind"] == "evaluate"
+    except (FileNotFoundError, yaml.YAMLError, TypeError, KeyError):
+        return False
 
 
 def decode_owner(content: bytes) -> str | None:

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
+from lmray.audit.log import AuditLog
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError, DataError
@@ -17,6 +18,7 @@ from lmray.job import EvaluateJob
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from tests.support.owners import add_run
 
 
 @pytest.fixture
@@ -195,3 +197,25 @@ def test_targets_with_the_same_weights_compute_their_loss_once(job, tmp_path, mo
     scores = run(job(targets=targets, evaluate={"tasks": ["loss"]}), tmp_path).details["targets"]
     assert len(calls) == 2
     assert scores["shots"] == scores["base"] != scores["tuned"]
+
+
+def test_replacing_a_colleagues_evaluation_is_told_and_audited(job, tmp_path, monkeypatch, caplog):
+    job = job(targets=[{"label": "base"}], evaluate={"tasks": ["loss"]})
+    for user in ("annette", "bob", "bob"):
+        monkeypatch.setenv("LMRAY_ACTOR", user)
+        run(job, tmp_path)
+
+    (entry,) = AuditLog(open_store(job.storage)).read()
+    assert (entry.action, entry.actor, entry.target) == ("run.replace", "bob", job.name)
+    assert entry.details["owner"] == "annette" and "annette" in caplog.text
+
+
+def test_a_colleagues_training_is_not_overwritten(job, tmp_path):
+    job = job()
+    add_run(open_store(job.storage), job.name, "annette")
+    before = {path: path.read_bytes() for path in run_folder(job).iterdir()}
+
+    with pytest.raises(ConfigError, match="--restart"):
+        run(job, tmp_path)
+
+    assert {path: path.read_bytes() for path in before} == before
