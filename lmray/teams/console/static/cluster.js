@@ -2,7 +2,7 @@
 
 import { get, poll, post } from "./api.js";
 import { actionButton, badge, code, empty, failure, figures, fill, fillOnChange, h, heading, table } from "./dom.js";
-import { count, duration, metric, when } from "./format.js";
+import { count, duration, metric, ownerName, when } from "./format.js";
 import { connectionNotice } from "./jobs.js";
 import { runAddress, stateBadge } from "./runs.js";
 
@@ -45,7 +45,7 @@ function jobRow(job, button) {
     h("td.nowrap", address ? h("a", { href: address }, job.name) : job.name, h("p", h("code.quiet", job.id))),
     [isEndpoint(job) ? "endpoint" : job.kind, job.needs && h("p", h("small.quiet", job.needs))],
     stateBadge(job.state),
-    h("td.nowrap", when(job.started_at), job.owner && h("p", h("small.quiet", `by ${job.owner}`))),
+    h("td.nowrap", when(job.started_at), job.owner && h("p", h("small.quiet", `by ${ownerName(job.owner)}`))),
     ...(isActive(job) ? [] : [h("td.nowrap", { title: `until ${when(job.ended_at)}` },
       duration(job.ended_at - job.started_at))]),
     h("td.text", describeJob(job), job.left_s > 0 && h("small.quiet", ` · ${duration(job.left_s)} left`)),
