@@ -44,7 +44,8 @@ def take_over_evaluation(job: NamedJob, folder: Path) -> None:
         return
 
     if not _holds_evaluation(folder):
-        raise ConfigError(f"run `{job.name}`", "already exists, and is not an evaluation", hint=RESTART_HINT)
+        hint = f"give `lmray evaluate` another `--name`. With a job file, {RESTART_HINT}"
+        raise ConfigError(f"run `{job.name}`", "already exists, and is not an evaluation", hint=hint)
 
     write_owner(folder)
     logger.warning(f"run `{job.name}` belonged to {format_owner(owner)}; this evaluation replaces its results")
