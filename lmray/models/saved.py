@@ -34,6 +34,9 @@ CHAT_SETTINGS_FILE = "chat_settings.json"
 """File in an exported adapter with the chat settings of its training; absent if those were the base model's own."""
 BFLOAT16_DIGESTS = "bfloat16_digests.json"
 """File in the cached conversion of a GGUF file to another dtype: the digests that its weight files have in bfloat16."""
+GGUF_CONFIGS = "gguf_configs.json"
+"""File in the cached conversion of a GGUF file that has a config beside it, and in cached merges into that conversion.
+It holds that config as `beside`, and the config that the file's metadata gives as `metadata`."""
 TEMPLATE_FILES = ("chat_template.jinja", "chat_template.json")
 _CORRUPT_HINT = "copy or download it again"
 

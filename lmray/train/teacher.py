@@ -27,9 +27,10 @@ from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import LazyLogits, supervised_lazy_logits
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import uses_dynamic_rope
+from lmray.models.saved import GGUF_CONFIGS
 from lmray.models.tensor_cache import TensorCache
 from lmray.ops.distillation import SoftTargets, TopK, select_top_k, split_rows
-from lmray.storage.files import sha256_json
+from lmray.storage.files import sha256_file, sha256_json
 from lmray.train.planning.teacher import PreparedTeacher
 
 VERSION = "top-k-1"
@@ -61,6 +62,8 @@ class Teacher:
         opened = prepared.model.open(trust_remote_code=trust_remote_code)
         model = opened.load_language_model(dtype, device=device, quantization=quantization)
         settings = [prepared.digest, dtype, quantization, prepared.num_tokens, config.top_k, config.temperature]
+        if (opened.folder / GGUF_CONFIGS).is_file():  # the digest leaves out the config beside a GGUF file
+            settings.append(sha256_file(opened.folder / GGUF_CONFIGS))
         cache = TopKCache(data_cache_root() / "teachers" / VERSION / sha256_json([transformers.__version__, settings]))
         kept = cache if config.is_cached else None
         return cls(model.requires_grad_(False), config, num_tokens=prepared.num_tokens, cache=kept)

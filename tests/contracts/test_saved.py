@@ -38,6 +38,7 @@ from lmray.runner.in_process import run_in_process
 from lmray.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_config, tiny_model_folder, tiny_tokenizer
+from lmray.train.planning.teacher import hash_teacher
 from tests.pooling_models import copy_with, save_model
 
 pytestmark = pytest.mark.integration
@@ -189,6 +190,37 @@ def test_gguf_has_the_digest_of_the_file_alone(type, dtype, is_tied, tmp_path):
     alone = find_model(str(folder / GGUF_FILE))
     assert alone.folder != described.folder
     assert alone.digest == described.digest
+
+
+LINEAR_ROPE = {"rope_type": "linear", "factor": 2.0, "rope_theta": 10000.0}
+
+
+@pytest.mark.parametrize(
+    ("model_type", "type", "settings"),
+    [
+        ("llama", "f32", {"rope_parameters": LINEAR_ROPE}),
+        ("mistral", "f16", {}),
+        ("qwen2", "q8_0", {"tie_word_embeddings": True, "dtype": "bfloat16"}),
+        ("qwen3", "q8_0", {"head_dim": 128}),
+    ],
+)
+def test_gguf_teacher_keeps_its_part_of_the_run_key(model_type, type, settings, tmp_path, monkeypatch):
+    """Stored runs began with a teacher that was converted from its metadata, and perhaps had an adapter merged in."""
+    config = AutoConfig.for_model(model_type, num_attention_heads=4, num_key_value_heads=2, **SIZES | settings)
+    source = save(AutoModelForCausalLM.from_config(config), tmp_path / "model")
+    artifacts = Artifacts(open_store())
+    artifacts.register("small", save_gguf(source, tmp_path / "gguf", type), base={}, kind="model")
+    tiny_adapter_folder(source, tmp_path / "adapter", seed=1)
+    record = {"source": "artifact:small", "digest": find_model("artifact:small").digest}
+    artifacts.register("tuned", tmp_path / "adapter", base=record)
+    teachers = [find_model(f"artifact:{name}") for name in ("small", "tuned")]
+
+    monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "earlier"))
+    monkeypatch.setattr("lmray.models.loading.gguf._find_described_model", lambda _: None)
+    for teacher in teachers:
+        earlier = find_model(teacher.source)
+        assert earlier.folder != teacher.folder
+        assert hash_teacher(teacher) == hash_teacher(earlier)
 
 
 def train(model: Path, data: Path, root: Path, **changes: Any) -> Artifact:

@@ -9,6 +9,7 @@ weights are read from the file. A file alone is left to `transformers`, which re
 
 from __future__ import annotations
 
+import json
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -19,7 +20,8 @@ from typing import Any
 import numpy as np
 import torch
 from gguf import GGUFReader, ReaderTensor, dequantize
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from huggingface_hub.errors import StrictDataclassError
+from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from lmray.errors import ArtifactError
 from lmray.heartbeat import HEARTBEAT
@@ -31,7 +33,7 @@ from lmray.models.loading.lazy_model import Reader
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.quiet import quiet
-from lmray.models.saved import BFLOAT16_DIGESTS
+from lmray.models.saved import BFLOAT16_DIGESTS, CONFIG, GGUF_CONFIGS
 from lmray.storage.files import replace_folder, sha256_file, write_json
 
 logger = get_logger(__name__)
@@ -48,6 +50,7 @@ def convert_gguf(gguf: Path, folder: Path) -> None:
             _load_from_metadata(gguf).save_pretrained(target)
         else:
             _write_described_model(model, gguf, target)
+            _record_configs(gguf, target)
 
         if has_tokenizer:
             # Given `gguf_file`, transformers takes this vocabulary too, but then has neither the special tokens nor
@@ -122,23 +125,41 @@ def _write_described_model(model: Any, gguf: Path, target: Path) -> None:
         shutil.copyfile(generation_config, target / generation_config.name)
 
 
+def _record_configs(gguf: Path, target: Path) -> None:
+    """Writes `GGUF_CONFIGS`, since run keys know a GGUF teacher by the config that its metadata gives."""
+    try:
+        config = AutoConfig.from_pretrained(gguf.parent, gguf_file=gguf.name, trust_remote_code=False)
+        config = _correct_config(config, gguf)
+    except (ValueError, StrictDataclassError):  # the metadata cannot describe this model, so no run key holds it
+        return
+    config.dtype = torch.bfloat16
+    config.architectures = [MODEL_FOR_CAUSAL_LM_MAPPING[type(config)].__name__]
+    beside = json.loads((target / CONFIG).read_bytes())
+    write_json(target / GGUF_CONFIGS, {"beside": beside, "metadata": json.loads(config.to_json_string())})
+
+
 def _load_from_metadata(gguf: Path) -> Any:
     """The model in bfloat16. `transformers` refuses to save a model loaded from GGUF, whose config marks it as
     quantized, so the weights move into a new model without `quantization_config`."""
     loaded = AutoModelForCausalLM.from_pretrained(
         gguf.parent, gguf_file=gguf.name, dtype=torch.bfloat16, use_kernels=False
     )
-    config_fields = loaded.config.to_dict()
-    config_fields.pop("quantization_config", None)
-    config_fields.pop("_name_or_path", None)
-    if (rope := config_fields.get("rope_parameters") or {}).get("rope_type") == "default":
-        config_fields["rope_parameters"] = rope | _read_rope_scaling(gguf, rope["rope_theta"])
-    config = type(loaded.config).from_dict(config_fields)
+    config = _correct_config(loaded.config, gguf)
     with torch.device("meta"):
         model = type(loaded)(config)
     model.load_state_dict(loaded.state_dict(), assign=True)
     model.tie_weights()
     return model
+
+
+def _correct_config(config: Any, gguf: Path) -> Any:
+    """The `config` that `transformers` has read from `gguf`, unquantized and with the file's RoPE scaling."""
+    config_fields = config.to_dict()
+    config_fields.pop("quantization_config", None)
+    config_fields.pop("_name_or_path", None)
+    if (rope := config_fields.get("rope_parameters") or {}).get("rope_type") == "default":
+        config_fields["rope_parameters"] = rope | _read_rope_scaling(gguf, rope["rope_theta"])
+    return type(config).from_dict(config_fields)
 
 
 def _read_rope_scaling(path: Path, rope_theta: float) -> dict[str, Any]:

@@ -29,7 +29,7 @@ from lmray.models.loading.bucket_models import open_bucket_model, open_registere
 from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.merge_rounding import MergeRounding
-from lmray.models.saved import BFLOAT16_DIGESTS, SavedBase, SavedModel
+from lmray.models.saved import BFLOAT16_DIGESTS, GGUF_CONFIGS, SavedBase, SavedModel
 from lmray.models.spec import ModelSpec
 from lmray.storage.bucket_store import is_bucket_url
 from lmray.storage.cache_use import mark_in_use
@@ -276,6 +276,8 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
     def merge(target: Path) -> None:
         rounding = opened.write_merged(target)
         rounding.save(target)
+        if (configs := opened.folder / GGUF_CONFIGS).is_file():
+            write_atomic(target / GGUF_CONFIGS, configs.read_bytes())
 
     folder = build_once(cache_root() / "models" / MERGED / digest, merge)
     _warn_of_rounding(folder, artifact.ref)

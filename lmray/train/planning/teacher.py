@@ -13,6 +13,7 @@ from lmray.models.loading.load import load_config, load_tokenizer
 from lmray.models.loading.quantization import check_bitsandbytes, check_not_prequantized
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import get_max_positions
+from lmray.models.saved import CONFIG, GGUF_CONFIGS
 from lmray.models.shape import ModelShape, read_shape
 from lmray.storage.files import read_json, sha256_json
 from lmray.units import human_bytes, human_count
@@ -99,11 +100,21 @@ def prepare_teacher(job: TrainJob, tokenizer: Any, student: Any, *, has_images: 
     _check_vocabulary(job, spec.source, own_tokenizer.get_vocab(), vocabulary)
     num_tokens = min(max(vocabulary.values()) + 1, student.get_text_config().vocab_size)
     _check_sizes(job, config, model_config, num_tokens)
-    settings = read_json(model.folder / "config.json", hint="download the model again")
-    settings.pop("transformers_version", None)  # a merged or converted model records the installed one
-    digest = sha256_json([model.digest, settings])
+    digest = hash_teacher(model)
     has_same_template = own_tokenizer.chat_template == tokenizer.chat_template
     return PreparedTeacher(config, model, digest, num_tokens, trust_remote_code, has_same_template)
+
+
+def hash_teacher(model: ResolvedModel) -> str:
+    """Digest of the weights and the config. For a GGUF model, stored run keys hold the config that its metadata gives,
+    with what a merged adapter has changed in it."""
+    settings = read_json(model.folder / CONFIG, hint="download the model again")
+    if (path := model.folder / GGUF_CONFIGS).is_file():
+        configs = read_json(path, hint=f"remove {model.folder}, which is then rebuilt")
+        changes = {name: value for name, value in settings.items() if value != configs["beside"].get(name)}
+        settings = configs["metadata"] | changes
+    settings.pop("transformers_version", None)  # a merged or converted model records the installed one
+    return sha256_json([model.digest, settings])
 
 
 def _check_vocabulary(job: TrainJob, source: str, teacher: Mapping[str, int], student: Mapping[str, int]) -> None:
