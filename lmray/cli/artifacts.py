@@ -262,7 +262,8 @@ def export(
         raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
     if trust_remote_code and (quantize is not None or (format or "").startswith("gguf")):
         problem = "a model that needs its own code can be neither quantized nor written as GGUF"
-        raise ConfigError("--trust-remote-code", problem, allowed="--format hf or peft, without --quantize")
+        hint = "if only the job needs such code, as for its teacher, give `--job job.yaml` instead (not for GGUF)"
+        raise ConfigError("--trust-remote-code", problem, allowed="--format hf or peft, without --quantize", hint=hint)
     registry = _open_registry(store)
     version = registry.find(artifact)
     if quantize is not None or job is not None:
