@@ -96,7 +96,7 @@ def test_run_key_covers_engine_fields_that_affect_completions(job, engine, same,
     ("changes", "error", "said"),
     [
         ({"adapter": "nobody"}, ArtifactError, "adapter: artifact `nobody`: "),
-        ({"adapter": "other"}, ArtifactError, "trained on a base model other"),
+        ({"adapter": "other"}, ArtifactError, "artifact `other.*was trained on"),
         ({"adapter": "whole"}, ArtifactError, "is a model"),
         ({"engine__max_length": 2000}, ConfigError, "2000 tokens exceed the context length of LlamaForCausalLM"),
         ({"sampling__repetition_penalty": 0.0}, DataError, "repetition_penalty: is 0.0"),
