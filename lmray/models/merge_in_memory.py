@@ -6,7 +6,7 @@ and the merged model has `tie_word_embeddings: false`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -82,12 +82,13 @@ def measure_rounding(attached: nn.Module, dtype: torch.dtype) -> MergeRounding:
     """How much of the update of the linear layers `merge_and_round` would keep. Merges into a float32 copy of one layer
     at a time, and leaves the model as it was."""
     meter = RoundingMeter(dtype)
-    for layer in attached.modules():
+    initial_factors = getattr(attached, "initial_factors", {})
+    for name, layer in attached.named_modules():
         base = getattr(layer, "base_layer", None)
         if not isinstance(layer, BaseTunerLayer) or not isinstance(base, (nn.Linear, Conv1D)):
             continue
 
-        before = sample_values(base.weight)
+        before = sample_values(_compute_untrained_weight(layer, name, initial_factors))
         originals = {weight: weight.data for weight in base.parameters()}
         try:
             for weight in originals:
@@ -99,6 +100,20 @@ def measure_rounding(attached: nn.Module, dtype: torch.dtype) -> MergeRounding:
             for weight, values in originals.items():
                 weight.data = values
     return meter.summarize()
+
+
+def _compute_untrained_weight(layer: Any, name: str, initial_factors: Mapping[str, torch.Tensor]) -> torch.Tensor:
+    """The weight of `layer` before training. PiSSA and OLoRA move a large part of it into their initial factors, and
+    that part is no update."""
+    weight = layer.base_layer.weight
+    if f"{name}.lora_A.weight" not in initial_factors:
+        return weight
+
+    lora_a = initial_factors[f"{name}.lora_A.weight"].to(weight.device, torch.float32)
+    lora_b = initial_factors[f"{name}.lora_B.weight"].to(weight.device, torch.float32)
+    (scaling,) = layer.scaling.values()
+    moved = (lora_b @ lora_a).mul_(scaling)
+    return weight + (moved.T if layer.fan_in_fan_out else moved)
 
 
 def has_tied_weights(model: Any) -> bool:

@@ -41,7 +41,7 @@ class MergeRounding:
 
     def warn_if_lossy(self, where: str, *, hint: str) -> None:
         if self.is_lossy:
-            found = f"rounding the merged weights to {self.dtype} keeps only {self.kept:.0%} of the adapter's update"
+            found = f"rounding to {self.dtype} keeps only about {self.kept:.0%} of the adapter's change to the weights"
             logger.warning("%s: %s; hint: %s", where, found, hint)
 
     def save(self, folder: Path) -> None:

@@ -84,7 +84,7 @@ def write_merged(
     With `as_classifier`, the adapter holds a score head, and a sequence classifier is written.
 
     Returns how much of the adapter's update is left in `dtype`, or in the `final_dtype` to which the caller will round
-    the files. It is the caller that warns of a loss, because the remedy depends on what the model is for.
+    the files, if that is coarser. The caller warns of a loss, because the remedy depends on what the model is for.
     """
     with quiet():
         config = load_config(base, trust_remote_code=trust_remote_code)
@@ -99,7 +99,8 @@ def write_merged(
         if as_classifier:
             add_score_head(lazy.model)
 
-        meter = RoundingMeter(getattr(torch, final_dtype) if final_dtype else written_dtype)
+        rounded_to = [written_dtype, getattr(torch, final_dtype)] if final_dtype else [written_dtype]
+        meter = RoundingMeter(max(rounded_to, key=lambda candidate: torch.finfo(candidate).eps))
         write = _write_streamed if lazy.has_lazy_weights else _write_whole
         write(lazy, adapter, target, written_dtype, in_float32, meter, progress, as_classifier=as_classifier)
 

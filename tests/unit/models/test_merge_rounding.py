@@ -79,14 +79,24 @@ def test_every_merge_measures_what_the_written_logits_keep(base, tmp_path, monke
     assert measure_rounding(attached, torch.bfloat16).kept == pytest.approx(streamed.kept)
 
 
-@pytest.mark.parametrize("adapter", [Lora(use_dora=True), Ia3()], ids=["dora", "ia3"])
+def test_finer_final_dtype_does_not_hide_what_the_files_lose(base, tmp_path):
+    adapter = write_adapter(base, tmp_path / "adapter", GENTLE)
+    as_written = write_merged(base, adapter, tmp_path / "written")
+    assert write_merged(base, adapter, tmp_path / "cast", final_dtype="float16") == as_written
+
+
+@pytest.mark.parametrize(
+    "adapter",
+    [Lora(use_dora=True), Ia3(), Lora(r=4, init_lora_weights="pissa")],
+    ids=["dora", "ia3", "pissa"],
+)
 @torch.no_grad()
 def test_measuring_leaves_the_model_as_it_was(base, adapter):
     attached = adapter.attach(load_model(base, "float32"), seed=0)
     assert not measure_rounding(attached, torch.bfloat16).is_lossy, "an untrained adapter has nothing to lose"
 
     for weight in adapter.trainable_parameters(attached).values():
-        weight.add_(1e-5)
+        weight.add_(1e-6)
     ids = torch.arange(20)[None]
     expected = attached(ids).logits
     assert measure_rounding(attached, torch.bfloat16).is_lossy
