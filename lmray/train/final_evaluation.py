@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from lmray.config import dump_for_run_key
@@ -61,7 +60,7 @@ def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:
     """Saves the model into the run folder, so that no failure of its evaluation can lose it."""
     free_memory()
     with catch_oom(None, activity=SAVING):
-        _write(ctx, partial(_save_model, trained, ctx.folder), action="saving the result of")
+        _write(ctx, partial(_save_model, trained, ctx), action="saving the result of")
 
 
 def quantize_final_model(trainer: Trainer, trained: TrainedModel) -> None:
@@ -153,14 +152,14 @@ def make_decision_target(trainer: Trainer, label: str, logprobs_fn: LogprobsFn |
     return DecisionTarget(fits_temperature=trainer.job.data.question is not None, logprobs_fn=logprobs_fn)
 
 
-def _save_model(trained: TrainedModel, run_folder: Path) -> None:
+def _save_model(trained: TrainedModel, ctx: RunContext) -> None:
     job = trained.job
-    folder = run_folder / trained.job.kept
-    run_folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
+    folder = ctx.folder / job.kept
+    ctx.folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
     if trained.weights != folder:
         for older in folder.glob("model*.safetensors*"):  # may be linked to an artifact, and so not be overwritten
             older.unlink()
-        trained.save(folder)
+        trained.save(folder, ctx.report_progress)
     if job.data.question is not None:
         pose_question(trained.prepared.tokenizer, job.data.question).save(folder)
     if not trained.plan.steps:  # it is complete, and its files may be links, which must not be written to

@@ -24,6 +24,7 @@ from lmray.logs import get_logger
 from lmray.methods._load_balancing import LoadBalancing
 from lmray.methods._masking import make_fused_kernels
 from lmray.methods.base import ModelFinalizer
+from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.kernels.attention import set_packed_attention
 from lmray.models.kernels.empty_experts import guard_empty_experts
 from lmray.models.kernels.folded_lora import FoldedLora
@@ -337,7 +338,10 @@ class TrainedModel:
         elif self.plan.dtype != "float32":
             rounding.warn_if_lossy(where, hint=f"{hint}; a run with `model.dtype=float32` keeps all of it")
         elif rounding.is_lossy:
-            message = "%s: the model is saved in float32, since %s would keep only %.0f%% of the adapter's update"
+            message = (
+                "%s: the model is saved in float32, since %s would keep only about %.0f%% of the adapter's change to "
+                "the weights; load it in float32 too"
+            )
             logger.info(message, where, rounding.dtype, 100 * rounding.kept)
             self._keeps_float32 = True
 
@@ -379,12 +383,12 @@ class TrainedModel:
         """Parameters of the model, including the adapter's."""
         return self._num_finalized or self.plan.model["parameters"]
 
-    def save(self, folder: Path) -> None:
+    def save(self, folder: Path, progress: ProgressCallback = ignore_progress) -> None:
         """Writes the adapter or the full model into `folder`, converted if the method has a finalizer."""
         if not self.plan.steps:
             self._link_untrained(folder)
         elif merges_on_disk(self.job, self.plan.loading):
-            self._merge_on_disk(folder)
+            self._merge_on_disk(folder, progress)
         elif self.finalizer is not None:
             model = self._finalize()
             compute_dtype = model.dtype
@@ -405,7 +409,7 @@ class TrainedModel:
         self.weights = folder
         self._num_finalized = load_empty_model(folder).num_parameters()
 
-    def _merge_on_disk(self, folder: Path) -> None:
+    def _merge_on_disk(self, folder: Path, progress: ProgressCallback) -> None:
         """Merges the adapter into the base model's files a weight at a time, without loading the model. Those are the
         original weights, also if they were quantized for training."""
         spec = self.job.model
@@ -420,6 +424,7 @@ class TrainedModel:
                 rope_scaling=spec.rope_scaling,
                 trust_remote_code=spec.trust_remote_code,
                 as_classifier=is_classifier,
+                progress=progress,
             )
             is_stored_dtype = self._save_dtype == self.prepared.load_config(self.job).dtype
             rounding = merge(dtype="auto" if is_stored_dtype else str(self._save_dtype).removeprefix("torch."))

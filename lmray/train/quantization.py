@@ -14,7 +14,7 @@ import torch
 
 from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.context import RunContext
-from lmray.errors import ArtifactError, ConfigError, LmrayError
+from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainJob
 from lmray.job.base import Output
@@ -38,6 +38,7 @@ from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.quantization import check_compressed_tensors, is_compressed
 from lmray.models.loading.source import find_model
 from lmray.models.saved import SavedModel
+from lmray.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.resources.hardware import is_out_of_memory
 from lmray.runs.listing import list_run_names
 from lmray.storage.files import (
@@ -120,7 +121,7 @@ class QuantizedResult:
         )
 
         rounding = merge(dtype="float32" if job.quantize == "f32" else "auto")
-        if rounding.is_lossy and job.quantize in FROM_FLOAT32:  # only then, since it takes twice the disk space
+        if rounding.is_lossy and job.quantize in FROM_FLOAT32 and self._has_room_to_widen(merged):
             shutil.rmtree(merged)
             rounding = merge(dtype="float32", final_dtype="float16" if job.quantize == "f16" else None)
         hint = "with `output.quantize=null`, the same command makes the adapter the result without training again"
@@ -128,6 +129,18 @@ class QuantizedResult:
             "output.quantize", hint=f"{hint}; serve it unmerged, or export it with `--dtype float32`"
         )
         return merged
+
+    def _has_room_to_widen(self, merged: Path) -> bool:
+        """Whether the 16-bit model in `merged` can double in size. The plan has reserved no disk space for that."""
+        size = count_bytes(merged.iterdir())
+        hint = "point TMPDIR to a larger disk"
+        needs = [DiskNeed("a wider merge", merged, size, hint), DiskNeed("the result", self.folder, size, hint)]
+        try:
+            check_disk(lambda: needs)
+        except CapacityError as error:
+            logger.warning("the adapter is not merged in float32: %s", error)
+            return False
+        return True
 
     def write(self, step: int) -> None:
         """Writes the weights of `step` and compares them with the unquantized ones, as far as no earlier attempt has.

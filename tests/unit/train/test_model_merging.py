@@ -9,6 +9,8 @@ import torch
 from peft import PeftModel
 from safetensors.torch import load_file
 
+from lmray.context import LocalContext
+from lmray.errors import CapacityError
 from lmray.methods.reward import Reward
 from lmray.models import merge_rounding
 from lmray.models.loading import lazy_model
@@ -113,6 +115,26 @@ def test_reward_model_keeps_a_small_update_or_warns(bf16_model, pairs, tmp_path,
     assert list_saved_dtypes(job) == {dtype}
     assert len(warnings) == warns
     assert all("model.dtype=float32" in warning for warning in warnings)
+
+
+@pytest.mark.slow
+def test_merge_of_a_reward_model_reports_its_progress(bf16_model, pairs, tmp_path, monkeypatch):
+    activities = set()
+    monkeypatch.setattr(LocalContext, "report_progress", lambda _, what, done, total: activities.add(what))
+    run_here(tiny_job(bf16_model, pairs, tmp_path / "store", method="reward"), tmp_path / "scratch")
+    assert "writing weights" in activities
+
+
+@pytest.mark.slow
+def test_merge_before_quantizing_is_not_widened_on_a_full_disk(bf16_model, tiny_data, tmp_path, monkeypatch, warnings):
+    def refuse(_list_needs):
+        raise CapacityError("disk", "is full")
+
+    monkeypatch.setattr("lmray.train.quantization.check_disk", refuse)
+    output = {"artifact": "gentle", "quantize": "q8_0"}
+    job = tiny_job(bf16_model, tiny_data, tmp_path / "store", output=output, **GENTLE)
+    assert run_here(job, tmp_path / "scratch").artifact
+    assert "bfloat16" in warnings[0]
 
 
 @pytest.mark.slow
