@@ -7,26 +7,31 @@ adapter may keep the version that the endpoint has served.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
 
 from lmray.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
 from lmray.artifacts.stages import STAGES
-from lmray.errors import ArtifactError, LmrayError
+from lmray.errors import ArtifactError, CheckpointError, LmrayError
 from lmray.job.serve import ServeJob, SingleModelJob, find_own_adapter
 from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.redaction import redact_urls
 from lmray.serve.last_served import LastServed, list_predecessors, read_last_adapters, read_last_served
 from lmray.serve.plan import ServePlan
+from lmray.storage.retry import TRANSIENT_ERRNOS, StoreUnavailableError
 from lmray.storage.store import open_store
 
 MAX_PREDECESSORS = 10
 """Earlier versions of a stage that are tried; each may need a download or a merge."""
 MATCHES_NOTHING = ServedAdapter(artifact="@*")
 """With a pattern, the engine is sized for adapters that are promoted later, as it is for a stage."""
+_OUTAGE_ERRNOS = TRANSIENT_ERRNOS - {errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOSPC, errno.EDQUOT}
+"""A file that is missing, forbidden or too large concerns only its own model."""
 Pinned = Mapping[str, str | None] | None
 """The `source` and `revision` to take in place of the job's."""
 Versions = Mapping[str, str | None]
@@ -80,6 +85,7 @@ class FallbackPlanner:
             try:
                 return self._resume_on({"source": f"{ARTIFACT_PREFIX}{ref}"})
             except Exception as error:  # a damaged model can raise anything
+                raise_if_outage(error, self._job)
                 logger.warning("%s: %s cannot be served: %s", self._job.name, ref, describe_error(error))
                 errors.append(error)
         raise errors[0]
@@ -87,7 +93,8 @@ class FallbackPlanner:
     def _resume_on(self, pinned: Pinned) -> ServePlan:
         try:
             return self._plan(pinned, {one.artifact: next(self._list_resumed_versions(one)) for one in self._named})
-        except Exception:  # the attempts below find whose error it is
+        except Exception as error:  # the attempts below find whose error it is
+            raise_if_outage(error, self._job)
             if not self._named:
                 raise
 
@@ -109,6 +116,7 @@ class FallbackPlanner:
             try:
                 plan, chosen = self._add_adapter(pinned, chosen, adapter.artifact, list_versions(adapter))
             except Exception as error:  # a damaged adapter can raise anything
+                raise_if_outage(error, self._job)
                 errors[adapter.artifact] = error
         return plan, errors
 
@@ -122,6 +130,7 @@ class FallbackPlanner:
             try:
                 plan = self._plan(pinned, extended)
             except Exception as error:
+                raise_if_outage(error, self._job)
                 errors.append(error)
                 continue
 
@@ -191,6 +200,21 @@ class FallbackPlanner:
         except ArtifactError as error:  # the gateways then go by the history of the stages too
             logger.warning("%s: its last adapters are not known: %s", self._job.name, error)
             return []
+
+
+def raise_if_outage(error: Exception, job: ServeJob) -> None:
+    """Raises `error` if the store of `job` has failed. That says nothing about a version, so no other version may take
+    its place, and each further attempt would wait for the store again."""
+    if isinstance(error, StoreUnavailableError | CheckpointError):  # the latter ends a bucket's retries
+        raise error
+
+    store = open_store(job.storage)
+    if isinstance(error, LmrayError) and error.where.endswith(store.location):  # such as expired credentials
+        raise error
+    if not isinstance(error, OSError) or error.errno not in _OUTAGE_ERRNOS:
+        return
+    if error.filename is None or Path(str(error.filename)).is_relative_to(store.root):
+        raise error
 
 
 def has_all_merged(plan: ServePlan) -> bool:

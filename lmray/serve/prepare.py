@@ -29,7 +29,14 @@ from lmray.protocol.sampling_defaults import read_sampling_defaults
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.engine_choice import Availability, EngineChoice, choose_engine, find_availability, get_preferred_engine
-from lmray.serve.fallbacks import FallbackPlanner, Pinned, has_all_merged, keep_planned_models, mark_resumed
+from lmray.serve.fallbacks import (
+    FallbackPlanner,
+    Pinned,
+    has_all_merged,
+    keep_planned_models,
+    mark_resumed,
+    raise_if_outage,
+)
 from lmray.serve.fine_tuning_plan import ServedBase, plan_fine_tuning
 from lmray.serve.first_promotion import assume_first_versions
 from lmray.serve.gpu_defaults import (
@@ -95,6 +102,7 @@ def prepare_models(
         except Exception as error:  # a damaged model can raise anything
             if not is_resumed:
                 raise
+            raise_if_outage(error, job)
             errors[name] = error
 
     if is_resumed:

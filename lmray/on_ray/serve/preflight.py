@@ -13,7 +13,7 @@ from importlib import import_module
 
 import ray
 
-from lmray.errors import LmrayError, RemoteError
+from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.job import ServeJob
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
@@ -49,7 +49,12 @@ def start_preflight(
         warn_of_local_variables()
     else:  # a local Ray inherits this environment, and a submitted driver has that of its node
         check_tracing()
-    initialize_stages(job)
+    try:
+        initialize_stages(job)
+    except ArtifactError as error:
+        if not _is_resumed():
+            raise
+        logger.warning("%s: %s", job.name, error)  # one damaged artifact must not keep the others down
 
     def check(installed: Installed) -> None:
         with _start_preparing(job, installed) as plans:

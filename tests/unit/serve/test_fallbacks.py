@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.errors import ArtifactError, RemoteError
+from lmray.errors import ArtifactError, CapacityError, CheckpointError, RemoteError
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
+from lmray.on_ray.serve import preflight
 from lmray.serve.fallbacks import keep_planned_models
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.stages import record_last_served
@@ -140,6 +142,44 @@ def test_model_that_is_down_keeps_its_place_in_the_record(registry):
     registry.store.put(key, b"{")
     assert list(start(job, is_resumed=True)) == ["base", "one"]
     assert {model.version for model in read_last_served(registry.store, "e")} == served
+
+
+@pytest.mark.parametrize("name", ["faq", "full"])
+def test_outage_of_the_store_fails_a_resume_and_changes_no_version(registry, monkeypatch, name):
+    kinds = {"faq": "adapter", "full": "model"}
+    for one, kind in kinds.items():
+        registry.promote(one, kind)
+    job = registry.make_job("faq", full="artifact:full@production")
+    start(job)
+    registry.promote(name, kinds[name])
+    get = type(registry.store).get
+    pending = []
+
+    def fail_once(store, key):
+        if pending and key.startswith(f"artifacts/{name}/versions/"):
+            raise pending.pop()
+        return get(store, key)
+
+    monkeypatch.setattr(type(registry.store), "get", fail_once)
+    for error in (
+        OSError(errno.ESTALE, "Stale file handle", str(registry.store.root / "artifacts")),
+        CheckpointError("reading a record", "failed for 10 min"),
+        CapacityError(registry.store.location, "access denied"),
+    ):
+        pending.append(error)
+        with pytest.raises(type(error)):
+            start(job, is_resumed=True)
+
+
+def test_job_that_initializes_its_stages_resumes_without_a_damaged_artifact(registry, monkeypatch):
+    served = registry.promote("faq")
+    registry.promote("other")
+    job = registry.make_job("faq", "other").changed({"initialize_stages": True})
+    registry.store.put("artifacts/other/stages.json", b"{")
+
+    monkeypatch.setattr(preflight, "_is_resumed", lambda: True)
+    with preflight.start_preflight(job, is_running=True) as plans:
+        assert plans.result()["base"].adapters == {"faq": served.id}
 
 
 def test_resume_needs_the_replicas_of_only_one_model(tmp_path):
