@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
 from lmray.artifacts.stages import encode_document
+from lmray.errors import LmrayError
 from lmray.logs import get_logger
 from lmray.storage.store import Store, read_all
 
@@ -84,7 +85,7 @@ class LeaseHolder:
                 if self._written is None:
                     _remove_lapsed(self.store, lease.endpoint, lease.renewed_at)
                 self.store.put(self._key, encode_document(asdict(lease)))
-            except OSError as error:
+            except (LmrayError, OSError) as error:  # a bucket that denies access raises the former
                 if not self._has_warned:
                     logger.warning("%s: the versions that it serves cannot be recorded: %s", lease.endpoint, error)
                 self._has_warned = True

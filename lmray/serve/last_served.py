@@ -13,7 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.stages import STAGES, encode_document, list_earlier_versions
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, LmrayError
 from lmray.logs import get_logger
 from lmray.storage.store import Store
 
@@ -42,7 +42,7 @@ def write_last_served(store: Store, endpoint: str, models: Sequence[LastServed],
         if kept:
             models = [*models, *(model for model in _read(store, key) or () if model.model in kept)]
         _write(store, key, models)
-    except (ArtifactError, OSError) as error:
+    except (LmrayError, OSError) as error:
         logger.warning("%s: its versions cannot be recorded for a resume: %s", endpoint, error)
 
 
@@ -61,7 +61,7 @@ def read_last_served(store: Store, endpoint: str) -> list[LastServed]:
 
 
 def write_last_adapters(store: Store, endpoint: str, adapters: Sequence[LastServed]) -> None:
-    """Records the adapters that are not merged. Raises OSError."""
+    """Records the adapters that are not merged. Raises OSError, and LmrayError if a bucket refuses."""
     _write(store, _ADAPTERS_KEY.format(endpoint), adapters)
 
 

@@ -7,11 +7,12 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from lmray.artifacts.artifact import ArtifactRef
 from lmray.artifacts.leases import LeaseHolder
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, LmrayError
 from lmray.logs import get_logger
 from lmray.serve.last_served import LastServed, read_last_adapters, write_last_adapters
 from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
@@ -78,7 +79,7 @@ class ServedVersions:
         self._lease.hold(versions, [stage for plan in self._plans for stage in list_stages(plan)], follows)
 
     def _record_adapters(self) -> None:
-        """Writes the record if this gateway's versions have changed. The next poll repeats a failed write."""
+        """Corrects the record after a change of versions or a `refresh`. The next poll repeats a failed write."""
         adapters = []
         for plan, catalog in zip(self._plans, self._catalogs, strict=True):
             for name, entry in _list_entries(catalog).items():
@@ -90,8 +91,11 @@ class ServedVersions:
             return
 
         try:
-            write_last_adapters(self._store, self._endpoint, [*adapters, *self._read_adapters_that_are_down()])
-        except OSError as error:  # an endpoint can serve from a read-only store
+            stored = self._read_record()
+            wanted = [*adapters, *self._select_adapters_that_are_down(stored or [])]
+            if wanted != stored:  # another gateway may have written the same
+                write_last_adapters(self._store, self._endpoint, wanted)
+        except (LmrayError, OSError) as error:  # an endpoint can serve from a read-only store
             if not self._has_warned:
                 logger.warning("%s: its adapters cannot be recorded for the next gateway: %s", self._endpoint, error)
             self._has_warned = True
@@ -99,14 +103,15 @@ class ServedVersions:
         self._recorded = adapters
         self._has_warned = False
 
-    def _read_adapters_that_are_down(self) -> list[LastServed]:
-        """The recorded adapters that this gateway cannot serve. They stay recorded, since the cause may pass."""
+    def _read_record(self) -> list[LastServed] | None:
         try:
-            recorded = read_last_adapters(self._store, self._endpoint) or []
+            return read_last_adapters(self._store, self._endpoint)
         except ArtifactError as error:
             logger.warning("%s %s, so it is written anew", error.where, error.found)
-            return []
+            return None
 
+    def _select_adapters_that_are_down(self, recorded: Sequence[LastServed]) -> list[LastServed]:
+        """The recorded adapters that this gateway cannot serve. They stay recorded, since the cause may pass."""
         bases = dict(self._plans[0].unavailable)
         names = set[str]()
         for plan, catalog in zip(self._plans, self._catalogs, strict=True):
@@ -121,6 +126,12 @@ class ServedVersions:
                 if name not in entries or (entries[name].error and not entry.error):
                     entries[name] = entry
 
+        # The catalog's hint would ask for what such a job has already. The driver reports why a rollout fails.
+        for model in (plan.unmerged for plan in self._plans):
+            if model is not None and (entry := entries.get(model.name)) is not None and entry.is_superseded:
+                message = f"answers until the driver has rolled out the version of `{model.name}@{model.stage}`"
+                entries[model.name] = replace(entry, error=message)
+
         if any(entry.canary and entry.canary.ref not in self._rollbacks for entry in entries.values()):
             with suppress(OSError):  # the known rollbacks stay, and the next poll reads again
                 self._rollbacks = Rollbacks(self._store, self._endpoint).reasons
@@ -128,7 +139,7 @@ class ServedVersions:
         adapters = {name: _describe_adapter(entry, self._rollbacks) for name, entry in entries.items()}
         for catalog in self._catalogs:
             for name, reason in catalog.missing.items():
-                if name not in entries or entries[name] is catalog.get_entry(name):
+                if name not in entries or _has_same_version(entries[name], catalog.get_entry(name)):
                     adapters[name] = {"version": "", "message": f"is not served: {reason}"}
         return adapters
 
@@ -138,21 +149,28 @@ class ServedVersions:
             try:
                 if time.monotonic() - refreshed_s >= REFRESH_S:
                     refreshed_s = time.monotonic()
-                    self._refresh()
+                    self.refresh()
                 self.poll()
             except Exception as error:  # this thread must survive any error, or the lease would lapse
                 logger.warning("the served versions cannot be recorded: %s", error)
             self._stopping.wait(POLL_S)
 
-    def _refresh(self) -> None:
-        for plan, catalog in zip(self._plans, self._catalogs, strict=True):
-            if any(not adapter.merged for adapter in plan.served):
-                with suppress(OSError):  # requests report that the store is down
+    def refresh(self) -> None:
+        """Refreshes the catalogs, and has the next poll check the record: a gateway that lagged behind, or one from
+        before an update, may have written it last."""
+        with suppress(OSError):  # requests report that the store is down
+            for plan, catalog in zip(self._plans, self._catalogs, strict=True):
+                if any(not adapter.merged for adapter in plan.served):
                     catalog.refresh()
+            self._recorded = None
 
 
 def _list_entries(catalog: AdapterCatalog) -> dict[str, CatalogEntry]:
     return {name: entry for name in catalog.names if (entry := catalog.get_entry(name)) is not None}
+
+
+def _has_same_version(entry: CatalogEntry, other: CatalogEntry | None) -> bool:
+    return other is not None and entry.current is other.current
 
 
 def _describe_adapter(entry: CatalogEntry, rollbacks: Mapping[str, str]) -> dict[str, str]:

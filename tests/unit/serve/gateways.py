@@ -23,6 +23,6 @@ class Gateway:
 
     def poll(self) -> dict[str, Any]:
         """The adapters as `lmray endpoints status` gets them."""
-        self.catalog.refresh()
+        self.versions.refresh()
         self.versions.poll()
         return self.reports[-1]

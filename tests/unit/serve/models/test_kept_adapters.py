@@ -7,8 +7,10 @@ from dataclasses import replace
 import pytest
 
 from lmray.artifacts.served import Canary, ServedAdapter
-from lmray.serve.last_served import read_last_adapters
+from lmray.errors import CapacityError
+from lmray.serve.last_served import read_last_adapters, write_last_served
 from lmray.serve.models.rollbacks import Rollbacks
+from lmray.serve.plan import UnmergedModel
 from tests.unit.serve.gateways import OTHER_BASE, Gateway
 from tests.unit.serve.stores import SmallStore, plan_of
 
@@ -54,6 +56,44 @@ def test_history_stands_in_for_a_record_except_for_a_new_endpoints_pattern(small
     small.keep("faq", stage="production", base=OTHER_BASE)
     report = Gateway(replace(plan_of(small, selector), is_resumed=is_resumed)).poll()
     assert [adapter["version"] for adapter in report.values()] == [served.id[:12]] * is_kept
+
+
+def test_record_that_a_lagging_gateway_wrote_last_is_corrected(small):
+    small.keep("faq", stage="production")
+    lagging, running = (Gateway(plan_of(small, "faq")) for _ in range(2))
+    lagging.catalog.refresh()
+    later = small.keep("faq", "2", stage="production")
+    running.poll()
+    lagging.versions.poll()
+
+    small.keep("faq", stage="production", base=OTHER_BASE)
+    running.poll()
+    stamp = small.store.stamp("endpoints/endpoint/last-served-adapters.json")
+    assert Gateway(plan_of(small, "faq")).poll()["faq"]["version"] == later.id[:12]
+    assert small.store.stamp("endpoints/endpoint/last-served-adapters.json") == stamp
+
+
+def test_store_that_refuses_writes_stops_neither_the_driver_nor_the_status(small, monkeypatch):
+    served = small.keep("faq", stage="production")
+
+    def refuse(store, *_):
+        raise CapacityError(store.location, "access denied: 403 Forbidden")
+
+    monkeypatch.setattr(type(small.store), "put", refuse)
+    assert Gateway(plan_of(small, "faq")).poll()["faq"]["version"] == served.id[:12]
+    write_last_served(small.store, "endpoint", [])
+
+
+def test_job_that_follows_full_models_is_not_told_to_change_its_source(small):
+    served = small.keep("faq", stage="production")
+    small.keep("faq", stage="production", base=OTHER_BASE)
+    plan = plan_of(small, "faq")
+    assert "model.source" in Gateway(plan).poll()["faq"]["message"]
+
+    plan = replace(plan, unmerged=UnmergedModel("faq", "production", f"artifact:{served.ref}"))
+    report = Gateway(plan).poll()["faq"]
+    assert report["version"] == served.id[:12]
+    assert report["message"] and "model.source" not in report["message"]
 
 
 def test_corrupt_record_is_reported_and_written_anew(small, caplog):
