@@ -75,22 +75,26 @@ JOB_SAYS = (
 
 
 def switches(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
-    """What `node` sets of the switches that let code in: as a keyword, a key, or a parameter's default."""
+    """What `node` sets of the switches that let code in: as a keyword, a key, or a parameter's or field's default."""
     names = ("trust_remote_code", "allow_pickle", "shell")
     if isinstance(node, ast.keyword) and node.arg in names:
         yield node.arg, node.value
     if isinstance(node, ast.Dict):
         pairs = zip(node.keys, node.values, strict=True)
         yield from ((key.value, value) for key, value in pairs if isinstance(key, ast.Constant) and key.value in names)
+    if isinstance(node, ast.AnnAssign) and node.value and (name := ast.unparse(node.target)) in names:
+        yield name, node.value
     if isinstance(node, ast.arguments):
-        pairs = zip(node.kwonlyargs, node.kw_defaults, strict=True)
+        positional = zip(reversed(node.args), reversed(node.defaults), strict=False)
+        pairs = [*positional, *zip(node.kwonlyargs, node.kw_defaults, strict=True)]
         yield from ((arg.arg, default) for arg, default in pairs if arg.arg in names and default is not None)
 
 
 def test_the_switches_that_let_code_in_are_seen_wherever_they_are_set():
     code = "f(trust_remote_code=True); g(**{'allow_pickle': True})\ndef h(*, trust_remote_code=True): ..."
+    code += "\ndef i(path, trust_remote_code=True): ...\nclass J: trust_remote_code: bool = True"
     found = [pair for node in ast.walk(ast.parse(code)) for pair in switches(node)]
-    assert sorted(name for name, _ in found) == ["allow_pickle", "trust_remote_code", "trust_remote_code"]
+    assert sorted(name for name, _ in found) == ["allow_pickle", *["trust_remote_code"] * 4]
     assert ModelSpec.model_fields["trust_remote_code"].default is False
 
 
