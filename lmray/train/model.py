@@ -413,6 +413,7 @@ class TrainedModel:
         """Merges the adapter into the base model's files a weight at a time, without loading the model. Those are the
         original weights, also if they were quantized for training."""
         spec = self.job.model
+        trust_remote_code = spec.trust_remote_code
         is_classifier = self.job.method.saves_classifier
         shared.release_model()  # a sweep's next trial must not reuse a base model whose head was replaced
         with self._open_adapter_folder() as adapter:
@@ -422,7 +423,7 @@ class TrainedModel:
                 adapter,
                 folder,
                 rope_scaling=spec.rope_scaling,
-                trust_remote_code=spec.trust_remote_code,
+                trust_remote_code=trust_remote_code,
                 as_classifier=is_classifier,
                 progress=progress,
             )
@@ -434,7 +435,7 @@ class TrainedModel:
                 merge(dtype="float32")
 
         pooling = "rerank" if is_classifier else None  # a reranker is a sequence classifier too
-        saved = load_empty_model(folder, trust_remote_code=spec.trust_remote_code, pooling=pooling)
+        saved = load_empty_model(folder, trust_remote_code=trust_remote_code, pooling=pooling)
         self._num_finalized = saved.num_parameters()
         self.weights = folder
         self.finalizer = None
