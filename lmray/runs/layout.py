@@ -29,7 +29,7 @@ _RECORD = _match_any(
     r"(owner|progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
     r"measured(-[^/]+)?\.json|(answers-[^/]+|judge-replies|masks)\.jsonl|events\.jsonl(\.\d+-\w+)?",
     r"(job|best)\.yaml|(report|comparison|sheet)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
-    r"stop|stacks-\d+\.txt|trace-\d+\.json\.gz",
+    r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
 )
 _IN_SUBFOLDER = _match_any(
     rf"(adapter|model|pruned|quantized)/{_MODEL_FILE}",
@@ -39,7 +39,7 @@ _IN_SUBFOLDER = _match_any(
     # Plug-ins and libraries choose the names in these folders, and a run deletes most of them as it goes.
     r"((rejected-)?checkpoint-\d+|best-\d+|ray-train|wandb)/.+|(rounds|left)/\d+[./-].+",
 )
-_HIDDEN = r"(.+/)?\.(([^/]+\.)?lock|[^/]+-[0-9a-f]{8}\.tmp|copy\.json|driver-[^/]+|fetching)(/.+)?"
+_HIDDEN = r"(.+/)?\.(([^/]+\.)?lock|[^/]+-[0-9a-f]{8}\.tmp|copy\.json|driver-[^/]+|export-\w{8}|fetching)(/.+)?"
 _INNER_RUN = r"trials/[^/]+/|sites/[^/]+/[^/]+/"
 _RUN_FILE = re.compile(f"({_INNER_RUN})?{_match_any(_RECORD, _IN_SUBFOLDER, _HIDDEN)}")
 
