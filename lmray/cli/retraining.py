@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from lmray.cli.output import CLIENT
 from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.launcher.command_line import COMMAND_KEY, COMMAND_VARIABLE, CommandLine
+from lmray.redaction import REDACTED, redact_urls
 
 if TYPE_CHECKING:
     from lmray.data.spec import DataSpec
@@ -106,19 +107,28 @@ def explain_new_labels(job: Job, command: CommandLine | None, failure: str) -> D
 
     counts: dict[str, int] = {}
     changes: dict[str, str] = {}
+    skips: list[str] = []
     for section, data in _list_data_sections(job):
         with suppress(LmrayError):  # a step's data may be what an earlier step is yet to write
             labels = find_new_labels(data)
             counts = dict(labels.counts) | counts
+            if labels.counts:
+                skips.append(f"{section}.bad_rows=skip")
             for key, choices in labels.choices.items():
                 changes[f"{section}.{key}"] = json.dumps(choices, ensure_ascii=False)
     if not changes:
         return None
 
     listed = join_some([f"`{label[:80]}` in {count:,} row(s)" for label, count in sorted(counts.items())], ", ")
-    hint = "correct a misspelled label, or skip its rows with `data.bad_rows=skip`; a new one belongs in `choices`"
+    hint = f"correct a misspelled label, or skip its rows with `{' '.join(skips)}`; a new one belongs in `choices`"
     hint += f"\n  {_describe_commands(job, command, changes)}"
     return DataError(first[1], f"the data has labels that are not among the job's choices: {listed}", hint=hint)
+
+
+def describe_finished_federation(job: Job, command: CommandLine | None) -> str:
+    """A federation has no digest of its sites' data, so new data gets the earlier result and no refusal."""
+    found = f"federation `{job.name}` finished earlier, and lmray does not check whether its data has changed since"
+    return f"{found}\n  {_describe_commands(job, command, {})}"
 
 
 def _list_data_sections(job: Job, prefix: str = "") -> Iterator[tuple[str, DataSpec]]:
@@ -160,6 +170,16 @@ def _describe_commands(job: Job, command: CommandLine | None, changes: Mapping[s
         where = " (on the cluster, or with --address)" if is_plain or not command.start else ""
         lines.append(f"that adds a version to `{output.artifact}`; for endpoints to follow, promote it{where}:")
         lines.append(f"  {_format_promotion(output.artifact, job.storage, command)}")
+
+    if "name" in changes:
+        stem, _, number = changes["name"].rpartition("-")
+        latest = f"{stem}-{int(number) - 1}"
+        if latest in taken and latest != job.name:
+            lines.append(f"run `{latest}` exists too; if you started it for this change, `name={latest}` resumes it")
+
+    lines = redact_urls(lines)
+    if any(REDACTED in line for line in lines):
+        lines.append(f"credentials are not shown: replace {REDACTED} with what you had typed there")
     return "\n  ".join(lines)
 
 

@@ -25,7 +25,7 @@ from lmray.cli.output import (
     print_stderr,
 )
 from lmray.cli.owners import confirm_restart
-from lmray.cli.retraining import explain_new_labels, make_run_command, suggest_retraining
+from lmray.cli.retraining import describe_finished_federation, explain_new_labels, make_run_command, suggest_retraining
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -92,6 +92,8 @@ def run_job_file(
         failures = result.details.get("failed")  # a pipeline returns the errors of its steps
         if failures and (error := explain_new_labels(job, command, "\n".join(failures))):
             print_stderr(f"error: {error}")
+        if job.kind == "federate" and result.status == "already-done":
+            print_stderr(f"note: {describe_finished_federation(job, command)}")
     print_result_and_exit(result, as_json=as_json)
 
 

@@ -37,7 +37,7 @@ def find_new_labels(data: DataSpec) -> NewLabels:
                 counts += _count_unknown(source, source.mapping, split)
                 known[f"{key}.{index}.mapping.choices"] = source.mapping.choices
 
-    # All sources must ask one question. New labels go last, so that the old ones keep their answer tokens.
+    # All sources must ask one question.
     choices = {key: [*old, *sorted(counts)] for key, old in known.items()}
     if not counts or any(len(extended) > MAX_CHOICES for extended in choices.values()):
         return NewLabels()

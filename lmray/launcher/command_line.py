@@ -6,18 +6,21 @@ A cluster gets a resolved copy of the job, so the file's name and the overrides 
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass
 
-from lmray.redaction import redact
+from lmray.redaction import REDACTED, redact
 
 COMMAND_KEY = "lmray.command"
 """Holds the encoded command in a submission's metadata."""
 COMMAND_VARIABLE = "LMRAY_COMMAND_LINE"
 """Holds the encoded command for `lmray check --address`."""
+_SECRET_FIELD = re.compile(r"(api[_-]?key|secret|password|(access|api|auth|hf)[_-]token)['\"]?\s*[=:]", re.IGNORECASE)
+"""Marks a secret in the settings of a plug-in or an engine. lmray's own fields take secrets from files."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +38,11 @@ class CommandLine:
 
     def encode(self) -> str:
         """Without credentials, since Ray shows a submission's metadata and variables to everybody."""
-        return json.dumps({part: list(map(redact, words)) for part, words in asdict(self).items()})
+        parts = {part: list(map(redact, words)) for part, words in asdict(self).items()}
+        for index, override in enumerate(self.overrides):
+            if _SECRET_FIELD.search(override):
+                parts["overrides"][index] = f"{override.partition('=')[0]}={REDACTED}"
+        return json.dumps(parts)
 
     @classmethod
     def decode(cls, text: str) -> CommandLine:

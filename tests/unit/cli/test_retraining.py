@@ -10,6 +10,7 @@ import pytest
 from lmray.artifacts.artifact import Artifacts
 from lmray.cli.retraining import choose_next_name
 from lmray.config import dump
+from lmray.context import Result
 from lmray.data.new_labels import find_new_labels
 from lmray.job import load
 from lmray.launcher.command_line import CommandLine
@@ -93,7 +94,10 @@ def test_pipeline_repeats_its_step_under_the_same_name(cli, generated):
     write_json(run_folder(job) / "plan.json", make_plan(job).to_json())
 
     write_tickets(90, (*TEAMS, "legal"))
-    (retrain,) = read_commands(cli("check", "weekly.yaml").err)
+    refusal = cli("check", "weekly.yaml").err
+    (skip,) = [word for word in refusal.split("`") if word.endswith("=skip")]
+    assert load("weekly.yaml", skip).steps["train"].job.data.bad_rows == "skip"
+    (retrain,) = read_commands(refusal)
     checked = cli("check", *retrain[2:])
     assert checked.code == 0 and all(fact in checked.out for fact in ("had 60", "gained `legal`"))
 
@@ -108,3 +112,24 @@ def test_command_travels_without_credentials():
     command = CommandLine(["lmray", "submit", "a.yaml"], ["name=a", "source=https://me:hunter2@example.com/a"], [])
     assert "hunter2" not in command.encode()
     assert "name=a" not in CommandLine.decode(command.encode()).format({"name": "b"})
+
+
+def test_secret_settings_do_not_travel():
+    secrets = ["report_to.0.api_key=hunter2", 'report_to=[{name: mine, "auth_token": hunter2}]']
+    plain = ["engine.api_key_file=key.txt", "model.eos_token=</s>"]
+    encoded = CommandLine([], [*secrets, *plain], []).encode()
+    assert "hunter2" not in encoded
+    assert CommandLine.decode(encoded).overrides[2:] == plain
+
+
+def test_finished_federation_says_how_to_retrain(cli, monkeypatch):
+    monkeypatch.setattr("lmray.cli.run.run_to_completion", lambda job, **options: Result("already-done", ""))
+    for name in ("clinics", "clinics-2"):
+        open_store().put(f"runs/{name}/job.yaml", b"{}")
+    config = Path(__file__).parents[3] / "configs/federate/demo.yaml"
+
+    ran = cli("run", config, "name=clinics", "job.data.train=[{source: 'http://me:hunter2@127.0.0.1/a.jsonl'}]")
+
+    assert ran.code == 0 and read_commands(ran.err)[0][-1] == "name=clinics-3"
+    assert "name=clinics-2" in ran.err, "the latest run may be an interrupted retraining"
+    assert "hunter2" not in ran.err and ran.err.count("[redacted]") == 2
