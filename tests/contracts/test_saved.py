@@ -55,6 +55,13 @@ def compute_outputs(model: Any) -> torch.Tensor:
     return model.eval()(input_ids=IDS)[0]
 
 
+def load_by_card(card: str, exported: Path, base: Path) -> Any:
+    (code,) = re.findall(r"```python\n(.*?)```", card, re.DOTALL)
+    names: dict[str, Any] = {}
+    exec(code.replace("owner/name", str(exported)).replace("FOLDER OF THE BASE MODEL", str(base)), names)
+    return names["model"]
+
+
 def save(model: Any, folder: Path) -> Path:
     model.save_pretrained(folder)
     tiny_tokenizer().save_pretrained(folder)
@@ -120,10 +127,8 @@ def test_model_is_the_same_on_every_way(task, weights, tiny_model, tmp_path):
     assert is_generator == (task == "generate")
     assert ("/v1/decisions" in card) == (task == "decide")
     if weights != "gguf":
-        (code,) = re.findall(r"```python\n(.*?)```", card, re.DOTALL)
-        names: dict[str, Any] = {}
-        exec(code.replace("owner/name", str(exported)).replace("FOLDER OF THE BASE MODEL", str(tiny_model)), names)
-        loaded = names["model"].transformers_model if opened.saved.pooling else names["model"]
+        model = load_by_card(card, exported, tiny_model)
+        loaded = model.transformers_model if opened.saved.pooling else model
         torch.testing.assert_close(compute_outputs(loaded.cpu()), expected)
 
 
@@ -253,6 +258,8 @@ def test_exported_adapter_needs_nothing_from_the_cache(changes, tiny_model, tiny
 
     outputs = compute_outputs(AutoPeftModelForCausalLM.from_pretrained(str(tmp_path / "out")))
     torch.testing.assert_close(outputs, expected[..., : outputs.shape[-1]])
+    card = ModelCard(artifacts, artifact, "owner/name", "peft", tmp_path / "out").render()
+    torch.testing.assert_close(compute_outputs(load_by_card(card, tmp_path / "out", tiny_model)), outputs)
     assert evaluate_loss(str(tmp_path / "out"), tiny_data) == pytest.approx(artifact.metrics["eval.loss"], abs=1e-5)
     with pytest.raises(ArtifactError, match="was trained with"):
         find_adapter(str(tmp_path / "out"), find_model(str(tiny_model)))

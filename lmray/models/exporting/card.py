@@ -186,6 +186,11 @@ class ModelCard:
         if self.format == "peft":
             lines[:1] = ["from peft import PeftModel", *lines[:1]]
             lines += [f'base = {auto_class}.from_pretrained("{base}")']
+            if self._saved.base.chat.tokens:
+                # The adapter has rows for the added tokens, which the base model may lack.
+                suffix = ".tokenizer" if has_processor else ""
+                lines += [f'num_tokens = len({loader}.from_pretrained("{tokenizer}"){suffix})']
+                lines += ["base.resize_token_embeddings(max(num_tokens, base.get_input_embeddings().num_embeddings))"]
             lines += [f'model = PeftModel.from_pretrained(base, "{self.repo}")']
         else:
             lines += [f'model = {auto_class}.from_pretrained("{self.repo}")']
