@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -133,7 +133,8 @@ def _record_configs(gguf: Path, target: Path) -> None:
     except (ValueError, StrictDataclassError):  # the metadata cannot describe this model, so no run key holds it
         return
     config.dtype = torch.bfloat16
-    config.architectures = [MODEL_FOR_CAUSAL_LM_MAPPING[type(config)].__name__]
+    model_class = cast(type, MODEL_FOR_CAUSAL_LM_MAPPING[type(config)])
+    config.architectures = [model_class.__name__]
     beside = json.loads((target / CONFIG).read_bytes())
     write_json(target / GGUF_CONFIGS, {"beside": beside, "metadata": json.loads(config.to_json_string())})
 
