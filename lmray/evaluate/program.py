@@ -399,6 +399,7 @@ def _hash_results(
             prepared.held_out,
             prepared.tokenizer,
             shots=select_shortest(prepared.few_shot_pool, target.num_fewshot),
+            stop_token_ids=read_stop_token_ids(prepared.model.folder),
             opponent=opponent,
             storage=job.storage,
         )

@@ -36,6 +36,7 @@ def hash_scores(
     held_out: EvalData,
     tokenizer: PreTrainedTokenizerBase,
     *,
+    stop_token_ids: Sequence[int] = (),
     shots: Sequence[Example] = (),
     opponent: Sequence[str | int | None] = (),
     storage: str | None = None,
@@ -44,7 +45,7 @@ def hash_scores(
     identifies the model with whose completions a judge compares."""
     digests: list[tuple[Task, str]] = []
     for task in args.tasks:
-        parts = _list_inputs(task, args, held_out, tokenizer)
+        parts = _list_inputs(task, args, held_out, tokenizer, stop_token_ids)
         if task.needs in ("answers", "choices"):
             parts.append(hash_splits([shots]))
         if isinstance(task, JudgeConfig):
@@ -64,12 +65,16 @@ def hash_loss(held_out: EvalData) -> str:
 
 
 def _list_inputs(
-    task: Task, args: EvaluateArgs, held_out: EvalData, tokenizer: PreTrainedTokenizerBase
+    task: Task,
+    args: EvaluateArgs,
+    held_out: EvalData,
+    tokenizer: PreTrainedTokenizerBase,
+    stop_token_ids: Sequence[int],
 ) -> list[object]:
     if task.needs == "loss":
         return _list_loss_inputs(held_out)
     if isinstance(task, Retention):
-        return [task.name, _hash_supervised(tokenize_retention(task, tokenizer))]
+        return [task.name, _hash_supervised(tokenize_retention(task, tokenizer, stop_token_ids=stop_token_ids))]
 
     parts: list[object] = [dump_for_run_key(task)]
     if task.needs == "model":  # it brings its own rows, which its settings name

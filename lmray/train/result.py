@@ -24,6 +24,7 @@ from lmray.methods.base import list_validation_metrics
 from lmray.metrics.events import EventLog
 from lmray.metrics.names import UNQUANTIZED_PREFIX
 from lmray.models.chat import RECORDED_FIELDS
+from lmray.models.loading.load import read_stop_token_ids
 from lmray.redaction import redact_urls
 from lmray.storage.files import MANIFEST, folder_digests, write_json
 from lmray.storage.store import open_store
@@ -213,7 +214,15 @@ def _hash_scores(
     own = set(list_validation_metrics(job.method)) - {"eval.loss"}  # a quantized model's evaluation has them too
     of_tasks = [name for evaluation in evaluations.values() for name in evaluation.metrics if name not in own]
     opponent = (prepared.model.digest, None, 0)
-    digests = hash_scores(of_tasks, job.evaluate, held_out, prepared.tokenizer, opponent=opponent, storage=job.storage)
+    digests = hash_scores(
+        of_tasks,
+        job.evaluate,
+        held_out,
+        prepared.tokenizer,
+        stop_token_ids=read_stop_token_ids(prepared.model.folder),
+        opponent=opponent,
+        storage=job.storage,
+    )
 
     validation = hash_validation(prepared).tokens if prepared.eval_sequences else None
     for name in [name for name in metrics if is_score(name) and name not in digests]:
