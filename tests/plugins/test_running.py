@@ -117,7 +117,7 @@ def test_an_edit_changes_the_run_key(load, workdir, tmp_path):
     assert run_here(load(*overrides), tmp_path / "scratch").status == "already-done"
     edit(workdir / "focal.py", "1 - logprobs", "2 - logprobs")
     edit(workdir / "stop.py", "0.9", "0.8")
-    with pytest.raises(ConfigError, match=r"callbacks: .*; method.plugin_digest: sha256:\w+ -> sha256:") as caught:
+    with pytest.raises(ConfigError, match=r"callbacks.0.*; method.plugin_digest: sha256:\w+ -> sha256:") as caught:
         run_here(load(*overrides), tmp_path / "scratch")
     assert "--restart" in str(caught.value)
 
