@@ -57,7 +57,11 @@ def _describe_data(stored: Mapping[str, Any], current: Mapping[str, Any]) -> lis
     settings = describe_fields(stored["fields"], current["fields"])
     if any(change.startswith(DIGESTED_PARTS) for change in settings):
         return []
-    return [describe_edit(formats)]
+
+    change = describe_edit(formats)
+    if current["fields"].get("method.name") in POOLING_METHODS:
+        change += "; unlike in earlier releases, a reranker's rows are split by query"
+    return [change]
 
 
 def _further_training_hint(name: str, folder: Path) -> str | None:
