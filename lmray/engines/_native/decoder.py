@@ -309,7 +309,8 @@ def _check_modules(base: Any, prefix: str) -> str | None:
         owners = [getattr(hook, "__self__", None) for hook in list_forward_pre_hooks(module)]
         has_pre_hooks = not all(isinstance(owner, ImageInputs) for owner in owners)
         if list_forward_hooks(module) or has_pre_hooks or "forward" in vars(module):
-            return f"{type(module).__name__} has hooks or a patched forward"
+            # 8-bit layers have a hook of lmray's own, and their type is the reason that a user can act on.
+            return _check_layers(base, prefix) or f"{type(module).__name__} has hooks or a patched forward"
     return _check_layers(base, prefix)
 
 
