@@ -60,6 +60,7 @@ def test_gateway_gets_an_artifacts_tokenizer_without_copying_or_merging_weights(
     names = {path.name for path in whole.iterdir() if "model" not in path.name} - {
         "config.json",
         "generation_config.json",
+        "rounding.json",
     }
     assert "tokenizer.json" in names
     assert {name: (small / name).read_bytes() for name in names} == {
