@@ -42,12 +42,13 @@ from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerS
 from lmray.train.callbacks.pruning import PruningCallback, is_log_due, log_masks, select_calibration_rows
 from lmray.train.checkpoint import save_weights
 from lmray.train.micro_batches import MicroBatchCollator
-from lmray.train.model import choose_save_dtype, free_memory, make_policy
+from lmray.train.model import free_memory, make_policy
 from lmray.train.out_of_memory import catch_oom
 from lmray.train.planning.duration import count_token_flops
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import compute_shape
+from lmray.train.trained import choose_save_dtype
 from lmray.train.trainer import Trainer
 from lmray.train.watchdog import watch_for_hangs
 

@@ -39,7 +39,6 @@ from lmray.train.example_values import ExampleValues, write_example_values
 from lmray.train.interrupts import InterruptCheck, StepAbortedError
 from lmray.train.loss_monitor import LossMonitor, raise_divergence
 from lmray.train.micro_batches import BatchSource, MicroBatchCollator
-from lmray.train.model import must_reload_base
 from lmray.train.objective_metrics import evaluate_objective
 from lmray.train.out_of_memory import catch_oom
 from lmray.train.peak_memory import peak_memory_bytes
@@ -48,6 +47,7 @@ from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.schedule import count_epoch_samples
 from lmray.train.policy import MicroBatches, StepReport
 from lmray.train.prefetch import Prefetcher
+from lmray.train.trained import must_reload_base
 
 BASELINE_METRIC = "train.baseline"
 
