@@ -15,6 +15,14 @@ from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Any
 
+_THREAD_REMEDIES = {
+    "only works in main thread of the main interpreter": (
+        "remove the use of `signal`, since `tool_timeout_s` limits each call, or run that code in a subprocess"
+    ),
+    "There is no current event loop in thread": "make the function `async`, or call `asyncio.run` in it",
+    "SQLite objects created in a thread can only be used": "connect inside the tool, or in the environment's `reset`",
+}
+"""What to do about each of Python's errors for code that expects the main thread."""
 _LOOP_LOCK = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
 
@@ -25,6 +33,14 @@ class DeadlineError(Exception):
 
 class CallError(Exception):
     """A call raised; the message has the exception's type and text."""
+
+
+def explain_thread_error(text: str) -> str | None:
+    """The cause and the remedy, if `text` has the error of code that needs the main thread."""
+    for error, remedy in _THREAD_REMEDIES.items():
+        if error in text:
+            return f"each episode runs in a thread of its own, so {remedy}"
+    return None
 
 
 def _get_loop() -> asyncio.AbstractEventLoop:

@@ -13,6 +13,7 @@ from lmray.episodes.args import EpisodeArgs
 from lmray.episodes.chat import ChatTurn, add_observation, make_result
 from lmray.episodes.loop import EpisodeRunner
 from lmray.episodes.session import BrokenEnvironmentError
+from lmray.episodes.tools import list_public_methods
 from lmray.errors import ConfigError, DataError
 from lmray.protocol.failures import RequestError
 
@@ -23,6 +24,8 @@ class FirstTurn:
 
     tool_names: tuple[str, ...]
     num_prompt_tokens: int
+    helper_names: tuple[str, ...] = ()
+    """The environment's public methods that are no tools."""
 
 
 def try_reset(
@@ -33,7 +36,7 @@ def try_reset(
     runner = EpisodeRunner(args, tokenizer, max_length=max_length)
     try:
         with ThreadPoolExecutor(1) as executor:  # the caller's thread may have an event loop, as in a notebook
-            observation, tools, has_reward = executor.submit(asyncio.run, _reset(runner, example)).result()
+            observation, tools, has_reward, helpers = executor.submit(asyncio.run, _reset(runner, example)).result()
     except BrokenEnvironmentError as error:
         hint = f"`reset` gets the row's columns: {', '.join(example.columns)}"
         raise ConfigError(f"{where}.environment", f"with {example.where}, {error}", hint=hint) from None
@@ -55,7 +58,7 @@ def try_reset(
     if num_tokens >= max_length:
         found = f"is {max_length}, and the prompt of {example.where} has {num_tokens} tokens with its tools"
         raise ConfigError("data.max_length", found, hint=f"set `data.max_length={2 * num_tokens}`")
-    return FirstTurn(tuple(tool["function"]["name"] for tool in tools), num_tokens)
+    return FirstTurn(tuple(tool["function"]["name"] for tool in tools), num_tokens, helpers)
 
 
 def check_row_tools(examples: Iterable[Example], tool_names: tuple[str, ...]) -> None:
@@ -68,10 +71,11 @@ def check_row_tools(examples: Iterable[Example], tool_names: tuple[str, ...]) ->
                 raise DataError(example.where, found, allowed=", ".join(tool_names) or None, hint=hint)
 
 
-async def _reset(runner: EpisodeRunner, example: Example) -> tuple[str, list[dict[str, Any]], bool]:
+async def _reset(runner: EpisodeRunner, example: Example) -> tuple[str, list[dict[str, Any]], bool, tuple[str, ...]]:
     session = runner.open_session()
     try:
         observation = await session.reset(example.columns)
-        return observation, runner.describe_tools(session), hasattr(session.environment, "get_reward")
+        helpers = tuple(name for name in list_public_methods(session.environment) if name not in session.tools)
+        return observation, runner.describe_tools(session), hasattr(session.environment, "get_reward"), helpers
     finally:
         await session.close()

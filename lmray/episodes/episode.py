@@ -39,6 +39,8 @@ class Episode:
     failure: str = ""
     """What went wrong, for `rejected`, `timeout` and `error`."""
     num_tool_errors: int = 0
+    tool_outcomes: dict[str, str | None] = field(default_factory=dict)
+    """For each tool that ran: None if a call of it succeeded, and otherwise its first error."""
     reward: float | None = None
     """What the environment's `get_reward` returned."""
     scores: list[float | None] = field(default_factory=list)

@@ -50,7 +50,7 @@ class EpisodeRunner:
         self._scorers = scorers
         self._functions = [import_callable(reference, "tools") for reference in args.tools]
         self._factory = import_callable(args.environment, "environment") if args.environment else None
-        self._schemas: dict[type, list[dict[str, Any]]] = {}
+        self._schemas: dict[tuple[type, tuple[str, ...]], list[dict[str, Any]]] = {}
 
     async def run_all(
         self,
@@ -102,7 +102,7 @@ class EpisodeRunner:
 
     def describe_tools(self, session: Session) -> list[dict[str, Any]]:
         """The `tools` of each request of an episode, once `session` is reset."""
-        kind = type(session.environment)
+        kind = (type(session.environment), tuple(session.tools))
         if kind not in self._schemas:
             self._schemas[kind] = describe_tools(session.tools)
         return self._schemas[kind]
@@ -119,6 +119,7 @@ class EpisodeRunner:
             episode.failure = redact_urls(f"{request.example.where}: {error}")
         finally:
             await session.close()
+        episode.tool_outcomes = session.tool_outcomes
         return episode
 
     async def _take_turns(

@@ -14,13 +14,16 @@ from functools import partial
 from typing import Any
 
 from lmray.episodes.args import EpisodeArgs
-from lmray.episodes.calls import Caller, CallError, DeadlineError
+from lmray.episodes.calls import Caller, CallError, DeadlineError, explain_thread_error
 from lmray.episodes.episode import StopReason
 from lmray.episodes.tools import Function, find_close, list_tools, to_text, truncate_result
 from lmray.errors import ConfigError
 from lmray.logs import get_logger
+from lmray.redaction import redact_urls
 
 logger = get_logger(__name__)
+
+MAX_ERROR_LENGTH = 500
 
 
 class BrokenEnvironmentError(Exception):
@@ -37,6 +40,8 @@ class Session:
     def __init__(self, args: EpisodeArgs, functions: Sequence[Function], factory: Function | None):
         self.environment: Any = None
         self.tools: dict[str, Function] = {}
+        self.tool_outcomes: dict[str, str | None] = {}
+        """As in `Episode`."""
         self._args = args
         self._functions = functions
         self._factory = factory
@@ -77,7 +82,24 @@ class Session:
         if error is not None:
             result = json.dumps({"error": error}, ensure_ascii=False)
         text = _read_text(f"the tool `{name}`", result)
+        # An unknown name or argument is the model's mistake, and says nothing about the tool.
+        if error is None or (name in self.tools and _accepts(self.tools[name], arguments)):
+            self._record_outcome(name, text, error)
         return truncate_result(text, self._args.max_tool_result_length), error is not None
+
+    def _record_outcome(self, name: str, text: str, error: str | None) -> None:
+        """Raises BrokenEnvironmentError if the tool needs the main thread."""
+        remedy = explain_thread_error(text)  # many tools catch every exception, and return its text
+        if error is None and remedy is None:
+            self.tool_outcomes[name] = None
+            return
+
+        failure = redact_urls(error or text)[:MAX_ERROR_LENGTH]
+        if remedy:
+            failure += f"; {remedy}"
+        self.tool_outcomes.setdefault(name, failure)
+        if remedy:
+            raise BrokenEnvironmentError("error", f"the tool `{name}` failed with {failure}")
 
     async def score(self, what: str, function: Callable[[], Any]) -> float | None:
         """The reward that `function` returns; None if it does not apply."""
@@ -139,7 +161,10 @@ class Session:
         try:
             return await self._call(what, function, math.inf)
         except CallError as error:
-            raise BrokenEnvironmentError("error", f"{what} raised {error}") from None
+            failure = f"{what} raised {error}"
+            if remedy := explain_thread_error(failure):
+                failure += f"; {remedy}"
+            raise BrokenEnvironmentError("error", failure) from None
 
     async def _call(self, what: str, function: Callable[[], Any], timeout_s: float) -> Any:
         remaining_s = self._args.episode_timeout_s - self._caller.elapsed_s
@@ -150,6 +175,14 @@ class Session:
             field = "tool_timeout_s" if timeout_s <= remaining_s else "episode_timeout_s"
             found = f"{what} did not return within `{field}`, {getattr(self._args, field):g} s"
             raise BrokenEnvironmentError("timeout", found) from None
+
+
+def _accepts(function: Function, arguments: Mapping[str, object]) -> bool:
+    try:
+        inspect.signature(function).bind(**arguments)
+    except TypeError:
+        return False
+    return True
 
 
 def _select_arguments(function: Function, columns: Mapping[str, Any]) -> dict[str, Any]:

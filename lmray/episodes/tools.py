@@ -43,14 +43,39 @@ def find_close(environment: Any) -> Function | None:
     return close
 
 
+def list_public_methods(environment: object) -> dict[str, Function]:
+    """The methods that may be tools, in alphabetical order. No property is evaluated."""
+    reserved = ("reset", "get_reward", "close") if find_close(environment) else ("reset", "get_reward")
+    methods = {}
+    for name in dir(environment):
+        if name.startswith("_") or name in reserved:
+            continue
+        declared = inspect.getattr_static(environment, name, None)
+        if not callable(declared) and not isinstance(declared, classmethod):
+            continue
+        member = getattr(environment, name)
+        if inspect.ismethod(member) or inspect.isfunction(getattr(type(environment), name, None)):
+            methods[name] = member
+    return methods
+
+
+def _can_describe(function: Function) -> bool:
+    try:
+        describe_tools({"tool": function})
+    except ConfigError:
+        return False
+    return True
+
+
 def list_tools(functions: Sequence[Function], environment: Any) -> dict[str, Function]:
     """`functions`, then the environment's public methods in alphabetical order, by name. Raises ConfigError."""
     named = [(getattr(function, "__name__", repr(function)), function) for function in functions]
-    reserved = ("reset", "get_reward", "close") if find_close(environment) else ("reset", "get_reward")
-    # Listed on the class, because listing an instance would evaluate its properties.
-    for name, _ in inspect.getmembers(type(environment), inspect.isfunction):
-        if not name.startswith("_") and name not in reserved:
-            named.append((name, getattr(environment, name)))
+    for name, method in list_public_methods(environment).items():
+        # TRL's releases agree on plain methods only: some offer static methods, and others offer cached methods, class
+        # methods and those that `__init__` binds. So such a method is a tool if it is documented like one.
+        is_plain = inspect.isfunction(inspect.getattr_static(type(environment), name, None))
+        if is_plain or _can_describe(method):
+            named.append((name, method))
 
     tools: dict[str, Function] = {}
     for name, function in named:

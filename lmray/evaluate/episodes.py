@@ -14,6 +14,7 @@ from lmray.engines.native import run_workload
 from lmray.episodes.check import FirstTurn, check_row_tools, try_reset
 from lmray.episodes.episode import check_broken
 from lmray.episodes.loop import EpisodeRequest, EpisodeRunner
+from lmray.episodes.monitor import ToolMonitor
 from lmray.errors import ConfigError
 from lmray.logs import get_logger
 from lmray.models.loading.load import get_stop_token_ids
@@ -111,6 +112,8 @@ def run_episodes(
     run = partial(run, stop_token_ids=get_stop_token_ids(model, tokenizer), threads=threads)
     episodes = runner.run_inline(requests, run, batch_size=target.batch_size or batch_size, progress=progress)
     if warning := check_broken(episodes, "the evaluation"):
+        logger.warning(warning)
+    for warning in ToolMonitor().add(episodes):  # no error: a weak model may deserve its score
         logger.warning(warning)
 
     scorers = [reward.make_scorer(storage=target.storage, device=device) for reward in rewards]

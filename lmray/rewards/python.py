@@ -7,7 +7,9 @@ import inspect
 import math
 import re
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from copy import deepcopy
+from functools import partial
 from typing import Annotated, Any
 
 from pydantic import field_validator
@@ -52,7 +54,7 @@ class Python(Reward):
         if "environments" in inspect.signature(function).parameters:
             return True
         try:  # TRL's functions also take it from `**kwargs`
-            return re.search(r"""["']environments["']""", inspect.getsource(function)) is not None
+            return re.search(r"""["']environments["']""", _read_source(function)) is not None
         except (OSError, TypeError):
             return False
 
@@ -71,6 +73,21 @@ class Python(Reward):
 
     def _import_function(self) -> Callable[..., Any]:
         return import_callable(self.function, "reward `python`")
+
+
+def _read_source(function: Callable[..., object]) -> str:
+    """The source of a function, also through `functools.partial`. Of a callable object, that of its methods."""
+    while isinstance(function, partial):
+        function = function.func
+    function = inspect.unwrap(function)
+    if inspect.isroutine(function):
+        return inspect.getsource(function)
+
+    sources = []
+    for _, method in inspect.getmembers(type(function), inspect.isfunction):
+        with suppress(OSError):  # the methods that `dataclass` generates have no source
+            sources.append(inspect.getsource(method))
+    return "".join(sources)
 
 
 class _FunctionScorer:

@@ -29,6 +29,8 @@ def check_episodes(job: TrainJob, prepared: PreparedTraining) -> dict[str, str]:
         )
         check_row_tools(chain(deduplicate(examples.train)[0], examples.eval), first_turn.tool_names)
         tools = f"tools {', '.join(first_turn.tool_names)}" if first_turn.tool_names else "no tools"
+        if first_turn.helper_names:
+            tools += f" (not offered, for lack of type hints or a docstring: {', '.join(first_turn.helper_names)})"
         num_left = min(config.max_tokens, max_length - first_turn.num_prompt_tokens)
         reasons["episodes"] = f"{tools}; the first has {first_turn.num_prompt_tokens} prompt tokens and {num_left} more"
 

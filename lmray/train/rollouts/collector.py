@@ -26,6 +26,7 @@ from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.base import SampledCompletion, SamplingInput, SamplingParams
 from lmray.episodes.episode import Episode, check_broken
 from lmray.episodes.loop import EpisodeRequest
+from lmray.episodes.monitor import ToolMonitor
 from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.logs import get_logger
@@ -99,6 +100,7 @@ class RolloutCollector:
         with ctx.sync_errors():
             self._scorers = [reward.make_scorer(storage=job.storage, device=ctx.device) for reward in config.rewards]
             self._runner = make_episode_runner(job, tokenizer) if config.episodes and not self.dispatcher else None
+        self._tool_monitor = ToolMonitor()
         self._prompt_ids: dict[bytes, tuple[int, ...]] = {}
 
     def encode_prompt(self, example: Example) -> tuple[int, ...]:
@@ -242,9 +244,12 @@ class RolloutCollector:
         return tuple(Episode.from_json(json.loads(total[start:end])) for start, end in pairwise([0, *ends]))
 
     def _score_episodes(self, examples: Sequence[Example], episodes: tuple[Episode, ...], label: str) -> Rollouts:
-        warning = check_broken(episodes, label)
-        if warning and self.ctx.rank == 0:
-            logger.warning(warning)
+        # Every rank has all episodes, so all ranks raise together.
+        warnings = [check_broken(episodes, label), *self._tool_monitor.add(episodes)]
+        self._tool_monitor.check()
+        for warning in warnings:
+            if warning and self.ctx.rank == 0:
+                logger.warning(warning)
 
         size = len(episodes) // len(examples)
         indices = _list_indices(range(self.ctx.rank, len(examples), self.ctx.world_size), size)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from functools import wraps
 
 import pytest
 from safetensors.torch import load_file
@@ -11,6 +12,7 @@ from safetensors.torch import load_file
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.episodes.episode import Episode, Row
+from lmray.episodes.tools import list_tools
 from lmray.errors import ConfigError, RemoteError
 from lmray.job import EvaluateJob, SweepJob
 from lmray.job.fine_tuning import FineTuning
@@ -167,3 +169,13 @@ def test_a_sweep_of_raft_is_ranked_by_pass_hat_k(job):
     scores = [trial.metrics["eval.pass_hat_k"] for trial in trials]
     assert result.metrics["eval.pass_hat_k"] == max(scores) > min(scores)
     assert all(trial.interval is not None for trial in trials)
+
+
+def test_a_tool_that_never_succeeds_stops_training(job, tmp_path, monkeypatch):
+    def fail():
+        raise OSError("the cabinet is locked")
+
+    for name in list_tools([], Drawers()):
+        monkeypatch.setattr(Drawers, name, wraps(getattr(Drawers, name))(lambda *given, **named: fail()))
+    with pytest.raises(ConfigError, match="the cabinet is locked"):
+        run_here(job("locked", train__max_steps=20, data__eval=None), tmp_path / "scratch")
