@@ -6,6 +6,7 @@ block that the finished turn lacks. Training needs the generation prompt followe
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from lmray.data.chat.turns import REASONING_KEYS
@@ -25,9 +26,14 @@ def restore_reasoning(template: str, prompt: str, rendered: str, message: dict[s
         return rendered
     reasoning = (message.get(REASONING_KEYS[0]) or "").strip() or split_reasoning(message["content"])[0]
     is_open = find_open_block(prompt) is not None
+    is_closed = prompt.rstrip().endswith(markers.close)
     if rendered.startswith(prompt):
         turn = rendered[len(prompt) :]
-        if reasoning in turn and (not is_open or markers.close in turn):
+        second_block = _find_second_block(turn, markers, where, is_open=is_open) if reasoning else None
+        is_whole = reasoning in turn and (not is_open or markers.close in turn)
+        if second_block is not None:
+            turn = second_block
+        elif is_whole and not (reasoning and is_closed):
             return rendered
     elif (turn := _find_turn(prompt, rendered, markers)) is None:
         return rendered
@@ -36,11 +42,32 @@ def restore_reasoning(template: str, prompt: str, rendered: str, message: dict[s
         return prompt + markers.finish(reasoning) + answer
     if not reasoning:
         return prompt + answer
-    if not prompt.rstrip().endswith(markers.close):
+    if not is_closed:
         return prompt + markers.open + markers.lead + markers.finish(reasoning) + answer
-    switch = next((name for name in ("enable_thinking", "thinking") if f" {name} " in template), None)
+    switch = next((name for name in ("enable_thinking", "thinking") if re.search(rf" {name}[ |)]", template)), None)
     hint = f"set `model.chat_template_kwargs.{switch}=true`" if switch else "set `model.chat_template=chatml`"
     raise DataError(where, "has reasoning, but the chat template disables reasoning", hint=hint)
+
+
+def _find_second_block(turn: str, markers: ReasoningMarkers, where: str, *, is_open: bool) -> str | None:
+    """The rest of `turn` from a reasoning block that directly follows the template's own empty block, if there is one.
+    Raises DataError if both blocks have text."""
+    rest = turn.lstrip()
+    if not is_open:
+        if not rest.startswith((markers.open, markers.close)):
+            return None
+        rest = rest.removeprefix(markers.open).removeprefix(markers.lead).lstrip()
+    if rest.startswith(markers.open):
+        return rest
+
+    first, _, rest = rest.partition(markers.close)
+    rest = rest.lstrip()
+    if not rest.startswith(markers.open):
+        return None
+    if first.strip():
+        hint = f"keep it either in `{REASONING_KEYS[0]}` or in `content`"
+        raise DataError(where, "has reasoning that the chat template would render twice", hint=hint)
+    return rest
 
 
 def _find_turn(prompt: str, rendered: str, markers: ReasoningMarkers) -> str | None:
