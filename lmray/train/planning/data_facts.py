@@ -14,7 +14,7 @@ import numpy as np
 from lmray.config import dump
 from lmray.config.plugins import get_plugin
 from lmray.data.bad_rows import SkippedRows
-from lmray.data.chat.template import drops_speaker_names
+from lmray.data.chat.template import TOOL_CALLS, drops_speaker_names
 from lmray.data.replay import ReplaySample, describe_replay
 from lmray.data.responses import HINT as RESPONSE_HINT
 from lmray.data.responses import find_response_problem, find_response_warning
@@ -25,9 +25,11 @@ from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.job import TrainJob
 from lmray.models.loading.load import read_stop_token_ids
+from lmray.protocol.tool_formats import get_tool_format
 from lmray.rewards._grader import Grader
 from lmray.train.planning.generation import GenerationWork
 from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.unknown_tokens import describe_unknown_tokens
 from lmray.units import human_count
 
 PERCENTILES = {"tokens_median": 50, "tokens_p90": 90, "tokens_p95": 95, "tokens_p99": 99, "tokens_max": 100}
@@ -82,6 +84,10 @@ class DataFacts(TypedDict):
     """Why the model's answers cannot be served or scored."""
     response_warning: NotRequired[str]
     """What text of the chat template stays in the model's answers, with a hint."""
+    unknown_tokens: NotRequired[str]
+    """Which examples have text that the tokenizer has no tokens for, with a hint."""
+    unparsed_tool_calls: NotRequired[bool]
+    """Present if the rows have tool calls, and an endpoint cannot parse them as the chat template writes them."""
     bos: dict[str, Any]
     pooling: NotRequired[str]
     """The task of an embedder or a reranker. Its examples are rows; lengths are those of single texts or pairs."""
@@ -129,6 +135,14 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         facts["response_problem"] = problem
     if prepared.encoder is None and (warning := find_response_warning(prepared.tokenizer)):
         facts["response_warning"] = warning
+    if unknown := describe_unknown_tokens(prepared.tokenizer, examples):
+        facts["unknown_tokens"] = unknown
+    if (
+        prepared.encoder is None
+        and TOOL_CALLS in prepared.examples.features
+        and not get_tool_format(prepared.tokenizer)
+    ):
+        facts["unparsed_tool_calls"] = True
     if (encoder := prepared.encoder) is not None:
         tokens = int(prepared.sequences.lengths.sum())
         facts |= {"pooling": encoder.spec.task, "max_length": min(max_length, encoder.spec.max_length)}
@@ -269,6 +283,12 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
         )
     if "response_warning" in facts:
         warnings.append(f"the model's answers will include other text: {facts['response_warning']}")
+    if "unknown_tokens" in facts:
+        warnings.append(facts["unknown_tokens"])
+    if "unparsed_tool_calls" in facts:
+        found = "the chat template writes tool calls in a format that lmray's endpoints cannot parse"
+        hint = "`model.chat_template=chatml` trains a format that they parse"
+        warnings.append(f"{found}, so they will refuse requests with `tool_choice: auto`; {hint}")
     if "bad_rows" in facts:
         warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
     warnings += _describe_findings(facts["findings"], facts["row_counts"])

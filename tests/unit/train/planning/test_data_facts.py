@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
@@ -76,3 +78,22 @@ def test_preview_is_short_and_shows_hidden_characters(tiny_model, tmp_path):
 
 def test_visible_marks_line_breaks_and_keeps_text():
     assert make_visible("a b\n日本\u200b") == "a b↵\n日本\\u200b"
+
+
+def test_tool_calls_that_no_endpoint_parses_are_warned_about(tiny_model, tmp_path):
+    model = shutil.copytree(tiny_model, tmp_path / "model")
+    (model / "chat_template.jinja").write_text(
+        "{{ tools }}{% for message in messages %}<|im_start|>{{ message.content }}{% for call in message.tool_calls %}"
+        "RUN {{ call.function.name }} {{ call.function.arguments.values() | join }}{% endfor %}<|im_end|>{% endfor %}"
+        "{% if add_generation_prompt %}<|im_start|>{% endif %}"
+    )
+    call = {"name": "add", "arguments": {"numbers": "2 2"}}
+    turns = [{"role": "user", "content": "2+2?"}, {"role": "assistant", "content": None, "function_call": call}]
+    rows = write_jsonl(tmp_path / "r.jsonl", [{"messages": turns, "functions": [{"name": "add"}]}])
+
+    def warn(**changes):
+        job = tiny_job(model, rows, tmp_path / "store", data__eval=None, data__max_length=1000, **changes)
+        return find_data_warnings(summarize_data(prepare_training(job), max_length=1000))
+
+    assert "model.chat_template=chatml" in warn()[0]
+    assert warn(model__chat_template="chatml") == []
