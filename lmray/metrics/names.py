@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Literal
@@ -150,6 +152,7 @@ METRICS = {
     "run.prepare_seconds": Metric("s", "Time before the first step: reading data, loading the model.", "min"),
     "run.train_seconds": Metric("s", "Time in optimizer steps, summed over attempts.", "min"),
     "run.evaluate_seconds": Metric("s", "Time in evaluation: validation losses and generation.", "min"),
+    "run.verify_seconds": Metric("s", "Time to open the saved model and compare it with the trained one.", "min"),
 }
 
 SERVE_METRICS = {
@@ -253,6 +256,13 @@ UNKNOWN_METRIC = Metric("", "Reported by a plug-in.")
 _PLUGIN_METRICS: dict[str, Metric] = {}
 UNQUANTIZED_PREFIX = "train.unquantized_"
 """Replaces `eval.` in the validation metrics that a model had before `output.quantize`."""
+QUANTIZED_PREFIX = "train.quantized_"
+"""Replaces `eval.` in the metrics on a quantized base model, if the result is saved for the original weights."""
+
+
+def rename_scores(metrics: Mapping[str, float], prefix: str) -> dict[str, float]:
+    """`metrics` with `prefix` in place of `eval.`, so that they do not pass for the result's."""
+    return {re.sub(r"^eval\.", prefix, name): value for name, value in metrics.items()}
 
 
 def register_metric(name: str, *, better: Literal["min", "max", ""], unit: str = "", help: str = "") -> None:
@@ -266,8 +276,9 @@ def get_metric(name: str) -> Metric:
     key = "eval." + name.removeprefix("base.") if name.startswith("base.") else name
     if key in METRICS:
         return METRICS[key]
-    if key.startswith(UNQUANTIZED_PREFIX):
-        return get_metric("eval." + key.removeprefix(UNQUANTIZED_PREFIX))
+    for prefix in (UNQUANTIZED_PREFIX, QUANTIZED_PREFIX):
+        if key.startswith(prefix):
+            return get_metric("eval." + key.removeprefix(prefix))
     patterns = (*METRIC_PATTERNS.items(), *_PLUGIN_METRICS.items())
     return next((entry for pattern, entry in patterns if fnmatchcase(key, pattern)), UNKNOWN_METRIC)
 

@@ -26,7 +26,7 @@ _MODEL_FILE = _match_any(
 _EXPORTED_FILE = re.compile(_match_any(_MODEL_FILE, r"Modelfile|[^/]+\.gguf"))
 _RECORD = _match_any(
     r"(attempts|curve|data|diverged|error|example_metrics|exempt_from_removal|judge|losses|memory|plan)\.json",
-    r"(owner|progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
+    r"(owner|probe|progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
     r"measured(-[^/]+)?\.json|(answers-[^/]+|judge-replies|masks)\.jsonl|events\.jsonl(\.\d+-\w+)?",
     r"(job|best)\.yaml|(report|comparison|sheet)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
     r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
