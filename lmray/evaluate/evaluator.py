@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from inspect import signature
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -55,6 +56,8 @@ if TYPE_CHECKING:
 
 LOSSES = "losses"
 """Result cache key of the output of `example_losses`."""
+LAST_LOSSES = "last losses"
+"""Result cache key of the loss of each example's last supervised token. It is stored together with LOSSES."""
 MAX_LOSS_BATCH_SIZE = 8
 """The loss takes `evaluate.batch_size` sequences at once, up to this many: they are packed to the full length."""
 LossesFn = Callable[..., list[tuple[float, int]]]
@@ -117,6 +120,9 @@ class ModelEvaluator:
             pad_token_id=get_pad_token_id(self.tokenizer),
             device=self.device,
         )
+        # A caller's own `losses_fn` need not know this argument.
+        if key == LOSSES and "on_last_losses" in signature(self.losses_fn).parameters:
+            compute = partial(compute, on_last_losses=lambda losses: self.cache.values.update({LAST_LOSSES: losses}))
         with _with_adapter(self.model, self.adapter):
             return [(loss, count) for loss, count in self._run_cached(key, compute, phase="loss", total=len(rows))]
 

@@ -25,19 +25,25 @@ def example_losses(
     pad_token_id: int,
     device: str,
     progress: Callable[[int], None] = lambda num_rows: None,
+    on_last_losses: Callable[[list[float]], None] = lambda losses: None,
 ) -> list[tuple[float, int]]:
     """Summed loss in nats and number of supervised tokens of each example in `rows`, in order. `progress` receives the
-    number of finished rows. The model's training mode is restored."""
+    number of finished rows, and `on_last_losses` the loss of each example's last supervised token. The model's training
+    mode is restored."""
     was_training = model.training
     model.eval()
     losses: list[tuple[float, int]] = []
+    last_losses: list[float] = []
     for num_done, batch in held_out_batches(model, rows, batch_size, pad_token_id=pad_token_id, device=device):
         with mixed_precision(model):
             losses_N = supervised_losses(model, batch.inputs, batch.labels_BT)
-        sums = [float(part.sum(dtype=torch.float64)) for part in losses_N.cpu().split(batch.completion_lengths)]
+        parts = losses_N.cpu().split(batch.completion_lengths)
+        sums = [float(part.sum(dtype=torch.float64)) for part in parts]
+        last_losses += [float(part[-1:].sum()) for part in parts]
         losses += zip(sums, batch.completion_lengths, strict=True)
         progress(num_done)
     model.train(was_training)
+    on_last_losses(last_losses)
     return losses
 
 
@@ -65,6 +71,7 @@ def distributed_example_losses(
     shard: tuple[int, int],
     all_reduce: Callable[[torch.Tensor], torch.Tensor],
     progress: Callable[[int], None] = lambda num_rows: None,
+    on_last_losses: Callable[[list[float]], None] = lambda losses: None,
     **options: Any,
 ) -> list[tuple[float, int]]:
     """`example_losses` with its `options`, on every rank. `shard` is `(rank, world_size)`: the ranks split the rows,
@@ -76,14 +83,20 @@ def distributed_example_losses(
     def report(num_done: int) -> None:
         progress(min(num_done * world_size, len(rows)))
 
-    losses = example_losses(model, [*local_rows, *padding], progress=report, **options)
+    last: list[float] = []
+    losses = example_losses(model, [*local_rows, *padding], progress=report, on_last_losses=last.extend, **options)
     if world_size == 1:
+        on_last_losses(last)
         return losses
+
     sizes_R = torch.tensor(rows.sizes if isinstance(rows, PackedDataset) else [len(row) for row in rows])
     is_local_E = (torch.arange(len(rows)) % world_size == rank).repeat_interleave(sizes_R)
-    table_E2 = torch.zeros(len(is_local_E), 2, dtype=torch.float64)
-    table_E2[is_local_E] = torch.tensor(losses, dtype=torch.float64)[: int(is_local_E.sum())]
-    return [(loss, round(count)) for loss, count in all_reduce(table_E2).tolist()]
+    local = [(loss, count, last_loss) for (loss, count), last_loss in zip(losses, last, strict=True)]
+    table_E3 = torch.zeros(len(is_local_E), 3, dtype=torch.float64)
+    table_E3[is_local_E] = torch.tensor(local, dtype=torch.float64)[: int(is_local_E.sum())]
+    combined = all_reduce(table_E3).tolist()
+    on_last_losses([last_loss for _, _, last_loss in combined])
+    return [(loss, round(count)) for loss, count, _ in combined]
 
 
 def held_out_loss(

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from lmray.components import TEMPLATES
 from lmray.config.paths import resolve_path
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.models.templates.base import ChatTemplate
+from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.models.vocabulary import Vocabulary
 
 RECORDED_FIELDS = ("chat_template", "add_tokens", "chat_template_kwargs", "vocabulary", "vision")
@@ -62,6 +63,10 @@ class ChatSettings:
         """The built-in template, if `template` is a name."""
         return TEMPLATES.load(self.template)() if self.template and is_template_name(self.template) else None
 
+    def with_eos_template(self) -> ChatSettings:
+        """These settings with the template `chatml_eos`, which has no variables."""
+        return replace(self, template=EOS_TEMPLATE, kwargs={})
+
     def to_record(self) -> dict[str, Any]:
         """The non-default settings, as `from_record` reads them."""
         vocabulary = self.vocabulary and self.vocabulary.model_dump(mode="json", exclude_defaults=True)
@@ -79,6 +84,16 @@ class ChatSettings:
 
 DEFAULT_CHAT = ChatSettings()
 """No overrides: the model folder's own settings."""
+
+
+def set_eos_template(section: Mapping[str, Any]) -> dict[str, Any]:
+    """`ChatSettings.with_eos_template` for a copy of a job's `model` section."""
+    return {**section, "chat_template": EOS_TEMPLATE, "chat_template_kwargs": {}}
+
+
+def match_eos_template(section: Mapping[str, Any], base: Mapping[str, Any]) -> dict[str, Any]:
+    """A job's `model` section, with `chatml_eos` if the adapter with the base model record `base` was trained on it."""
+    return set_eos_template(section) if base.get("chat_template") == EOS_TEMPLATE else dict(section)
 
 
 def is_template_name(template: str) -> bool:

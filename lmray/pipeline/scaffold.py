@@ -26,9 +26,9 @@ from lmray.models.pooling.spec import require_pooling_task
 from lmray.models.rope import get_max_positions
 from lmray.recipes.base import RecipeInput
 from lmray.recipes.document_qa import DocumentQa
+from lmray.train.planning.untrained_tokens import choose_chat
 from lmray.train.scaffold import (
     SAMPLE_SIZE,
-    TEMPLATE,
     DataDraft,
     draft_data,
     format_source,
@@ -234,8 +234,8 @@ def _find_teacher(teacher: str) -> ResolvedModel:
 
 def _make_default_values(model: str) -> dict[str, Any]:
     """The values of a `DataDraft` if there are no labeled rows."""
-    template = {} if has_template(find_model(model, weights=False).folder) else {"chat_template": TEMPLATE}
-    values = {"model": {"source": model, **template}, "method": "sft"}
+    chat = choose_chat(find_model(model, weights=False), DatasetSplits(train=(), eval=(), formats=()))
+    values = {"model": {"source": model, **chat.to_record()}, "method": "sft"}
     return values | {"sources": [], "held_out": [], "split": None, "by_prompt": False, "max_length": 0}
 
 

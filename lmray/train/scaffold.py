@@ -52,6 +52,7 @@ from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.preflight import Preflight, preflight
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy
 from lmray.units import human_seconds
 
 HEAD = """\
@@ -99,7 +100,7 @@ SHORT_TOKENS = 32
 """The length up to which a completion counts as short."""
 FILE_SUFFIXES = (*SUFFIXES, ".gz")
 TEMPLATE = "chatml"
-"""The chat template for a model that has none."""
+"""The chat template of decisions, for a model that has none."""
 ENTRY = "dataset_info.json:"
 """Precedes the dataset name in a LLaMA-Factory source."""
 
@@ -201,6 +202,7 @@ def draft_data(
     if decisions:
         notes += _describe_decisions(specs[0], can_generate=can_generate)
     section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
+    notes += [f"template   {reason}" for reason in describe_remedy(section)]
     values: dict[str, Any] = {"model": section, "sources": list(map(format_source, specs))}
     values |= {"method": "sft" if examples.has_chats else "pretrain", **choose_data_settings(examples, resolved)}
     if decisions:
@@ -304,6 +306,11 @@ def _resolve_model(
         section["vision"] = {"processor_kwargs": {"do_image_splitting": False}}
         model = model.with_chat(ChatSettings(processor_kwargs=section["vision"]["processor_kwargs"]))
     model = apply_plain_template(model, examples)
+    if examples.has_chats and examples.train[0].question is None:  # a decision is one token, and ends no turn
+        chat = choose_chat(model, examples)
+        if chat == model.chat:
+            return section, model
+        return section | chat.to_record(), model.without_chat().with_chat(chat)
     if not examples.has_chats or has_template(model.folder):
         return section, model
     return section | {"chat_template": TEMPLATE}, model.with_chat(ChatSettings(TEMPLATE))

@@ -88,6 +88,8 @@ class Trainer:
         """Held-out loss of the final model, if it was computed."""
         self.final_losses: Sequence[tuple[float, int]] | None = None
         """The final model's summed loss and token count for each held-out example, if they are known."""
+        self.last_token_losses: list[float] = []
+        """Of the latest held-out loss, the part of each example's last supervised token."""
         self._example_values: ExampleValues = {}
 
         self.warnings = list[str]()
@@ -396,6 +398,9 @@ class Trainer:
         def keep_example_losses(losses: list[tuple[float, int]]) -> None:
             self._example_values = {"eval.loss": losses}
 
+        def keep_last_losses(losses: list[float]) -> None:
+            self.last_token_losses = losses
+
         with self.policy.abort_points():
             return held_out_loss(
                 self.policy.model,
@@ -407,6 +412,7 @@ class Trainer:
                 all_reduce=self.policy.parallel.all_reduce_tensor,
                 progress=partial(self.ctx.report_progress, "held-out loss"),
                 on_losses=keep_example_losses,
+                on_last_losses=keep_last_losses,
             )
 
     def _is_save_due(self, step: int) -> bool:

@@ -19,11 +19,12 @@ from lmray.errors import ConfigError, did_you_mean
 from lmray.models.chat import CHAT_METADATA_FILE, TEXT_TOKENS, ChatSettings
 from lmray.models.loading.hub_models import list_weight_files
 from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.models.transformers_internals import LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
-VERSION = "chat-2"
+VERSION = "chat-3"
 """Cache subfolder; bump the number when the content of these folders changes."""
 METADATA_SUFFIXES = (".json", ".jinja", ".model", ".txt", ".py")
 """Suffixes of a model's files other than weights."""
@@ -76,6 +77,8 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
         found = f"does not match the model's tokenizer: `{wrong[0]}`"
         hint = "use the adapter merged: `artifact:NAME`"
         raise ConfigError("model.vocabulary", found, hint=hint)
+    # An endpoint with a named template also serves teams' adapters that end their turns with the model's own EOS.
+    own_eos_id = tokenizer.eos_token_id if chat.named_template is not None else None
     known = sorted(set(tokenizer.get_vocab().values()))
     tokens = list(dict.fromkeys((*chat.tokens, *_find_missing_tokens(tokenizer, chat))))
     tokenizer.add_tokens(tokens, special_tokens=True)
@@ -86,6 +89,8 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
         tokenizer.chat_template = ("{{ bos_token }}" if adds_bos and named else "") + (_get_template_text(chat) or "")
         if chat.vocabulary is None or chat.vocabulary.eos_token is None:
             tokenizer.eos_token = _find_end_of_turn(tokenizer, chat)
+    if chat.template == EOS_TEMPLATE:  # such an endpoint renders it with a tokenizer that has another EOS
+        tokenizer.chat_template = f"{{% set eos_token = {tokenizer.eos_token!r} %}}{tokenizer.chat_template}"
     if chat.kwargs:
         tokenizer.chat_template = _with_defaults(tokenizer.chat_template, chat.kwargs)
     control = {tokenizer.eos_token, *(chat.named_template.tokens if chat.named_template else ())}
@@ -104,7 +109,7 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
         from lmray.models.loading.resize_embeddings import write_resized_embeddings
 
         write_resized_embeddings(source, target, new, known=known, rows=rows, trust_remote_code=trust_remote_code)
-    _write_generation_config(source, target, tokenizer.eos_token_id)
+    _write_generation_config(source, target, tokenizer.eos_token_id, own_eos_id)
     metadata = {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens}
     write_json(target / CHAT_METADATA_FILE, metadata)
     for path in source.iterdir():
@@ -158,12 +163,13 @@ def _find_end_of_turn(tokenizer: Any, chat: ChatSettings) -> str | None:
     raise ConfigError("model.chat_template", found, hint=hint)
 
 
-def _write_generation_config(source: Path, target: Path, stop: int | None) -> None:
-    """Writes a generation config that also stops at `stop`."""
+def _write_generation_config(source: Path, target: Path, stop: int | None, own_eos_id: int | None) -> None:
+    """Writes a generation config that also stops at `stop` and `own_eos_id`."""
     from lmray.models.loading.load import read_stop_token_ids
 
     path = source / "generation_config.json"
     config = json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
-    ids = [token_id for token_id in dict.fromkeys((stop, *read_stop_token_ids(source))) if token_id is not None]
+    candidates = (stop, *read_stop_token_ids(source), own_eos_id)
+    ids = [token_id for token_id in dict.fromkeys(candidates) if token_id is not None]
     if ids:
         write_json(target / path.name, config | {"eos_token_id": ids})

@@ -17,8 +17,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from huggingface_hub import HfApi, RepoFile, constants, hf_hub_download, snapshot_download
+from huggingface_hub import HfApi, RepoFile, constants, get_session, hf_hub_download, hf_hub_url, snapshot_download
 from huggingface_hub.errors import EntryNotFoundError, GatedRepoError
+from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
 from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
 from safetensors import safe_open
 
@@ -117,6 +118,30 @@ def read_headers(folder: Path, names: Iterable[str]) -> dict[str, dict[str, Tens
             slices = {key: file.get_slice(key) for key in file.keys()}  # noqa: SIM118
             headers[name] = {key: TensorHeader(t.get_dtype(), tuple(t.get_shape())) for key, t in slices.items()}
     return headers
+
+
+def fetch_range(path: Path, start: int, end: int) -> bytes:
+    """The bytes from `start` to before `end` of a shard that is not downloaded. Raises ArtifactError or RemoteError."""
+    if (snapshot := _find_snapshot(path)) is None:
+        raise ArtifactError(str(path), "is missing")
+    repo, commit = snapshot
+    url = hf_hub_url(repo, path.name, revision=commit)
+    headers = build_hf_headers() | {"range": f"bytes={start}-{end - 1}"}
+
+    def request() -> bytes:
+        # Streamed, because a mirror that ignores the range sends the whole shard.
+        with get_session().stream("GET", url, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT) as response:
+            hf_raise_for_status(response)
+            if response.status_code != 206:
+                raise RemoteError(f"model `{repo}`", "is on a server without range requests")
+            return response.read()
+
+    try:
+        return _retry(repo, request)
+    except LmrayError:
+        raise
+    except Exception as error:  # whichever HTTP client the library uses; its message may hold a signed URL
+        raise RemoteError(f"model `{repo}`", f"failed a range request: {type(error).__name__}") from None
 
 
 def list_weight_files(folder: Path) -> list[str]:

@@ -101,6 +101,10 @@ class ResolvedModel:
         origin = self.origin or self.folder
         return replace(self, folder=built.folder, chat=built.chat, token_ids=built.token_ids, origin=origin)
 
+    def without_chat(self) -> ResolvedModel:
+        """The model as its source has it."""
+        return replace(self, folder=self.origin or self.folder, chat=DEFAULT_CHAT, token_ids=(), origin=None)
+
 
 class HasModel(Protocol):
     """The fields of a job that identify its model."""

@@ -35,7 +35,7 @@ def load_tokenizer(
     if metadata.is_file() and not read_json(metadata, hint=f"remove {folder}").get("split_special_tokens", True):
         setattr(tokenizer, PARSES_SPECIAL_TOKENS, True)
     if chat and not tokenizer.chat_template:
-        hint = "set `model.chat_template: chatml`, or another that `lmray show templates` lists, or a `.jinja` file"
+        hint = "set `model.chat_template: chatml_eos`, another that `lmray show templates` lists, or a `.jinja` file"
         raise ArtifactError(f"tokenizer in {folder}", "has no chat template, like most base models", hint=hint)
     return tokenizer
 

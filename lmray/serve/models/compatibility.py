@@ -17,6 +17,7 @@ from lmray.errors import ArtifactError
 from lmray.models.chat import ChatSettings, check_same_chat
 from lmray.models.rope import RopeScaling, check_same_scaling
 from lmray.serve.models.adapter_cache import LocalAdapter
+from lmray.serve.models.team_models import is_team_artifact
 from lmray.storage.store import Store
 from lmray.units import human_bytes
 
@@ -48,7 +49,10 @@ class AdapterRequirements:
             raise ArtifactError(where, f"was trained on `{source}` ({str(digest)[:12]})", allowed=allowed, hint=hint)
         check_same_scaling(where, RopeScaling.from_record(artifact.base), self.rope_scaling)
         if self.chat is not None:
-            check_same_chat(where, ChatSettings.from_record(artifact.base), self.chat)
+            trained = ChatSettings.from_record(artifact.base)
+            # Each version of a team's model is prompted with its own template, and the engine stops at EOS too.
+            if not (is_team_artifact(artifact.name) and trained == self.chat.with_eos_template()):
+                check_same_chat(where, trained, self.chat)
         _check_files(artifact)
         self.check_size(artifact, artifact.num_bytes)
 

@@ -8,9 +8,11 @@ from typing import Any, Literal
 from fastapi import Request
 from pydantic import BaseModel
 
+from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.errors import ArtifactError, DataError
 from lmray.generate.batch_lines import find_model_name
+from lmray.models.chat import match_eos_template
 from lmray.protocol.failures import RequestError
 from lmray.protocol.pooling import ROUTES
 from lmray.serve.http.audit import audit, get_actor
@@ -22,6 +24,7 @@ from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import find_merged_source
 from lmray.storage.files import sha256_json
+from lmray.storage.store import open_store
 from lmray.teams.batch_record import (
     BatchError,
     BatchRecord,
@@ -176,6 +179,9 @@ def make_batch_job(route: Route, plan: ServePlan, endpoint: str) -> dict[str, An
         job["model"] = {"source": find_merged_source(served, plan), **loading}
     elif route.adapter is not None:
         job["adapter"] = route.adapter if route.team else _find_version(route, route.adapter)
+        if route.team:
+            version = Artifacts(open_store(plan.store)).find(route.adapter)
+            job["model"] = match_eos_template(job["model"], version.base)
     requests = {"endpoint": endpoint, "separate_reasoning": plan.separate_reasoning, "limits": dump(plan.limits)}
     requests["generation_config"] = plan.generation_config
     requests["filters"] = [dump(text_filter) for text_filter in plan.filters]

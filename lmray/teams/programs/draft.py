@@ -14,17 +14,21 @@ from typing import Any
 from lmray.config import dump
 from lmray.config.tree import get_value, merge
 from lmray.data.batching.preference_pairs import ChosenRejected
+from lmray.data.examples import DatasetSplits
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.errors import CapacityError
 from lmray.job import TrainJob, load
 from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_hyperparameters
+from lmray.models.chat import set_eos_template
 from lmray.models.loading.load import load_config
-from lmray.models.loading.source import find_job_model
+from lmray.models.loading.source import ResolvedModel, find_job_model
 from lmray.models.rope import get_max_positions
+from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.preflight import FindMachines, check_training
 from lmray.teams.fine_tuning.record import FineTuningRecord
 from lmray.teams.programs.sources import make_source
 from lmray.train.planning.prepare import read_job_examples
+from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy, teaches_answers
 from lmray.train.scaffold import choose_data_settings, choose_schedule
 
 Tree = dict[str, Any]
@@ -71,6 +75,8 @@ def draft_job(
         reasons = {**chosen.reasons, "learning_rate": f"the default of `{first.method.name}`"}
         chosen = replace(chosen, learning_rate=rate, reasons=reasons)
     tree, notes = _add_schedule(tree, chosen, requested)
+    if tree["model"] != record.template["model"]:
+        notes += [f"auto: {reason}" for reason in describe_remedy(tree["model"])]
     job = _load(tree)
     epochs = (job.train.max_steps or 0) * batch_size / report["data"]["rows"] or job.train.num_train_epochs
     resolved: Tree = {"n_epochs": math.ceil(epochs), "batch_size": batch_size}
@@ -124,7 +130,11 @@ def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
     whole = job.model_copy(update={"data": job.data.model_copy(update={"eval": None})}) if has_split else job
     examples = read_job_examples(whole, takes_images=model.find_image_processor())
     sides = ChosenRejected(examples.train) if job.method.data_kind == "pairs" else None
-    settings = choose_data_settings(examples, apply_plain_template(model, examples), measured=sides)
+    model = apply_plain_template(model, examples)
+    if _needs_eos_template(job, model, examples):
+        tree = tree | {"model": set_eos_template(tree["model"])}
+        model = find_job_model(_load(tree))
+    settings = choose_data_settings(examples, model, measured=sides)
     data = dict(tree["data"])
     defaults: Tree = {"data": {"max_length": settings["max_length"]}}
     if has_split:
@@ -147,6 +157,15 @@ def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
     changes |= {"evaluate": {"max_examples": requested["eval_samples"]}} if "eval_samples" in requested else {}
     defaults["evaluate"] = {"max_examples": MAX_EVAL_PROMPTS}
     return merge(merge(defaults, tree | {"data": data}), changes), {}
+
+
+def _needs_eos_template(job: TrainJob, model: ResolvedModel, examples: DatasetSplits) -> bool:
+    """Whether the base model never learned the end-of-turn token of the endpoint's template. Trained embeddings are no
+    remedy here: the replicas could not load them beside other teams' models."""
+    if getattr(job.adapter, "init_from", None) or not teaches_answers(job, examples):  # a parent fixes the template
+        return False
+    chat = choose_chat(model, examples, trust_remote_code=job.model.trust_remote_code)
+    return chat.template == EOS_TEMPLATE
 
 
 def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batch: int | None) -> tuple[Tree, int]:

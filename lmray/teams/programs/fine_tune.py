@@ -82,7 +82,9 @@ def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _val
         error = JobError(code="training_failed", message=inputs.redact(result["error"]))
         attempt.update(lambda one: one.finish("failed", error.message, error=error))
     else:
-        _record_result(attempt, result, loads_best=validation.job["train"].get("load_best_model_at_end", False))
+        warnings = [inputs.redact(warning) for warning in result.get("details", {}).get("warnings", ())]
+        loads_best = validation.job["train"].get("load_best_model_at_end", False)
+        _record_result(attempt, result, warnings, loads_best=loads_best)
 
 
 def _record_validation(record: FineTuningRecord, validation: Validation) -> FineTuningRecord:
@@ -118,7 +120,7 @@ def _record_progress(attempt: JobAttempt, redact: Callable[[str], str], job: Job
     attempt.update(change)
 
 
-def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best: bool) -> None:
+def _record_result(attempt: JobAttempt, result: Mapping[str, Any], warnings: list[str], *, loads_best: bool) -> None:
     """Records a finished training: the model's name, the results file, the usage and the final status.
 
     The model answers from the moment its version is registered, which the job has done.
@@ -148,6 +150,8 @@ def _record_result(attempt: JobAttempt, result: Mapping[str, Any], *, loads_best
     def succeed(one: FineTuningRecord) -> FineTuningRecord:
         if last_step < (one.total_steps or 0):
             one = one.log(f"Stopped early at step {last_step}: the validation set showed no more improvement")
+        for warning in warnings:
+            one = one.log(warning, "warn")
         one = one.log(f"Checkpoint created at step {result_step}")
         one = one.log(f"New fine-tuned model created: {one.model_ref.format_name(artifact.id)}")
         return one.finish(

@@ -20,6 +20,7 @@ from lmray.train.planning.pruning import find_pruning_warnings
 from lmray.train.planning.recurrent import find_recurrent_warnings
 from lmray.train.planning.references import find_reference_warnings
 from lmray.train.planning.rollouts import find_rollout_warnings
+from lmray.train.planning.untrained_tokens import find_untrained_token_warnings
 
 
 def find_warnings(
@@ -35,6 +36,7 @@ def find_warnings(
         *_find_job_warnings(job, sharding),
         *_find_checksum_warnings(planner.prepared.model),
         *_find_rope_warnings(job, planner.prepared),
+        *find_untrained_token_warnings(job, planner.prepared),
         *find_part_warnings(job, planner.prepared, planner.shape),
         *find_recurrent_warnings(job, planner.shape.model_type, planner.machines, teacher_type=teacher_type),
         *find_calibration_warnings(job, planner.prepared, planner.shape),
