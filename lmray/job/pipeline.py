@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, cast
 from pydantic import Field, StringConstraints, ValidationError, field_validator, model_validator
 from pydantic_core import InitErrorDetails, PydanticCustomError, core_schema
 
-from lmray.config import Config, HoldsPath, dump
+from lmray.config import Config, HoldsPath, OmitDefaultFromRunKey, dump
 from lmray.config.base import ClassSelector, annotate_schema
 from lmray.errors import did_you_mean
 from lmray.job.base import Job
@@ -91,6 +91,8 @@ class Export(Config):
     """Must be new or empty. Default: a folder with the step's name in the pipeline's run folder."""
     format: Literal["hf", "peft", "gguf"] = "hf"
     """`hf`, `gguf`: the merged model; `peft`: the adapter alone."""
+    trust_remote_code: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Lets the model's own Python code run for the merge. Set it only if you trust its authors."""
 
 
 class Step(Config):

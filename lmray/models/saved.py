@@ -32,6 +32,8 @@ BASE_NAME_KEY = "base_model_name_or_path"
 """The key in an adapter's config under which PEFT names the base model."""
 CHAT_SETTINGS_FILE = "chat_settings.json"
 """File in an exported adapter with the chat settings of its training; absent if those were the base model's own."""
+BASE_SOURCE_FILE = "base_source.json"
+"""File in an exported adapter whose config names a copy of its base model: the name and revision that its job gave."""
 BFLOAT16_DIGESTS = "bfloat16_digests.json"
 """File in the cached conversion of a GGUF file to another dtype: the digests that its weight files have in bfloat16."""
 GGUF_CONFIGS = "gguf_configs.json"
@@ -87,6 +89,7 @@ class SavedBase:
             except (ValueError, TypeError, AttributeError):
                 raise ArtifactError(str(path), "has no valid chat settings", hint=_CORRUPT_HINT) from None
 
+        config |= read_base_source(folder)
         source = config.get(BASE_NAME_KEY) or None
         is_hub_id = isinstance(source, str) and source.count("/") == 1 and not Path(source).exists()
         revision = config.get("revision") if is_hub_id else None
@@ -171,6 +174,15 @@ class SavedModel:
         if self.base.digest != digest:
             found = f"was trained on `{self.base.source}` ({str(self.base.digest)[:12]})"
             raise ArtifactError(str(self), found, allowed=f"adapters of `{source}` ({digest[:12]})", hint=hint)
+
+
+def read_base_source(adapter: Path) -> dict[str, Any]:
+    """The fields of `BASE_SOURCE_FILE`, which override the adapter's config. Raises ArtifactError if it is corrupt."""
+    path = adapter / BASE_SOURCE_FILE
+    fields = read_json(path, hint=_CORRUPT_HINT) if path.is_file() else {}
+    if not isinstance(fields, dict):
+        raise ArtifactError(str(path), "names no base model", hint=_CORRUPT_HINT)
+    return fields
 
 
 def is_saved_folder(folder: Path) -> bool:

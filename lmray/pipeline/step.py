@@ -33,6 +33,7 @@ from lmray.programs import JobRunner
 from lmray.removal.runs import check_export_archivable
 from lmray.runs.archive import archive_runs, is_run_conflict
 from lmray.serve.promotion_warnings import list_promotion_warnings
+from lmray.storage.bucket_store import is_bucket_url
 from lmray.storage.store import open_store
 from lmray.units import human_seconds
 
@@ -239,16 +240,36 @@ def _run_export(step: ReadyStep, config: Export, started: StepRecord, call: Call
             check_export_archivable(open_store(step.pipeline.storage), step.pipeline.name, folder)
         except (ArtifactError, OSError) as error:  # the record keeps the folder, which a later attempt may archive
             return started.finish(FAILED, error=str(error), gives=outputs)
+
+    # A copy of the base model in the run folder would be uploaded to the store's bucket.
+    storage = step.pipeline.storage
+    copy_base = config.folder is not None or not is_bucket_url(open_store(storage).location)
     with archive_runs([folder] if has_output else ()):
-        call(step.name, write_artifact, step.pipeline.storage, config.artifact, folder, config.format)
+        call(
+            step.name,
+            write_artifact,
+            storage,
+            config.artifact,
+            folder,
+            config.format,
+            config.trust_remote_code,
+            copy_base,
+        )
     return started.finish(SUCCEEDED, gives=outputs)
 
 
-def write_artifact(storage: str | None, artifact: str, folder: Path, format: str) -> None:
+def write_artifact(
+    storage: str | None,
+    artifact: str,
+    folder: Path,
+    format: str,
+    trust_remote_code: bool = False,
+    copy_base: bool = True,
+) -> None:
     """Exports an artifact of the store at `storage` to `folder`."""
     registry = Artifacts(open_store(storage))
     version = registry.find(artifact)
-    export(registry, version, folder, format)
+    export(registry, version, folder, format, trust_remote_code=trust_remote_code, copy_base=copy_base)
     record_in_audit_log(registry.store, "artifact.export", version.ref, folder=str(folder), format=format)
 
 

@@ -23,7 +23,7 @@ _MODEL_FILE = _match_any(
     r"(chat_template|additional_chat_templates/[^/]+)\.jinja",
     r"\d+_[A-Za-z]+/(config\.json|model\.safetensors)",  # the modules of an embedder
 )
-_EXPORTED_FILE = re.compile(_match_any(_MODEL_FILE, r"Modelfile|[^/]+\.gguf"))
+_EXPORTED_FILE = re.compile(_match_any(_MODEL_FILE, r"Modelfile|base_source\.json|[^/]+\.gguf"))
 _RECORD = _match_any(
     r"(attempts|curve|data|diverged|error|example_metrics|exempt_from_removal|judge|losses|memory|plan)\.json",
     r"(owner|probe|progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
@@ -32,6 +32,7 @@ _RECORD = _match_any(
     r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
 )
 _IN_SUBFOLDER = _match_any(
+    rf"base-[0-9a-f]{{12}}/({_MODEL_FILE}|bfloat16_digests\.json|gguf_configs\.json)",  # of an exported adapter
     rf"(adapter|model|pruned|quantized)/{_MODEL_FILE}",
     r"(answers|data)/(part-\d+\.(jsonl|parquet)|(manifest|run)\.json|(train|dropped)\.jsonl|report\.html)",
     r"(steps|trackers)/[^/]+\.json|shards/\d+\.[\w.]+|thumbnails/\w+\.(png|jpeg)|search/state\.safetensors",

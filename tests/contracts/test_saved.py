@@ -257,7 +257,9 @@ def test_exported_adapter_needs_nothing_from_the_cache(changes, tiny_model, tiny
     shutil.rmtree(opened.folder)
 
     outputs = compute_outputs(AutoPeftModelForCausalLM.from_pretrained(str(tmp_path / "out")))
-    torch.testing.assert_close(outputs, expected[..., : outputs.shape[-1]])
+    torch.testing.assert_close(outputs, expected)
+    for copy in tmp_path.glob("base-*"):  # a colleague may get the adapter alone
+        shutil.rmtree(copy)
     card = ModelCard(artifacts, artifact, "owner/name", "peft", tmp_path / "out").render()
     torch.testing.assert_close(compute_outputs(load_by_card(card, tmp_path / "out", tiny_model)), outputs)
     assert evaluate_loss(str(tmp_path / "out"), tiny_data) == pytest.approx(artifact.metrics["eval.loss"], abs=1e-5)
@@ -318,3 +320,10 @@ def test_remote_code_runs_only_if_this_user_trusts_it(tiny_model, tiny_data, tmp
         done = run(*arguments, "--trust-remote-code")
         assert done.returncode == 0, done.stderr
     assert (tmp_path / "out" / "own.py").is_file()
+
+    for is_trusted in (False, True):
+        step = {"artifact": "tuned", "folder": str(tmp_path / "shipped"), "trust_remote_code": is_trusted}
+        pipeline = {"kind": "pipeline", "name": "release", "steps": {"ship": {"export": step}}}
+        (tmp_path / "release.yaml").write_text(yaml.safe_dump(pipeline))
+        done = run("run", tmp_path / "release.yaml")
+        assert (tmp_path / "shipped" / "own.py").is_file() == is_trusted, done.stderr

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import tempfile
 from dataclasses import asdict
@@ -11,7 +10,7 @@ from pathlib import Path
 from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.errors import ArtifactError, LmrayError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.builtin import BUILTIN_MODELS
+from lmray.models.exporting.adapter_base import name_base
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.fidelity import Fidelity, Sequences, check_fidelity
 from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapter
@@ -22,10 +21,10 @@ from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.progress import track_writing
-from lmray.models.loading.source import open_saved_model
+from lmray.models.loading.source import ResolvedModel, find_base, open_saved_model
 from lmray.models.pooling.spec import save_prompts
-from lmray.models.saved import ADAPTER_CONFIG, BASE_NAME_KEY, CHAT_SETTINGS_FILE, SavedBase, SavedModel
-from lmray.storage.files import move_folder, read_json, write_json
+from lmray.models.saved import SavedModel
+from lmray.storage.files import move_folder, write_json
 
 FORMATS = ("hf", "peft", "gguf", "gguf-lora")
 ADAPTER_FORMATS = ("peft", "gguf-lora")
@@ -48,6 +47,7 @@ def export(
     sequences: Sequences = (),
     progress: ProgressCallback = ignore_progress,
     trust_remote_code: bool = False,
+    copy_base: bool = True,
 ) -> Fidelity | None:
     """Writes `artifact` to the folder `target`, atomically.
 
@@ -56,7 +56,8 @@ def export(
     a single file with matrices of `gguf_type`, a Modelfile for Ollama, and the model's files that are no weights.
     `gguf-lora`: the adapter as a GGUF file. With `compare`, a quantized file is compared with the original on the token
     ids `sequences`, or else on general texts; the result is returned and written beside it.
-    `trust_remote_code` lets the Python code of the model, or of its base, run for a merge.
+    `trust_remote_code` lets the Python code of the model, or of its base, run for a merge. With `copy_base`, `peft`
+    puts the base model beside `target` if transformers cannot load it by name; see `name_base`.
 
     Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, a base model that is missing
     or has changed since training, or a quantized file that is far from the original; CapacityError if `gguf_type` needs
@@ -82,8 +83,10 @@ def export(
         elif format == "gguf-lora":
             _write_gguf_adapter(open_saved_model(saved), artifact, written, gguf_type)
         elif format == "peft":
-            _copy_files(_rename_weights(saved, artifacts.checkout(artifact)), written, artifact, progress)
-            _name_base(written, saved.base)
+            adapter = artifacts.checkout(artifact)
+            base = _find_base_if_available(artifacts, artifact, trust_remote_code)
+            _copy_files(match_adapter_to_base(adapter, base.folder) if base else adapter, written, artifact, progress)
+            name_base(written, saved.base, base, copy_into=target.absolute().parent if copy_base else None)
         elif saved.is_adapter or dtype != "auto":
             _write_full_model(open_saved_model(saved, for_merge=True), artifact, written, dtype, progress)
         else:
@@ -105,29 +108,12 @@ def _copy_files(folder: Path, target: Path, artifact: Artifact, progress: Progre
         shutil.copytree(folder, target)
 
 
-def _rename_weights(saved: SavedModel, folder: Path) -> Path:
-    """The adapter in `folder`, with the weight names of the published model. It needs no base model unless renamed."""
+def _find_base_if_available(artifacts: Artifacts, artifact: Artifact, trust_remote_code: bool) -> ResolvedModel | None:
+    """An adapter can be exported without its base model, unless its weights need other names."""
     try:
-        base = open_saved_model(saved).folder
+        return find_base(artifacts, artifact, trust_remote_code=trust_remote_code)
     except LmrayError:
-        return folder
-    return match_adapter_to_base(folder, base)
-
-
-def _name_base(adapter: Path, base: SavedBase) -> None:
-    """Makes the adapter name its job's model. PEFT has saved the folder that was loaded, often one in a worker's cache.
-    That folder also had the chat settings, which therefore get a file."""
-    config = read_json(adapter / ADAPTER_CONFIG, hint="register the adapter again")
-    if BASE_NAME_KEY not in config or base.source is None or not _is_pretrained_name(base.source):
-        return
-    write_json(adapter / ADAPTER_CONFIG, config | {BASE_NAME_KEY: base.source, "revision": base.revision})
-    if base.chat:
-        write_json(adapter / CHAT_SETTINGS_FILE, base.chat.to_record())
-
-
-def _is_pretrained_name(source: str) -> bool:
-    """Whether `source` is a Hub id or a folder. Of any other model, PEFT can load only lmray's local copy."""
-    return not (source in BUILTIN_MODELS or source.endswith(".gguf") or re.match(r"\w+:", source))
+        return None
 
 
 def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:

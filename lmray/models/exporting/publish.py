@@ -82,6 +82,7 @@ def publish(
             sequences=sequences,
             progress=progress,
             trust_remote_code=trust_remote_code,
+            copy_base=False,
         )
         if fidelity is not None:
             logger.info(f"{gguf_type} against the original: {fidelity}")

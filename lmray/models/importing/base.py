@@ -16,6 +16,7 @@ from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.source import CONVERTED, ResolvedModel, find_model
+from lmray.models.saved import SavedBase, read_base_source
 
 ALLOWED = "a folder, a built-in name, a Hub id, artifact:NAME"
 FIELD = "base_model_name_or_path"
@@ -40,6 +41,7 @@ def find_adapter_base(
     if request.base:
         return find_named_base(request, storage=storage), ()
     where = f"adapter in {folder}"
+    config = {**config, **read_base_source(folder)}
     named = config.get(FIELD)
     if not isinstance(named, str) or not named:
         raise ArtifactError(where, f"names no base model: `{FIELD}` is {named!r}", allowed=ALLOWED, hint=suggest_base())
@@ -61,7 +63,8 @@ def find_named_base(request: ImportRequest, *, storage: str) -> ResolvedModel:
 
 def list_known_bases(artifacts: Artifacts) -> Iterator[str]:
     """Models available offline: local base models of registered artifacts, and cached built-in models."""
-    seen = {str(artifact.base.get("source")) for name in artifacts.names() for artifact in artifacts.versions(name)}
+    versions = (version for name in artifacts.names() for version in artifacts.versions(name))
+    seen = {str(SavedBase.from_artifact(version).source) for version in versions}
     cached = cache_root() / "models" / CONVERTED
     yield from (source for source in sorted(seen - set(BUILTIN_MODELS)) if Path(source).is_dir())
     yield from (name for name in BUILTIN_MODELS if (cached / name / "config.json").is_file())

@@ -58,7 +58,8 @@ def make_load_error(folder: Path, error: Exception) -> ArtifactError:
     if "trust_remote_code" in str(error):
         hint = (
             "only if you trust its authors: `model.trust_remote_code: true` in a job runs it on every worker; "
-            "`lmray artifacts export`, `chat` and `evaluate` take `--trust-remote-code`"
+            "`lmray artifacts export`, `chat` and `evaluate` take `--trust-remote-code`, "
+            "and a pipeline's `export` step `trust_remote_code: true`"
         )
         return ArtifactError(f"model folder {folder}", "needs its own Python code (remote code)", hint=hint)
     found = f"cannot be loaded: {(str(error).strip().splitlines() or [type(error).__name__])[0][:200]}"

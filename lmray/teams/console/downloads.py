@@ -15,9 +15,11 @@ from typing import Any
 from fastapi import Request
 from fastapi.responses import Response, StreamingResponse
 
+from lmray.artifacts.artifact import Artifacts
 from lmray.config.endpoint import HttpLimits
 from lmray.config.places import cache_root
 from lmray.logs import get_logger
+from lmray.models.saved import ADAPTER_CONFIG, BASE_NAME_KEY, BASE_SOURCE_FILE
 from lmray.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.http.audit import audit
 from lmray.serve.http.auth import get_auth
@@ -99,6 +101,10 @@ class DownloadRoutes:
             raise HttpError(409, error_body(f"the export failed: {cause}", code="export_failed")) from None
         if has_keys and format == "peft":
             _hide_server_paths(folder, base)
+        elif (folder / BASE_SOURCE_FILE).is_file():
+            # The copy of the base model goes with the scratch folder. The folder that the trainer loaded stays.
+            artifacts = Artifacts(self._jobs.store)
+            _set_base_name(folder, _read_base_name(artifacts.checkout(artifacts.find(ref))))
         return Path(shutil.make_archive(str(folder), "zip", folder))
 
 
@@ -108,9 +114,20 @@ def _is_text_list(cells: Any) -> bool:
 
 def _hide_server_paths(folder: Path, base: str) -> None:
     (folder / "README.md").unlink(missing_ok=True)
-    config = json.loads((path := folder / "adapter_config.json").read_text(encoding="utf-8"))
-    if str(config.get("base_model_name_or_path")).startswith("/"):
-        path.write_text(json.dumps(config | {"base_model_name_or_path": base}, indent=2), encoding="utf-8")
+    (folder / BASE_SOURCE_FILE).unlink(missing_ok=True)
+    name = _read_base_name(folder)
+    if name.startswith("/") or ":" in name:  # a folder, a bucket or an artifact
+        _set_base_name(folder, base)
+
+
+def _read_base_name(adapter: Path) -> str:
+    return str(json.loads((adapter / ADAPTER_CONFIG).read_bytes()).get(BASE_NAME_KEY))
+
+
+def _set_base_name(adapter: Path, name: str) -> None:
+    path = adapter / ADAPTER_CONFIG
+    config = json.loads(path.read_bytes())
+    path.write_text(json.dumps(config | {BASE_NAME_KEY: name}, indent=2), encoding="utf-8")
 
 
 def _make_scratch() -> tempfile.TemporaryDirectory[str]:

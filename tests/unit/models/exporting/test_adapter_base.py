@@ -1,0 +1,99 @@
+"""Plain PEFT loads an exported adapter onto the base model that it names, without lmray's cache."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from peft import LoraConfig, PeftConfig, PeftModel, get_peft_model
+from transformers import AutoModelForCausalLM
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.models.chat import DEFAULT_CHAT, ChatSettings
+from lmray.models.exporting import adapter_base
+from lmray.models.exporting.export import export
+from lmray.models.exporting.gguf_writer import write_gguf
+from lmray.models.loading.source import find_model, open_saved_model
+from lmray.models.saved import SavedModel
+from lmray.runs.layout import list_foreign_files
+from lmray.storage.store import open_store
+
+pytestmark = pytest.mark.integration
+IDS = torch.tensor([[5, 9, 7]])
+ADDED_TOKEN = ChatSettings(tokens=("<|call|>",))
+
+
+@pytest.fixture(autouse=True)
+def own_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "cache"))
+
+
+def register_adapter(source: str, chat: ChatSettings, root: Path) -> torch.Tensor:
+    """Registers `tuned` as a run does, and returns its logits."""
+    base = find_model(source).with_chat(chat)
+    config = LoraConfig(init_lora_weights=False, trainable_token_indices=list(base.token_ids) or None)
+    model = get_peft_model(AutoModelForCausalLM.from_pretrained(base.folder), config)
+    model.save_pretrained(str(root / "trained"), save_embedding_layers=False)
+    (root / "trained" / "README.md").unlink()
+    record = {"source": base.source, "digest": base.digest} | chat.to_record()
+    Artifacts(open_store()).register("tuned", root / "trained", base=record)
+    return model(IDS).logits
+
+
+def export_adapter(target: Path, *, copy_base: bool = True) -> Path:
+    """Returns the base model that the export names."""
+    artifacts = Artifacts(open_store())
+    export(artifacts, artifacts.find("tuned"), target, "peft", copy_base=copy_base)
+    return Path(str(PeftConfig.from_pretrained(str(target)).base_model_name_or_path))
+
+
+def compute_logits(base: Path, adapter: Path) -> torch.Tensor:
+    return PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), str(adapter))(IDS).logits
+
+
+@pytest.mark.parametrize("kind", ["tokens", "artifact", "gguf"])
+def test_base_without_a_usable_name_is_written_beside_the_adapter(kind, tiny_model, tmp_path):
+    source = str(tiny_model)
+    if kind == "artifact":
+        source = "artifact:" + Artifacts(open_store()).register("full", tiny_model, base={}, kind="model").ref
+    elif kind == "gguf":
+        source = str(tmp_path / "tiny.gguf")
+        write_gguf(tiny_model, Path(source), type="f32", name="tiny")
+    expected = register_adapter(source, ADDED_TOKEN if kind == "tokens" else DEFAULT_CHAT, tmp_path)
+
+    run = tmp_path / "run"
+    base = export_adapter(run / "one")
+    assert export_adapter(run / "two") == base
+    shutil.rmtree(tmp_path / "cache")
+    torch.testing.assert_close(compute_logits(base, run / "one"), expected)
+
+    files = [str(path.relative_to(run)) for path in run.glob("*/*")]
+    assert list_foreign_files([*files, "steps/one.json", "steps/two.json"]) == []
+
+    moved = run.rename(tmp_path / "colleague")
+    torch.testing.assert_close(compute_logits(moved / base.name, moved / "one"), expected)
+    assert open_saved_model(SavedModel.from_folder(moved / "one")).digest == find_model(source).digest
+
+
+@pytest.mark.parametrize(("chat", "copy_base"), [(ChatSettings("alpaca"), True), (ADDED_TOKEN, False)])
+def test_without_a_copy_the_jobs_model_is_named(chat, copy_base, tiny_model, tmp_path):
+    register_adapter(str(tiny_model), chat, tmp_path)
+    assert export_adapter(tmp_path / "out", copy_base=copy_base) == tiny_model
+    assert not list(tmp_path.glob("base-*"))
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_only_small_weights_are_copied_to_another_file_system(is_large, tiny_model, tmp_path, monkeypatch):
+    def refuse_link(*_):
+        raise OSError(errno.EXDEV, "another file system")
+
+    expected = register_adapter(str(tiny_model), ADDED_TOKEN, tmp_path)
+    monkeypatch.setattr("os.link", refuse_link)
+    if is_large:
+        monkeypatch.setattr(adapter_base, "MAX_COPIED_BYTES", 1)
+    base = export_adapter(tmp_path / "out")
+    assert (base / "model.safetensors").is_symlink() == is_large
+    torch.testing.assert_close(compute_logits(base, tmp_path / "out"), expected)
