@@ -52,7 +52,10 @@ def has_false_label(example: Example, mapping: Mapping) -> bool:
     if example.text is not None or mapping.name == "preference":
         return False
     false_columns = [column for column in _LABEL_COLUMNS if parse_bool(example.columns.get(column)) is False]
-    return any(column not in mapping.model_dump().values() for column in false_columns)
+    if not false_columns:
+        return False
+    read = [name for _, value in mapping for name in (value if isinstance(value, tuple) else [value])]
+    return any(column not in read for column in false_columns)
 
 
 def strip_weights(messages: Sequence[Turn]) -> tuple[Turn, ...]:

@@ -20,6 +20,7 @@ from lmray.data.chat.contents import (
 )
 from lmray.data.chat.tool_calls import order_results, read_calls, read_tools
 from lmray.data.chat.turn_weights import Turn, read_weight
+from lmray.data.fields import get_field, has_field, list_neighbors
 from lmray.data.values import describe_type, drop_nulls, parse_list
 from lmray.errors import DataError, did_you_mean
 
@@ -68,12 +69,16 @@ def detect_dialect(value: Any) -> Dialect:
 
 
 def read_column(row: DataRow, column: str) -> Any:
-    """The value of `column`. Raises DataError, suggesting the nearest name, if it is missing."""
-    if column not in row.value:
-        hint = did_you_mean(column, row.value)
-        allowed = ", ".join(row.value) or "no columns here"
-        raise DataError(row.locate(column), "is missing", allowed=allowed, hint=hint)
-    return row.value[column]
+    """The value of `column`, which may be a nested field. Raises DataError, suggesting the nearest name, if it is
+    missing."""
+    if column in row.value:
+        return row.value[column]
+    value = get_field(row.value, column)
+    if value is None and not has_field(row.value, column):
+        names = list_neighbors(row.value, column)
+        allowed = ", ".join(names) or "no columns here"
+        raise DataError(row.locate(column), "is missing", allowed=allowed, hint=did_you_mean(column, names))
+    return value
 
 
 def read_text(row: DataRow, column: str) -> str:
@@ -86,7 +91,7 @@ def read_text(row: DataRow, column: str) -> str:
 
 def get_text(row: DataRow, column: str | None) -> str:
     """Like `read_text`, but a missing or null column gives an empty string."""
-    return "" if column is None or row.value.get(column) is None else read_text(row, column)
+    return "" if column is None or get_field(row.value, column) is None else read_text(row, column)
 
 
 def get_tools(row: DataRow, column: str | None) -> tuple[dict[str, Any], ...] | None:
@@ -95,7 +100,7 @@ def get_tools(row: DataRow, column: str | None) -> tuple[dict[str, Any], ...] | 
         return None
     if column == "tools" and not row.value.get(column) and _are_functions(row.value.get("functions")):
         column = "functions"
-    return read_tools(row.value.get(column), row.locate(column)) or None
+    return read_tools(get_field(row.value, column), row.locate(column)) or None
 
 
 def _are_functions(value: Any) -> bool:
@@ -124,7 +129,7 @@ def read_turns(value: Any, where: str, dialect: Dialect = CHAT) -> tuple[Turn, .
 
 def read_history(row: DataRow, column: str | None) -> list[Turn]:
     """Earlier turns from an optional column: `[[instruction, output], ...]` or a list of turns."""
-    if not column or not (value := row.value.get(column)):
+    if not column or not (value := get_field(row.value, column)):
         return []
     where = row.locate(column)
     pairs = parse_list(value, where)

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
-from lmray.data.cells import read_cell, read_optional_cell
+from lmray.data.cells import read_cell, read_optional_cell, read_reply
 from lmray.data.chat.turns import Turn, get_text, get_tools, prepend_system, read_history
 
 
@@ -30,7 +30,7 @@ class Alpaca(ChatMapping):
 
     def to_example(self, row: DataRow) -> Example:
         prompt = self.read_prompt(row)
-        messages = (*prompt, {"role": "assistant", "content": read_cell(row, self.output)})
+        messages = (*prompt, *read_reply(row, self.output))
         return Example(messages, row.where, columns=row.value, tools=get_tools(row, self.tools))
 
     def to_prompt(self, row: DataRow) -> Prompt:

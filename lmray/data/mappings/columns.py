@@ -1,68 +1,141 @@
-"""Any two columns as prompt and completion."""
+"""Any columns as prompt and completion."""
 
 from __future__ import annotations
 
+from typing import Annotated, Any, Literal
+
+from pydantic import model_serializer, model_validator
+
+from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
-from lmray.data.cells import read_cell
-from lmray.data.chat.turns import (
-    check_has_completion,
-    detect_dialect,
-    get_tools,
-    read_column,
-    read_turns,
-    strip_completion,
+from lmray.data.cells import (
+    ColumnNames,
+    Renames,
+    find_turns,
+    format_names,
+    get_speaker,
+    is_turn_list,
+    list_names,
+    read_cell,
+    read_input,
+    read_label,
+    read_reply,
 )
+from lmray.data.chat.contents import read_content
+from lmray.data.chat.turns import Turn, detect_dialect, get_tools, prepend_system, read_turns, strip_completion
+from lmray.data.fields import get_field
+from lmray.data.row_choices import read_choices
 
 
 class Columns(ChatMapping):
-    """`{prompt: COLUMN, completion: COLUMN}`: a user and an assistant turn. The prompt, or both, may be turn lists."""
+    """`{prompt: COLUMN, completion: COLUMN}`: a user and an assistant turn. A name like `answers.text.0` is a nested
+    field."""
 
-    prompt: str = "prompt"
-    """Column with the prompt: a text, or a list of turns."""
+    prompt: ColumnNames = "prompt"
+    """Column with the prompt: a text, JSON or messages. Of a list of columns, each gives a line `NAME: TEXT`."""
     completion: str = "completion"
-    """Column with the completion: a text, or a list of turns if the prompt is one too."""
+    """Column with the completion: a text, a number, JSON or messages."""
     system: str | None = None
     """Column with a system message. Default: no system message."""
+    choices: Annotated[ColumnNames | None, OmitDefaultFromRunKey()] = None
+    """Column with a row's choices, or a list of columns with one each. The prompt lists them, `completion` holds the
+    index or letter of one, and the model learns that choice's text. Default: no choices."""
+    first_index: Annotated[Literal[0, 1] | None, OmitDefaultFromRunKey()] = 0
+    """Index of the first of `choices`. Null: `completion` holds the choice's text."""
+    rename: Annotated[Renames | None, OmitDefaultFromRunKey()] = None
+    """Replaces whole completions, like `{"0": bad, "1": good, "-1": null}`. Null drops the row. Default: none."""
+
+    @model_validator(mode="after")
+    def _check_first_index(self):
+        if self.choices is None and self.first_index != 0:
+            raise ValueError("`first_index` needs `choices`; hint: name their columns, like `choices: [a, b, c]`")
+        return self
+
+    @model_serializer(mode="wrap")
+    def _with_name(self, handler) -> dict[str, Any]:
+        """Unused fields are left out, since digests of dumps from before these fields are stored."""
+        fields = super()._with_name(handler)  # type: ignore[operator]
+        if self.choices is None:
+            fields.pop("choices", None)
+            fields.pop("first_index", None)
+        if self.rename is None:
+            fields.pop("rename", None)
+        return fields
+
+    @property
+    def input_columns(self) -> tuple[str, ...]:
+        return list_names(self.prompt)
 
     def to_example(self, row: DataRow) -> Example:
-        if isinstance(row.value.get(self.prompt), list):
-            return self._read_conversation(row)
-        prompt = (*self._read_system(row), self._read_user_turn(row))
-        return Example(
-            (*prompt, {"role": "assistant", "content": read_cell(row, self.completion)}), row.where, row.value
-        )
+        turns = self._read_turns(row)
+        prompt = turns or (self._read_user_turn(row),)
+        reply = self._read_reply(row, follows_turns=bool(turns))
+        if len(reply) > len(turns) and reply[: len(turns)] == turns:  # an agent's log repeats its input in its output
+            reply = reply[len(turns) :]
+
+        has_calls = any("tool_calls" in turn for turn in reply)
+        tools = self._read_tools(row, has_turns=bool(turns)) if turns or has_calls else None
+        return Example((*self._read_system(row), *prompt, *reply), row.where, row.value, tools=tools)
+
+    def to_prompt(self, row: DataRow) -> Prompt:
+        turns = self._read_turns(row)
+        prompt = strip_completion(turns, row.locate(self.input_columns[0])) if turns else (self._read_user_turn(row),)
+        return Prompt((*self._read_system(row), *prompt), row.where, tools=self._read_tools(row, has_turns=bool(turns)))
 
     def describe_unused(self, row: DataRow) -> str | None:
         system = row.value.get("system")
-        if self.system is not None or not isinstance(system, str) or not system.strip():
+        if self.system is not None or "system" in self.input_columns:
             return None
-        suggestion = f"{{prompt: {self.prompt}, completion: {self.completion}, system: system}}"
+        if not isinstance(system, str) or not system.strip():
+            return None
+        suggestion = f"{{prompt: {format_names(self.prompt)}, completion: {self.completion}, system: system}}"
         return f"its column `system` is not read, `mapping: {suggestion}` reads it"
 
-    def _read_conversation(self, row: DataRow) -> Example:
-        turns = []
-        for column in (self.prompt, self.completion):
-            value = read_column(row, column)
-            if not isinstance(value, list):
-                turns.append({"role": "assistant", "content": read_cell(row, column)})
-                continue
-            turns += read_turns(value, row.locate(column), detect_dialect(value))
-        check_has_completion(tuple(turns), row.locate(self.completion))
-        return Example((*self._read_system(row), *turns), row.where, columns=row.value, tools=get_tools(row, "tools"))
+    def _read_turns(self, row: DataRow) -> tuple[Turn, ...]:
+        """The prompt's messages; none if the prompt is a text."""
+        column, *others = self.input_columns
+        if others or self.choices is not None:
+            return ()
+        cell = get_field(row.value, column)
+        turns = find_turns(cell)
+        if turns is None and (cell == [] or is_turn_list(cell)):
+            turns = cell
+        if turns is None:
+            return ()
 
-    def to_prompt(self, row: DataRow) -> Prompt:
-        value = row.value.get(self.prompt)
-        where = row.locate(self.prompt)
-        if isinstance(value, list):
-            prompt = strip_completion(read_turns(value, where, detect_dialect(value)), where)
-        else:
-            prompt = (self._read_user_turn(row),)
-        return Prompt((*self._read_system(row), *prompt), row.where, tools=get_tools(row, "tools"))
+        # A finished dialogue is a text to summarize or to label, unless the completion continues it.
+        is_transcript = isinstance(cell, str) and get_speaker(turns[-1]) in ("assistant", None)
+        if is_transcript and not find_turns(get_field(row.value, self.completion)):
+            return ()
 
-    def _read_user_turn(self, row: DataRow) -> dict[str, str]:
+        where = row.locate(column)
+        system = get_field(row.value, f"{column}.system") if self.system is None else None  # in Anthropic's requests
+        return prepend_system(read_turns(turns, where, detect_dialect(turns)), read_content(system or "", where))
+
+    def _read_tools(self, row: DataRow, *, has_turns: bool) -> tuple[dict[str, Any], ...] | None:
+        """The row's tools, or else those beside the messages of a request."""
+        tools = get_tools(row, "tools")
+        if tools or not has_turns:
+            return tools
+        request = self.input_columns[0].removesuffix(".messages")
+        return get_tools(row, f"{request}.tools")
+
+    def _read_user_turn(self, row: DataRow) -> Turn:
         """The user turn of `row`. For captions, the image alone is the prompt."""
         is_caption = self.image and row.value.get(self.image) and self.prompt == "prompt" and "prompt" not in row.value
-        return {"role": "user", "content": "" if is_caption else read_cell(row, self.prompt)}
+        text = "" if is_caption else read_input(row, self.input_columns)
+        if self.choices is not None:
+            text += "\n" + read_choices(row, list_names(self.choices)).render()
+        return {"role": "user", "content": text}
 
-    def _read_system(self, row: DataRow) -> tuple[dict[str, str], ...]:
+    def _read_reply(self, row: DataRow, *, follows_turns: bool) -> tuple[Turn, ...]:
+        if self.choices is None and not self.rename:
+            return read_reply(row, self.completion, follows_turns=follows_turns)
+        answer = read_label(row, self.completion, self.rename or {})
+        if self.choices is not None:
+            choices = read_choices(row, list_names(self.choices))
+            answer = choices.select(answer, self.first_index, row.locate(self.completion))
+        return ({"role": "assistant", "content": answer},)
+
+    def _read_system(self, row: DataRow) -> tuple[Turn, ...]:
         return ({"role": "system", "content": read_cell(row, self.system)},) if self.system else ()

@@ -6,11 +6,11 @@ from collections import Counter
 from functools import lru_cache
 from typing import Annotated, Any
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_serializer
 
+from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import DataRow, Example, Mapping, Prompt
-from lmray.data.cells import read_cell
-from lmray.data.chat.turns import read_column
+from lmray.data.cells import ColumnNames, Renames, format_names, list_names, read_input, read_label
 from lmray.data.question import MAX_CHOICES, Question, format_choice
 from lmray.data.reasoning import split_reasoning
 from lmray.data.values import parse_bool
@@ -26,8 +26,8 @@ _make_question = lru_cache(maxsize=16)(Question)
 class Decision(Mapping):
     """An input and its label. The model learns to answer a question with one token, which stands for the label."""
 
-    input: str = "text"
-    """Column with the text to decide on."""
+    input: ColumnNames = "text"
+    """Column with the text to decide on. Of a list of columns, each gives a line `NAME: TEXT`."""
     label: str = "label"
     """Column with the right choice."""
     instructions: Annotated[str, Field(min_length=1)] = "Is this true?"
@@ -36,6 +36,9 @@ class Decision(Mapping):
     """All labels, 2 to 255. A row with another one is a bad row."""
     list_choices: bool = True
     """Whether the prompt lists the choices. False: a shorter prompt, and the model learns them from the rows alone."""
+    rename: Annotated[Renames | None, OmitDefaultFromRunKey()] = None
+    """The choice that a cell stands for, like `{"0": bad, Good: good, "-1": null}`. Null drops the row. Default: cells
+    are choices."""
 
     @field_validator("choices", mode="before")
     @classmethod
@@ -55,17 +58,29 @@ class Decision(Mapping):
                 raise ValueError(f"{label!r} is empty, or has space or reasoning markers around it")
         return value
 
+    @model_serializer(mode="wrap")
+    def _with_name(self, handler) -> dict[str, Any]:
+        """An unused `rename` is left out, since digests of dumps from before that field are stored."""
+        fields = super()._with_name(handler)  # type: ignore[operator]
+        if self.rename is None:
+            fields.pop("rename", None)
+        return fields
+
+    @property
+    def input_columns(self) -> tuple[str, ...]:
+        return list_names(self.input)
+
     @property
     def question(self) -> Question:
         return _make_question(self.instructions, self.choices, list_choices=self.list_choices)
 
     def to_example(self, row: DataRow) -> Example:
-        turn = {"role": "user", "content": read_cell(row, self.input)}
+        turn = {"role": "user", "content": read_input(row, self.input_columns)}
         answer = {"role": "assistant", "content": self._read_label(row)}
         return Example((turn, answer), row.where, row.value, question=self.question)
 
     def to_prompt(self, row: DataRow) -> Prompt:
-        hint = f"send the rows to `/v1/decisions`, or generate with `{{prompt: {self.input}}}`"
+        hint = f"send the rows to `/v1/decisions`, or generate with `{{prompt: {format_names(self.input)}}}`"
         raise DataError(row.where, "is read as a decision, for which no text is generated", hint=hint)
 
     def to_prompt_example(self, row: DataRow) -> Example:
@@ -78,11 +93,7 @@ class Decision(Mapping):
 
     def _parse_label(self, row: DataRow) -> str:
         """Empty for a row without a label, which is dropped and counted like any without a completion."""
-        cell = read_column(row, self.label)
-        if cell is None:
-            return ""
-
-        label = format_choice(cell) if isinstance(cell, bool) else read_cell(row, self.label).strip()
+        label = read_label(row, self.label, self.rename or {})
         labels = self.question.labels
         if not label or label in labels:
             return label
@@ -99,5 +110,5 @@ class Decision(Mapping):
             return label
 
         allowed = ", ".join(labels[:MAX_LISTED]) + (", ..." if len(labels) > MAX_LISTED else "")
-        hint = did_you_mean(label, labels) or "add it to the mapping's `choices`"
+        hint = did_you_mean(label, labels) or "add it to the mapping's `choices`, or give it one in `rename`"
         raise DataError(row.locate(self.label), f"`{label[:80]}` {UNKNOWN_LABEL}", allowed=allowed, hint=hint)

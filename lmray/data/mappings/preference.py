@@ -23,6 +23,7 @@ from lmray.data.chat.turns import (
     read_history,
     read_turns,
 )
+from lmray.data.fields import get_field, has_field
 from lmray.data.values import describe_type, parse_bool
 from lmray.errors import DataError
 
@@ -55,7 +56,7 @@ class Preference(ChatMapping):
     rows whose label is false."""
 
     def accepts(self, row: DataRow) -> bool:
-        return self.use == "both" or self._is_pair(row) or parse_bool(row.value.get(self.label)) is not False
+        return self.use == "both" or self._is_pair(row) or parse_bool(get_field(row.value, self.label)) is not False
 
     def to_example(self, row: DataRow) -> Example:
         request = dict.get(row.value, self.prompt)
@@ -63,7 +64,7 @@ class Preference(ChatMapping):
         if not self._is_pair(row):
             label = parse_bool(read_column(row, self.label))
             if label is None:
-                found = f"holds {describe_type(row.value[self.label])}"
+                found = f"holds {describe_type(read_column(row, self.label))}"
                 raise DataError(row.locate(self.label), found, allowed="true or false")
             label = label if self.use == "both" else None
             messages = self._read_conversation(row, self.completion)
@@ -77,7 +78,7 @@ class Preference(ChatMapping):
         return Example(chosen, row.where, row.value, tools=tools, rejected=rejected_turns)
 
     def _is_pair(self, row: DataRow) -> bool:
-        return self.label not in row.value or self.chosen in row.value
+        return not has_field(row.value, self.label) or has_field(row.value, self.chosen)
 
     def _read_conversation(self, row: DataRow, column: str) -> tuple[Turn, ...]:
         where = row.locate(column)

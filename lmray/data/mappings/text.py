@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lmray.data.base import DataRow, Example, Mapping
 from lmray.data.chat.turns import read_text
+from lmray.data.fields import get_field
 
 
 class Text(Mapping):
@@ -13,7 +14,7 @@ class Text(Mapping):
     """Column with the text."""
 
     def accepts(self, row: DataRow) -> bool:
-        value = row.value.get(self.column)
+        value = get_field(row.value, self.column)
         return not isinstance(value, str) or bool(value.strip())
 
     def to_example(self, row: DataRow) -> Example:

@@ -18,6 +18,7 @@ from typing import Any
 from lmray.config import dump
 from lmray.config.paths import JOB_FOLDER, glob_paths, is_relative
 from lmray.data.base import DataRow, Mapping
+from lmray.data.fields import list_parents
 from lmray.data.readers import digits
 from lmray.data.readers.blocks import RowBlock
 from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, raise_error
@@ -55,6 +56,8 @@ class OpenedSource:
     """The data folder of a LLaMA-Factory entry, which its image paths start from."""
     pieces: Iterator[DataRow | RowBlock] | None = None
     """An alternative to `rows`: the same rows, but unparsed where the format allows it."""
+    files: tuple[Path, ...] = ()
+    """The files that are read; for a URL, their local copies."""
 
 
 def open_source(
@@ -161,14 +164,15 @@ def _open_files(
     rows = mapping.read_rows(files, read) if mapping else chain.from_iterable(map(read, files))
     joins_files = mapping is not None and type(mapping).read_rows is not Mapping.read_rows
     pieces = None if joins_files else chain.from_iterable(map(split_file, files))
-    return OpenedSource(iter(rows), mapping, (*inputs, *partitions, *notes), notes, pieces=pieces)
+    return OpenedSource(iter(rows), mapping, (*inputs, *partitions, *notes), notes, pieces=pieces, files=files)
 
 
 def _list_columns(mapping: Mapping | None, definition: dict[str, Any] | None = None) -> tuple[str, ...]:
     """The column names that `mapping` reads or a LLaMA-Factory entry lists."""
     named = (definition or {}).get("columns") or {}
     fields = [item for _, value in mapping or () for item in (value if isinstance(value, tuple) else [value])]
-    return tuple(value for value in (*fields, *named.values()) if isinstance(value, str))
+    names = [value for value in (*fields, *named.values()) if isinstance(value, str)]
+    return (*names, *filter(None, chain.from_iterable(map(list_parents, names))))
 
 
 def _hash_file(path: Path, url: str | None) -> str:

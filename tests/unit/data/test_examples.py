@@ -56,7 +56,7 @@ def test_formats_are_detected_from_the_first_row():
     ("row", "where", "message"),
     [
         ({"prompt": "a"}, ":2: column `completion`", "is missing"),
-        ({"prompt": "a", "completion": True}, ":2: column `completion`", "holds a bool"),
+        ({"prompt": "a", "completion": None}, ":2: column `completion`", "holds nothing"),
     ],
 )
 def test_malformed_row_is_reported(tmp_path, row, where, message):

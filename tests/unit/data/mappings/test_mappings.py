@@ -198,7 +198,7 @@ def test_numbers_in_text_columns_become_strings():
     assert labeled.completion == "1"
     sums = example(Alpaca(), {"instruction": "double", "input": 2.5, "output": 5})
     assert [turn["content"] for turn in sums.messages] == ["double\n2.5", "5"]
-    for cell in (True, None, []):
+    for cell in (None, b"bytes"):
         with pytest.raises(DataError, match="holds"):
             example(Columns(), {"prompt": "a", "completion": cell})
 

@@ -152,12 +152,12 @@ def test_data_is_counted_by_source(job, tiny_model, tmp_path):
 
 
 def test_bad_rows_are_counted_and_named(job, tmp_path):
-    path = write_jsonl(tmp_path / "a.jsonl", [*tiny_rows(8), {"prompt": "a", "completion": True}])
+    path = write_jsonl(tmp_path / "a.jsonl", [*tiny_rows(8), {"prompt": "a", "completion": None}])
     config = job(data__train=[{"source": str(path)}], data__eval=None, data__bad_rows="skip")
     run_here(config, tmp_path / "scratch", stop_at=1)
     folder = run_folder(config)
     text = write_report(folder).read_text(encoding="utf-8")
-    assert "skipped: 1" in text and f"{path}:9: column `completion`: holds a bool" in text
+    assert "skipped: 1" in text and f"{path}:9: column `completion`: holds nothing" in text
     assert any(f"{path}:9" in line for line in read_record(folder).plan.summary_lines())
 
 
