@@ -48,6 +48,9 @@ def evaluate(
     by_prompt: Annotated[
         bool, typer.Option("--by-prompt", help="With --split: keep rows with the same prompt together.")
     ] = False,
+    stratify: Annotated[
+        bool, typer.Option("--stratify", help="With --split: hold out that fraction of each label's rows.")
+    ] = False,
     max_examples: MaxExamples = None,
     max_new_tokens: Annotated[int | None, typer.Option(min=1, help="Maximum completion length, in tokens.")] = None,
     name: Annotated[str | None, typer.Option(help="Name of the run. Default: derived from the targets.")] = None,
@@ -78,7 +81,7 @@ def evaluate(
         from lmray.cli.run import run_supervised
 
         arguments = (targets or (), tasks, data or (), model, mapping, split, by)
-        arguments += (max_examples, max_new_tokens, name, by_prompt, engine, gpus, trust_remote_code)
+        arguments += (max_examples, max_new_tokens, name, by_prompt, engine, gpus, trust_remote_code, stratify)
         if CLIENT.get() is not None:
             _submit_evaluation(arguments, as_json)
         run_supervised(_run_evaluation, (arguments, as_json), {"kind": "evaluate"}, as_json=as_json)

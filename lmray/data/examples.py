@@ -11,7 +11,7 @@ import pickle
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from lmray.data.bad_rows import BadRowCollector, SkippedRows, describe_counts, m
 from lmray.data.base import DataRow, Example
 from lmray.data.caching.digests import hash_splits
 from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arrays, save_arrays
-from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples
+from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples, deduplicate
 from lmray.data.chat.template import find_features
 from lmray.data.chat.turn_weights import find_label_columns
 from lmray.data.conversations import is_among
@@ -32,6 +32,7 @@ from lmray.data.detect import HEAD_ROWS, DetectedFormat, find_format
 from lmray.data.group_ids import hash_prompt
 from lmray.data.images.files import check_unchanged
 from lmray.data.images.reader import ImageReader, TakesImages, list_key_inputs, make_image_files
+from lmray.data.label_counts import count_labels
 from lmray.data.mappings.gateway_log import GatewayLog, describe_unread
 from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.readers.blocks import Piece, ReadFailure, iter_batches, measure_piece, parse_pieces
@@ -88,6 +89,11 @@ class DatasetSplits:
     def digest(self) -> str:
         """Digest of the JSON content of both splits, in order. Part of the run key."""
         return self.summary.digest if self.summary else hash_splits((self.train, self.eval))
+
+    @cached_property
+    def label_counts(self) -> tuple[Counter[str], Counter[str]]:
+        """The rows of each label in `train` and in `eval`. A row counts once, whatever its weight."""
+        return count_labels(deduplicate(self.train)[0]), count_labels(self.eval)
 
     @property
     def has_chats(self) -> bool:
@@ -362,7 +368,8 @@ class _DatasetReader:
         dropped = np.concatenate([np.array(self.mapper.empty, dtype=np.int64), self.redundant])
         groups = np.array(self.mapper.groups, dtype=np.uint64)
         if self.split:
-            is_eval = select_real_validation(groups[: len(is_eval)], np.append(generated, self.redundant), self.split)
+            labels = np.array(self.mapper.labels, dtype=np.uint64) if self.split.stratify else None
+            is_eval = select_real_validation(groups, np.append(generated, self.redundant), self.split, labels)
         held_out = np.concatenate([np.flatnonzero(is_eval), np.arange(len(is_eval), ends[-1])])
         eval_indices = np.setdiff1d(held_out, np.union1d(dropped, generated))
         unused = dropped

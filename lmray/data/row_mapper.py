@@ -28,7 +28,7 @@ from lmray.data.parallel import Arrays, decode_json, encode_json
 from lmray.data.provenance import read_parents
 from lmray.data.readers.blocks import Piece, parse_pieces
 from lmray.data.spec import DataSource, EvalData
-from lmray.data.split import get_group_id
+from lmray.data.split import get_group_id, get_label_id
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 
@@ -71,6 +71,8 @@ class RowMapper:
         self.bad_rows = bad_rows
         self.split = options.eval if options.eval is not None and options.eval.split is not None else None
         self.groups = array("Q")
+        self.labels = array("Q")
+        """Empty unless the split is stratified."""
         self.prompts = array("Q")
         self.empty = array("q")
         self.has_chats = False
@@ -130,6 +132,8 @@ class RowMapper:
         else:
             _check_supervised(example)
         self.groups.append(get_group_id(example, self.split) if self.split else 0)
+        if self.split and self.split.stratify:
+            self.labels.append(get_label_id(example))
         return example
 
     def _track_example(self, example: Example, stats: SourceStats) -> None:
@@ -167,6 +171,7 @@ class RowMapper:
             "folders": _list_folders(state.source),
         }
         arrays = {"groups": np.array(self.groups), "prompts": np.array(self.prompts), "empty": np.array(self.empty)}
+        arrays["labels"] = np.array(self.labels)
         return self.writer.export() | self.conversations.export() | arrays | {"facts": encode_json(facts)}
 
     def merge(self, shard: Arrays, state: SourceState) -> bool:
@@ -191,6 +196,7 @@ class RowMapper:
         self.parents |= {first + index: tuple(parents) for index, parents in facts["parents"]}
         self.bad_rows.merge(facts["bad_rows"])
         self.groups.extend(shard["groups"].tolist())
+        self.labels.extend(shard["labels"].tolist())
         self.prompts.extend(shard["prompts"].tolist())
         self.empty.extend((first + shard["empty"]).tolist())
         self.conversations.merge(shard, first)

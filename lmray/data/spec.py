@@ -6,7 +6,7 @@ import codecs
 from collections.abc import Iterable
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, Field, model_serializer, model_validator
 
 from lmray.components import MAPPINGS
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
@@ -73,6 +73,9 @@ class EvalData(Config):
     for a reranker, by query."""
     by_prompt: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Groups the split by prompt: rows with the same prompt stay in the same set. No effect if all prompts differ."""
+    stratify: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Holds out the fraction `split` of each label's rows, but at least one, and never all. The labels are the
+    completions."""
     sources: tuple[DataSource, ...] = ()
     """Separate validation data, instead of a `split`."""
     seed: int = 0
@@ -84,9 +87,19 @@ class EvalData(Config):
             raise ValueError("needs either `split` or `sources`; hint: `eval: {split: 0.1}` holds out a tenth")
         if self.by_prompt and (self.by is not None or self.split is None):
             raise ValueError("`by_prompt` needs `split` and no `by`; hint: `eval: {split: 0.1, by_prompt: true}`")
+        if self.stratify and self.split is None:
+            raise ValueError("`stratify` needs `split`; hint: `eval: {split: 0.1, stratify: true}`")
         if any(source.weight != 1.0 for source in self.sources):
             raise ValueError("validation data cannot have weights; hint: every validation row is evaluated once")
         return self
+
+    @model_serializer(mode="wrap")
+    def _omit_unused(self, handler) -> dict[str, Any]:
+        """Digests of dumps from before `stratify` are stored."""
+        fields = handler(self)
+        if not self.stratify:
+            fields.pop("stratify", None)
+        return fields
 
 
 class Replay(DataSource):

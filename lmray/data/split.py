@@ -1,6 +1,6 @@
 """The validation split, the mask search split and source weights, computed from a few bytes per example.
 
-Shapes: M examples in reading order.
+Shapes: M examples in reading order, G groups.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.data.group_ids import hash64, hash_prompt
 from lmray.data.provenance import read_parents
+from lmray.data.question import MAX_CHOICES
 from lmray.data.spec import DataSource, EvalData
 from lmray.errors import ConfigError, DataError
 
@@ -29,9 +30,14 @@ def get_group_id(example: Example, spec: EvalData) -> int:
     return hash64(f"{spec.seed} {example.columns[spec.by]}")
 
 
-def select_validation(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
+def get_label_id(example: Example) -> int:
+    """The 64-bit id of the label of `example`, which is its completion."""
+    return hash64(example.completion.strip() if example.messages else "")
+
+
+def select_validation(groups_M: np.ndarray, spec: EvalData, labels_M: np.ndarray | None = None) -> np.ndarray:
     """Boolean mask of the validation examples: whole groups (uint64 ids), in an order fixed by their names and the
-    seed, until the fraction `split` is reached."""
+    seed, until the fraction `split` is reached. With the ids `labels_M`, that holds for each label."""
     assert spec.split is not None
     group_ids, first, group_M, sizes = np.unique(groups_M, return_index=True, return_inverse=True, return_counts=True)
     if spec.by is None:  # paths are not stable, so groups are named by order of appearance
@@ -39,13 +45,45 @@ def select_validation(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
         names[np.argsort(first)] = np.arange(len(first))
         group_ids = np.fromiter((hash64(f"{spec.seed} {name}") for name in names), np.uint64, len(names))
     order = np.argsort(group_ids, kind="stable")
+    if labels_M is not None:
+        chosen = _select_by_label(order, sizes, _find_strata(group_M, labels_M), spec.split)
+        if chosen.any():
+            return chosen[group_M]
+
     enough = np.searchsorted(np.cumsum(sizes[order]), spec.split * len(groups_M)) + 1
     chosen = np.zeros(len(sizes), dtype=bool)
     chosen[order[:enough]] = True
     return chosen[group_M]
 
 
-def select_real_validation(groups_M: np.ndarray, generated: np.ndarray, spec: EvalData) -> np.ndarray:
+def _find_strata(group_M: np.ndarray, labels_M: np.ndarray) -> np.ndarray:
+    """For each group, the rank of its rarest label. Completions that occur once share the stratum -1 if there are too
+    many to be labels, as when chats are mixed in."""
+    _, label_M, counts = np.unique(labels_M, return_inverse=True, return_counts=True)
+    ranks = np.argsort(np.argsort(counts, kind="stable"))
+    if np.count_nonzero(counts == 1) > min(MAX_CHOICES, len(labels_M) / 2):
+        ranks[counts == 1] = -1
+    strata_G = np.full(group_M.max() + 1, len(counts))
+    np.minimum.at(strata_G, group_M, ranks[label_M])
+    return strata_G
+
+
+def _select_by_label(order_G: np.ndarray, sizes_G: np.ndarray, strata_G: np.ndarray, fraction: float) -> np.ndarray:
+    """Boolean mask of the first groups of each stratum, as close as possible to `fraction` of its examples. A stratum
+    keeps a group for training, and gives one if it has two."""
+    chosen_G = np.zeros(len(sizes_G), dtype=bool)
+    order_G = order_G[np.argsort(strata_G[order_G], kind="stable")]
+    for members in np.split(order_G, np.flatnonzero(np.diff(strata_G[order_G])) + 1):
+        if len(members) > 1:
+            totals = np.cumsum(sizes_G[members])
+            count = 1 + np.abs(totals[:-1] - fraction * totals[-1]).argmin()
+            chosen_G[members[:count]] = True
+    return chosen_G
+
+
+def select_real_validation(
+    groups_M: np.ndarray, generated: np.ndarray, spec: EvalData, labels_M: np.ndarray | None = None
+) -> np.ndarray:
     """Like `select_validation`, as if the model-generated examples at the indices `generated` were not there. Raises
     DataError if there are no others."""
     is_real_M = ~np.isin(np.arange(len(groups_M)), generated)
@@ -53,7 +91,8 @@ def select_real_validation(groups_M: np.ndarray, generated: np.ndarray, spec: Ev
     if not is_real_M.any():
         hint = "add real rows to `data.train`, name them in `data.eval.sources`, or set `data.eval=null`"
         raise DataError("data.eval.split", "every row is model-generated; evaluation uses real rows only", hint=hint)
-    is_eval_M[is_real_M] = select_validation(groups_M[is_real_M], spec)
+    real_labels = None if labels_M is None else labels_M[is_real_M]
+    is_eval_M[is_real_M] = select_validation(groups_M[is_real_M], spec, real_labels)
     return is_eval_M
 
 

@@ -19,6 +19,7 @@ from lmray.config import Document, decode, dump, set_value
 from lmray.config.plugins import allow_plugins
 from lmray.config.reader import parse_value
 from lmray.data.base import DataRow, Mapping
+from lmray.data.fields import has_field
 from lmray.data.guess import describe_columns, read_head
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import format_choice
@@ -64,6 +65,7 @@ class EvaluateCommand:
     gpus: int | None = None
     """Default: with an engine that splits the model, all of this machine's; otherwise none."""
     trust_remote_code: bool = False
+    stratify: bool = False
 
 
 def make_job(args: EvaluateCommand) -> EvaluateJob:
@@ -82,6 +84,7 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         sources = [_read_as_trained(source, targets) for source in args.data]
     held_out: dict[str, Any] = {"split": args.split, "by": args.by} if args.split is not None else {"sources": sources}
     held_out |= {"by_prompt": True} if args.by_prompt else {}
+    held_out |= {"stratify": True} if args.stratify else {}
     limits = {"max_examples": args.max_examples, "max_new_tokens": args.max_new_tokens}
     limits |= {"engine": args.engine and _parse_component("--engine", args.engine)}
     tasks = [_parse_component("--tasks", text) for text in re.split(r",(?![^\[]*\])", args.tasks) if text.strip()]
@@ -149,7 +152,12 @@ def _join_mappings(source: str, mappings: Sequence[Mapping]) -> Mapping | None:
         return None
     widest = max(decisions, key=lambda one: len(one.choices))
     choices = {format_choice(choice): choice for one in (widest, *decisions) for choice in one.choices}
-    return widest.model_copy(update={"choices": tuple(choices.values())})
+    rename = {cell: label for one in decisions for cell, label in (one.rename or {}).items()}
+    for one in decisions:
+        own = {label: label for label in one.question.labels} | (one.rename or {})
+        if any(rename.get(cell, label) != label for cell, label in own.items()):  # one cell would have two meanings
+            return None
+    return widest.model_copy(update={"choices": tuple(choices.values()), "rename": rename or None})
 
 
 def _read_alike(source: str, mappings: Sequence[Mapping]) -> bool:
@@ -171,7 +179,7 @@ def _read_alike(source: str, mappings: Sequence[Mapping]) -> bool:
 def _can_read(mapping: Mapping, row: DataRow) -> bool:
     """Raises DataError for a row of other columns."""
     if isinstance(mapping, Decision):  # a label that is no choice is the row's fault, and is named with its line
-        return {mapping.input, mapping.label} <= row.value.keys()
+        return all(has_field(row.value, column) for column in (*mapping.input_columns, mapping.label))
     return not mapping.to_example(row).is_preference
 
 

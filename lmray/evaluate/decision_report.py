@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
+from lmray.data.label_counts import describe_unmet
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.confidence import wilson_interval
 from lmray.metrics.page import Cell, number_cell, render_heading, render_image, render_paragraph, render_table
@@ -24,6 +25,8 @@ def render_decisions(completions: Mapping[str, Sequence[CompletionRecord]]) -> I
     yield render_heading("Thresholds")
     for label, records in shown.items():
         yield render_paragraph(f"{label}: {describe_threshold(records, HEADLINE_THRESHOLD)}")
+        if unmet := describe_unmet(records[0].log_likelihoods, [record.expected for record in records]):
+            yield render_paragraph(f"{label}: {unmet}.")
     curves = {label: list_coverage(records) for label, records in decided.items()}
     yield render_image(plot_coverage(curves), "Accuracy against the share of inputs answered")
 

@@ -16,6 +16,7 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.chat.contents import list_images
+from lmray.data.label_counts import count_labels, describe_unmet
 from lmray.data.question import PosedQuestion, format_choice
 from lmray.data.reasoning import split_reasoning
 from lmray.data.responses import encode_answer_opening
@@ -38,11 +39,13 @@ from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
 from lmray.evaluate.retrieval import RetrievalScores, score_retrieval
 from lmray.job import EvaluateArgs
+from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.load import get_pad_token_id, get_stop_token_ids
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.rope import get_max_positions
 from lmray.storage.files import sha256_json
+from lmray.tasks._labels import LabelTask
 from lmray.tasks.base import ScoredExample, Task
 from lmray.tasks.decision import Decision
 from lmray.tasks.episodes import Episodes
@@ -62,6 +65,7 @@ MAX_LOSS_BATCH_SIZE = 8
 """The loss takes `evaluate.batch_size` sequences at once, up to this many: they are packed to the full length."""
 LossesFn = Callable[..., list[tuple[float, int]]]
 """A function like `example_losses`."""
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -289,6 +293,8 @@ def evaluate_model(
         if isinstance(task, Decision) and examples:  # then no other task has records
             records, items, question = _score_decisions(evaluator, task, examples, decisions or DecisionTarget())
             scores.append((task, items))
+    if prefix != "base":  # the tuned model was scored on the same rows
+        _warn_of_unmet_labels(tasks, records, held_out.train)
     if (episode_task := find_episode_task(tasks)) is not None and examples:
         assert episodes is not None
         results = evaluator.run_episodes(episode_task, examples, episodes, batch_size=args.batch_size)
@@ -304,6 +310,17 @@ def evaluate_model(
             results = evaluator.run_benchmarks(task, batch_size=args.batch_size)
             metrics |= {f"{prefix}.{name}": value for name, value in results.items()}
     return TargetResult(metrics, records, tuple(scores), question)
+
+
+def _warn_of_unmet_labels(tasks: Sequence[Task], records: Sequence[CompletionRecord], train: Sequence[Example]) -> None:
+    """Accuracy and macro F1 can be perfect for a model that never gives a label which the scored rows lack."""
+    labels = {label for task in tasks if isinstance(task, LabelTask) for label in task.labels}
+    if labels:
+        labels.update(count_labels(train))
+    if records and records[0].confidence is not None:
+        labels.update(records[0].log_likelihoods)
+    if unmet := describe_unmet(labels, [record.expected.strip() for record in records]):
+        logger.warning(unmet)
 
 
 def _score_losses(

@@ -37,6 +37,14 @@ def open_dataset(source: str) -> tuple[Iterator[DataRow], str, str | None]:
     return _iter_rows(dataset, name), dataset._fingerprint, _find_commit(dataset)
 
 
+def read_features(source: str) -> dict[str, Any]:
+    """The types of the columns of a `source` that `open_dataset` accepts, as the library writes them into files."""
+    match = _ID.fullmatch(source)
+    assert match is not None
+    where = f"data source `{source}`"
+    return _load(match["id"], match["config"], match["split"] or "train", where, match["revision"]).features.to_dict()
+
+
 def _find_commit(dataset: Any) -> str | None:
     """The commit is part of the library's download URLs and cache paths."""
     paths = [*(dataset.info.download_checksums or ()), *(file["filename"] for file in dataset.cache_files)]

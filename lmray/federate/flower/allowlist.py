@@ -106,8 +106,8 @@ _MAPPING = Implementations(
     MAPPINGS,
     {
         "alpaca": _each(TEXT, "image instruction input separator output system history tools"),
-        "columns": _each(TEXT, "image prompt completion system"),
-        "decision": {"list_choices": PLAIN, **_each(TEXT, "input label instructions choices")},
+        "columns": {"first_index": PLAIN, "rename": VARIABLES, **_each(TEXT, "image prompt completion system choices")},
+        "decision": {"list_choices": PLAIN, "rename": VARIABLES, **_each(TEXT, "input label instructions choices")},
         "gateway_log": _each(TEXT, "image request response"),
         "gemini": _each(TEXT, "image column"),
         "lmflow": _each(TEXT, "image"),
@@ -125,7 +125,7 @@ _MAPPING = Implementations(
 )
 _DATA: Rule = {
     "train": NEVER_READ,
-    "eval": {"sources": NEVER_READ, "by": TEXT, **_each(PLAIN, "split by_prompt seed")},
+    "eval": {"sources": NEVER_READ, "by": TEXT, **_each(PLAIN, "split by_prompt stratify seed")},
     "replay": {
         "source": SOURCE,
         "mapping": _MAPPING,

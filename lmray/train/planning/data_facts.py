@@ -28,6 +28,7 @@ from lmray.models.loading.load import read_stop_token_ids
 from lmray.protocol.tool_formats import get_tool_format
 from lmray.rewards._grader import Grader
 from lmray.train.planning.generation import GenerationWork
+from lmray.train.planning.label_facts import LabelFacts
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.unknown_tokens import describe_unknown_tokens
 from lmray.units import human_count
@@ -80,6 +81,7 @@ class DataFacts(TypedDict):
     """The EOS token that ends the most examples."""
     num_choices: NotRequired[int]
     """Present if examples are decisions, which end with their one answer token and no EOS token."""
+    labels: NotRequired[list[LabelFacts]]
     response_problem: NotRequired[str]
     """Why the model's answers cannot be served or scored."""
     response_warning: NotRequired[str]

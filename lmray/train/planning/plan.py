@@ -43,6 +43,7 @@ from lmray.train.planning.identity import compute_identity, resume_defaults, res
 from lmray.train.planning.job_memory import add_evaluation_memory
 from lmray.train.planning.judges import plan_judges
 from lmray.train.planning.kernels import choose_attention, describe_gpu_attention
+from lmray.train.planning.label_facts import describe_labels, summarize_labels
 from lmray.train.planning.memory import estimate_sequence_bytes
 from lmray.train.planning.parts import add_tower_flops, describe_parts, resume_targets
 from lmray.train.planning.placement import Placement, Planner
@@ -268,6 +269,7 @@ class TrainPlan:
             lines.append(f"data       {data['empty']} without a completion token dropped: {rows}")
 
         lines.append(f"read       {describe_rows(data['row_counts'])}")
+        lines += describe_labels(data)
         lines += describe_unread(data["findings"])
         return lines
 
@@ -568,6 +570,8 @@ def _describe_data(job: TrainJob, prepared: PreparedTraining) -> DataFacts:
     data = summarize_data(prepared, max_length=job.data.max_length)
     data["joined"] = job.method.concat_mode
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
+    if labels := summarize_labels(job, prepared.examples):
+        data["labels"] = labels
     return data
 
 

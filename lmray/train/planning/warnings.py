@@ -12,6 +12,7 @@ from lmray.models.loading.source import ResolvedModel
 from lmray.sharding.base import Sharding
 from lmray.train.planning.calibration import find_calibration_warnings
 from lmray.train.planning.data_facts import DataFacts, find_data_warnings
+from lmray.train.planning.label_facts import find_label_warnings
 from lmray.train.planning.parts import find_part_warnings
 from lmray.train.planning.placement import Planner
 from lmray.train.planning.precision import find_precision_warnings
@@ -44,6 +45,7 @@ def find_warnings(
         *find_rollout_warnings(job, planner.shape, rows_per_step),
         *find_reference_warnings(job, has_references=bool(planner.prepared.references)),
         *find_data_warnings(data),
+        *find_label_warnings(job, data),
     )
 
 

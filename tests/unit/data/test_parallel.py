@@ -93,6 +93,7 @@ def test_shards_give_the_cache_and_the_errors_of_one_process(tmp_path):
     cases = {
         "skipped rows": ({"train": [{"source": faulty}], **SPLIT}, dict),
         "formats": ({"train": [*others, {"source": faulty, "max_rows": 70}], **SPLIT}, dict),
+        "by label": ({"train": others[:1], "eval": {"split": 0.1, "stratify": True}}, dict),
         "bad rows": ({"train": [{"source": faulty}]}, str),
         "too long": ({"train": others[:1], "over_long": "error"}, str),
         "cut file": ({"train": [*others, {"source": str(tmp_path / "cut.jsonl.gz")}], **SPLIT}, str),

@@ -1,0 +1,112 @@
+"""From a column of labels to the choices of a job."""
+
+import json
+
+import datasets
+import pytest
+
+from lmray.data.examples import read_examples
+from lmray.data.labels import find_labels, read_labels
+from lmray.data.mappings.columns import Columns
+from lmray.data.spec import DataSource, DataSpec
+from lmray.data.spellings import find_alike
+from lmray.errors import DataError
+from lmray.testing.jobs import write_jsonl
+
+
+def make_dataset(labels, feature):
+    features = datasets.Features(text=datasets.Value("string"), label=feature)
+    return datasets.Dataset.from_dict({"text": list(map(str, range(len(labels)))), "label": labels}, features=features)
+
+
+def read_completions(source, mapping):
+    return [
+        one.completion for one in read_examples(DataSpec(train=(DataSource(source=source, mapping=mapping),))).train
+    ]
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        ("-1", "0", "1"),
+        ("-1", "1"),
+        ("-1", "-2", "0", "1", "2"),
+        ("010", "1.1", "1.10", "10"),
+        ("A", "a"),
+        ("C", "C#", "C++"),
+        ("Billing", "Misc."),
+        ("Food", "Food, drink", "Travel"),
+        ("1", "1,5", "5"),
+        ("it/other", "it/printer", "other"),
+    ],
+)
+def test_distinct_labels_stay_as_they_are(cells):
+    labels = find_labels(cells * 3, "label")
+    assert labels.choices == cells
+    assert labels.rename is None
+
+
+@pytest.mark.parametrize(
+    ("label", "other"),
+    [("1", 1.0), ("café", "cafe\u0301"), ("Misc", "misc."), ("a b", "a\xa0 b"), ("ab", "ab\u200b"), ("カード", "ｶｰﾄﾞ")],
+)
+def test_spellings_of_one_label_are_merged(tmp_path, label, other):
+    cells = [other, label, label, "2", "2", "2"]
+    path = write_jsonl(tmp_path / "rows.jsonl", [{"text": "?", "label": cell} for cell in cells])
+    labels = find_labels(cells, "label")
+    assert label in labels.notes[0]
+    assert read_completions(str(path), labels.to_decision("text", "label")) == [label] * 3 + ["2"] * 3
+
+
+def test_doubtful_spellings_are_only_named():
+    labels = ["card lost", "card_lost", "-1", "1", "A-", "A", "1-2", "12"]
+    assert find_labels(labels * 3, "label").rename is None
+    assert find_alike(labels) == [["card lost", "card_lost"]]
+
+
+@pytest.mark.parametrize("join", [", ".join, "|".join, "、".join, "/".join, list, json.dumps, repr])
+def test_several_labels_in_a_cell_are_no_choices(join):
+    labels = find_labels(map(join, [["x"], ["y"], ["x", "y"], ["y", "x"]] * 3), "label")
+    assert labels.has_several and not labels.choices
+    assert len(labels.rename) == 1
+
+
+def test_a_ranking_keeps_its_order():
+    assert find_labels(["x, y", "y, x"] * 6, "order").rename is None
+
+
+def test_free_answers_are_left_alone_and_a_stray_one_is_named():
+    for cells in (range(-1, 50), ["Yes, it is.", "No, it is not."] * 5):
+        labels = find_labels(cells, "answer")
+        assert not (labels.choices or labels.rename or labels.notes)
+    assert "ask Bob" in find_labels(["x", "y"] * 9 + ["ask Bob " * 5], "label").notes[0]
+
+
+def test_minus_one_is_no_label_among_indices_or_in_a_whole_test_file(tmp_path):
+    assert find_labels([-1, 0, 1, 2] * 3, "label").rename == {"-1": None}
+    write_jsonl(tmp_path / "train.jsonl", [{"label": 0}, {"label": 1}] * 3)
+    write_jsonl(tmp_path / "test.jsonl", [{"label": -1}] * 3)
+    labels = read_labels([DataSource(source=str(tmp_path))], ["label"])
+    assert labels.choices == ("0", "1")
+    assert labels.unlabelled == (str(tmp_path),)
+
+
+def test_a_class_label_has_its_names(tmp_path, monkeypatch):
+    dataset = make_dataset([1, -1, 0], datasets.ClassLabel(names=["good", "bad"]))
+    dataset.to_parquet(tmp_path / "rows.parquet")
+    dataset.save_to_disk(tmp_path / "saved")
+    monkeypatch.setattr(datasets, "load_dataset", lambda *args, **options: dataset)
+    for source in (str(tmp_path / "rows.parquet"), str(tmp_path / "saved"), "hf:owner/name"):
+        labels = read_labels([DataSource(source=source)], ["label"])
+        assert read_completions(source, labels.to_decision("text", "label")) == ["bad", "good"]
+
+    make_dataset([0], datasets.ClassLabel(names=["bad", "good"])).to_parquet(tmp_path / "other.parquet")
+    with pytest.raises(DataError, match="class names"):
+        read_labels([DataSource(source=str(tmp_path / "*.parquet"))], ["label"])
+
+
+def test_a_list_of_class_labels_has_their_names(tmp_path):
+    source = str(tmp_path / "rows.parquet")
+    make_dataset([[0, 1]], [datasets.ClassLabel(names=["joy", "fear"])]).to_parquet(source)
+    rename = read_labels([DataSource(source=source)], ["label"]).rename
+    assert read_completions(source, Columns(prompt="text", completion="label", rename=rename)) == ['["joy", "fear"]']

@@ -1,0 +1,62 @@
+"""Labels in the split, the plan and the scores."""
+
+import numpy as np
+import pytest
+
+from lmray.data.spec import EvalData
+from lmray.data.split import select_validation
+from lmray.evaluate import evaluator
+from lmray.storage.store import open_store, run_folder
+from lmray.testing.jobs import run_here, tiny_job, write_jsonl
+from lmray.train.planning.plan import make_plan
+
+MAPPINGS = {
+    "decision": {"name": "decision", "choices": ["fine", "fraud", "odd"], "list_choices": False},
+    "accuracy": {"prompt": "text", "completion": "label"},
+}
+
+
+@pytest.fixture(params=MAPPINGS)
+def job(request, tiny_model, tmp_path):
+    labels = ["fine"] * 20 + ["fraud"] * 2 + ["odd"]
+    path = write_jsonl(
+        tmp_path / "rows.jsonl", [{"text": str(index), "label": one} for index, one in enumerate(labels)]
+    )
+    data = {
+        "train": [{"source": str(path), "mapping": MAPPINGS[request.param], "weight": 2}],
+        "eval": {"split": 0.1, "by": None, "stratify": True},
+    }
+    changes = {"data": data, "evaluate.tasks": [request.param], "evaluate.max_examples": None, "train.max_steps": 1}
+    return tiny_job(tiny_model, path, open_store().location).changed(changes)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_each_label_gives_its_fraction_in_whole_groups(seed):
+    groups = np.random.default_rng(seed).permutation(np.arange(246, dtype=np.uint64) // 2)
+    labels = np.repeat([0, 1, 2, 3], [100, 20, 2, 1])[groups]
+    held_out = select_validation(groups, EvalData(split=0.1, stratify=True, seed=seed), labels)
+    assert np.bincount(labels[held_out], minlength=4).tolist() == [20, 4, 2, 0]
+    assert set(groups[held_out]).isdisjoint(groups[~held_out])
+
+
+def test_answers_that_are_no_labels_are_still_held_out():
+    groups = np.arange(100, dtype=np.uint64)
+    assert select_validation(groups, EvalData(split=0.1, stratify=True), groups.clip(1)).sum() == 11
+
+
+def test_the_plan_counts_labels_and_names_the_gaps(job):
+    plan = make_plan(job)
+    counts = {facts["label"]: (facts["train"], facts["eval"]) for facts in plan.data["labels"]}
+    assert counts == {"fine": (18, 2), "fraud": (1, 1), "odd": (1, 0)}
+    assert "`odd`" in str(plan.warnings) and "`fraud`" not in str(plan.warnings)
+    assert "`fraud`" in str(make_plan(job.changed({"evaluate.max_examples": 1})).warnings)
+
+
+@pytest.mark.slow
+def test_scores_name_the_labels_that_they_never_met(job, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(evaluator.logger, "warning", warnings.append)
+    run_here(job)
+    (warning,) = warnings
+    assert "`odd`" in warning and "`fraud`" not in warning
+    assert "has the label" in (run_folder(job) / "report.html").read_text(encoding="utf-8")
