@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -20,6 +21,7 @@ from lmray.federate.setup import FederationSetup
 from lmray.job import FederateJob
 from lmray.models.loading.load import save_tokenizer
 from lmray.models.lora_delta import CONFIG, WEIGHTS
+from lmray.models.registration import Candidate, register_model, verify_model
 from lmray.storage.files import replace_folder, sha256_json, write_json
 from lmray.storage.store import open_store
 
@@ -73,21 +75,33 @@ def finalize_federation(
         averaged = _average_metrics([*by_site.values()])
         metrics |= averaged
         digests |= {name: join_digests(by_site, name) for name in averaged}
-    origin = {"score_digests": {name: digest for name, digest in digests.items() if digest is not None}}
+    origin: dict[str, Any] = {"score_digests": {name: digest for name, digest in digests.items() if digest is not None}}
+    if quantization := _find_quantization(job, get_plans(rounds[-1].standing)):
+        origin["quantization"] = quantization
     metrics["run.seconds"] = round(seconds, 3)
     run_key = sha256_json(dump_for_run_key(job))
     lineage = {"kind": "adapter", "base": dict(setup.base), "parents": (), "run_key": run_key, "origin": origin}
     details: dict[str, Any] = {"adapter": str(adapter), "round": best_round, "rounds": len(rounds), **lineage}
     artifact = None
     if job.job.output is not None and job.job.output.registry:
-        artifacts = Artifacts(open_store(get_storage(job)))
-        base = job.job.output.extend_base(setup.base)
+        # No site has trained the aggregate, and none may send its rows, so there is no probe.
+        storage = get_storage(job)
+        candidate = replace(Candidate.from_details(details), base=job.job.output.extend_base(setup.base))
+        verification = verify_model(candidate, storage=storage, trust_remote_code=job.job.model.trust_remote_code)
+        artifacts = Artifacts(open_store(storage))
         name = job.job.output.artifact
-        artifact = artifacts.register(name, adapter, base=base, run_key=run_key, metrics=metrics, origin=origin).ref
+        artifact = register_model(artifacts, name, candidate, verification, metrics=metrics, link=False).ref
     result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
     write_report(folder, job, rounds, result)
     write_json(folder / RESULT_FILE, result.to_json())
     return result
+
+
+def _find_quantization(job: FederateJob, plans: Mapping[str, SitePlan]) -> str | None:
+    """The quantization of the base model that all sites have in common, or else the job's."""
+    asked = job.job.model.quantization
+    used = {plan.weights.get("model.quantization", asked) for plan in plans.values()}
+    return used.pop() if len(used) == 1 else asked
 
 
 def _average_metrics(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]:

@@ -6,6 +6,7 @@ import tempfile
 import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import DataError
 from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
+from lmray.models.registration import NOT_COMPARED, Verification, register_model
 from lmray.runs.event_segments import EVENTS, combine_stamps, read_event_log
 from lmray.runs.index import flatten, select_finite
 from lmray.runs.listing import RUNS_FOLDER
@@ -24,7 +26,14 @@ from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
 from lmray.sweep.uncertainty import compare_trials, get_margin
-from lmray.sweep.weights import REMOVED_FILE, describe_drift, find_weights, has_weights, locate_result
+from lmray.sweep.weights import (
+    REMOVED_FILE,
+    describe_drift,
+    find_weights,
+    has_weights,
+    make_candidate,
+    select_model_metrics,
+)
 from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, VALIDATION
 
 JOB_FILE = "job.yaml"
@@ -158,7 +167,8 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
 
 
 def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
-    """Registers a finished trial's result under the sweep's `output.artifact`, and puts it in production."""
+    """Registers a finished trial's result under the sweep's `output.artifact`, and puts it in production. It
+    is not compared with its probe: the console runs no models."""
     job = _read_job(folder)
     trial = next((trial for trial in read_trials(folder) if trial.id == trial_id), None)
     if job.job.output is None:
@@ -180,21 +190,14 @@ def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
     return registry.promote(register_trial(job, run, registry).ref, "production")
 
 
-def register_trial(job: SweepJob, trial: Trial, registry: Artifacts) -> Artifact:
+def register_trial(
+    job: SweepJob, trial: Trial, registry: Artifacts, verification: Verification = NOT_COMPARED
+) -> Artifact:
     output = job.job.output
-    details = trial.details
-    assert output is not None and details is not None
-    return registry.register(
-        output.artifact,
-        locate_result(registry.store, trial),
-        metrics={name: value for name, value in trial.metrics.items() if not name.startswith("run.")},
-        kind=details["kind"],
-        base=output.extend_base(details["base"]),
-        parents=tuple(details["parents"]),
-        run_key=details["run_key"],
-        origin=details.get("origin"),
-        link=True,
-    )
+    assert output is not None
+    candidate = make_candidate(registry.store, trial)
+    candidate = replace(candidate, base=output.extend_base(candidate.base))
+    return register_model(registry, output.artifact, candidate, verification, metrics=select_model_metrics(trial))
 
 
 def _read_job(folder: Path) -> SweepJob:

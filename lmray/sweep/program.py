@@ -26,7 +26,7 @@ from rich.text import Text
 from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.context import Result
-from lmray.errors import LmrayError
+from lmray.errors import ArtifactError, LmrayError
 from lmray.job import EvaluateJob, SweepJob
 from lmray.logs import get_logger
 from lmray.metrics.display import display_polled
@@ -53,7 +53,7 @@ from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.tune_then_prune import TuneThenPrune
 from lmray.sweep.uncertainty import compare_trials
-from lmray.sweep.weights import WeightRemover, describe_drift, find_weights, has_weights
+from lmray.sweep.weights import VerifyTrial, WeightRemover, describe_drift, find_weights, has_weights, verify_trial
 
 logger = get_logger(__name__)
 
@@ -105,9 +105,10 @@ def run_sweep(
     *,
     progress: bool = True,
     on_change: Callable[[Sequence[Trial]], None] = lambda trials: None,
+    verify: VerifyTrial = verify_trial,
 ) -> Result:
     """Runs or resumes `job` until it ends or is interrupted. The caller must hold the run folder's write lock.
-    `on_change` is called with all trials whenever one ends.
+    `on_change` is called with all trials whenever one ends, and `verify` for each that is registered.
 
     Raises LmrayError if no trial finishes, none satisfies the constraints, or the time budget leaves sizes untried.
     """
@@ -128,7 +129,7 @@ def run_sweep(
     remover = WeightRemover(job)
     propose = engine.make_proposer(log)
     if job.prune_after_tuning:
-        propose = TuneThenPrune(job, propose, log)
+        propose = TuneThenPrune(job, propose, log, verify)
 
     def on_trial_end(trials: Sequence[Trial]) -> None:
         remover.remove_unneeded(trials, running=search.running_ids)
@@ -179,7 +180,7 @@ def run_sweep(
             stop_reason = "interrupt"
         else:
             remover.remove_unneeded(trials, is_over=True)
-    return _finalize(job, folder, trials, stop_reason, started, progress=progress)
+    return _finalize(job, folder, trials, stop_reason, started, verify, progress=progress)
 
 
 def _needs_retraining(job: SweepJob, folder: Path, trial: Trial) -> bool:
@@ -230,6 +231,7 @@ def _finalize(
     trials: Sequence[Trial],
     stop_reason: StopReason | None,
     started: float,
+    verify: VerifyTrial,
     *,
     progress: bool,
 ) -> Result:
@@ -255,7 +257,11 @@ def _finalize(
             hint = "the same command tries again; `search.keep_weights=all` with `--restart` avoids a second training"
             error = LmrayError(f"sweep `{job.name}`", problem, hint=hint)
         else:
-            artifact = register_trial(job, weights, Artifacts(open_store(job.storage))).ref
+            try:
+                verification = verify(job, weights.id)
+                artifact = register_trial(job, weights, Artifacts(open_store(job.storage)), verification).ref
+            except ArtifactError as refusal:
+                error = refusal
 
     # The report is written before an error is raised: it shows what became of each trial.
     write_outcome(folder, job, trials, status="failed" if error else status, artifact=artifact)

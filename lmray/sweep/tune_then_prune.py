@@ -12,6 +12,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.job import SweepJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.models.registration import register_model
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.storage import open_run_storage
 from lmray.storage.store import open_store
@@ -20,16 +21,25 @@ from lmray.sweep.phases import find_dense_winner, list_pruned_values, list_recov
 from lmray.sweep.record import Trial
 from lmray.sweep.search import Propose
 from lmray.sweep.uncertainty import compare_trials
-from lmray.sweep.weights import find_weights, locate_result
+from lmray.sweep.weights import (
+    VerifyTrial,
+    find_weights,
+    make_candidate,
+    select_model_metrics,
+    verify_trial,
+)
 
 
 class TuneThenPrune:
     """A `Propose`. A phase begins once all trials of the one before have ended."""
 
-    def __init__(self, job: SweepJob, propose_tuning: Propose, log: Callable[[str], None]):
+    def __init__(
+        self, job: SweepJob, propose_tuning: Propose, log: Callable[[str], None], verify: VerifyTrial = verify_trial
+    ):
         self._job = job
         self._propose_tuning = propose_tuning
         self._log = log
+        self._verify = verify
         self._folder = open_run_storage(job).folder
         self._sources: dict[str, str] = {}
         """By trial, since registering reads all its weights."""
@@ -68,19 +78,11 @@ class TuneThenPrune:
         if run is None or run.details is None:
             raise ArtifactError(f"trial {winner.id}", "is to be pruned, but its weights are gone", hint=RESTART_HINT)
 
-        details = run.details
+        verification = self._verify(self._job, run.id)
         store = open_store(get_train_job(self._job).storage)
-        artifact = Artifacts(store).register(
-            f"{self._job.name[:58]}-dense",
-            locate_result(store, run),
-            metrics={name: value for name, value in winner.metrics.items() if not name.startswith("run.")},
-            kind=details["kind"],
-            base=details["base"],
-            parents=tuple(details["parents"]),
-            run_key=details["run_key"],
-            origin=details.get("origin"),
-            link=True,
-        )
+        name = f"{self._job.name[:58]}-dense"
+        candidate = make_candidate(store, run)
+        artifact = register_model(Artifacts(store), name, candidate, verification, metrics=select_model_metrics(winner))
         self._log(f"trial {winner.id}: the best dense model, registered as {artifact.ref} and pruned next")
         return ARTIFACT_PREFIX + artifact.ref
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +17,7 @@ from lmray.artifacts.artifact import BucketFolder
 from lmray.errors import ArtifactError, LmrayError
 from lmray.job import SweepJob
 from lmray.logs import get_logger
+from lmray.models.registration import NOT_COMPARED, PROBE_FILE, Candidate, Verification, verify_model
 from lmray.removal.reader import StoreReader
 from lmray.removal.references import References, refuse_if_referenced
 from lmray.runs.checkpoints import REJECTED_PREFIX, clean_up
@@ -25,7 +26,7 @@ from lmray.storage.file_store import FileStore
 from lmray.storage.files import MANIFEST, read_json, write_json
 from lmray.storage.store import Store, open_store
 from lmray.sweep.formatting import format_value
-from lmray.sweep.jobs import make_timing_job
+from lmray.sweep.jobs import get_train_job, make_timing_job
 from lmray.sweep.record import (
     REMOVED_FILE,
     REPEAT_INFIX,
@@ -46,6 +47,8 @@ EXEMPT_FILE = "exempt_from_removal.json"
 """In the sweep's folder: the trials that an earlier release ended. It promised to keep their weights."""
 CHECKPOINT_PREFIXES = ("checkpoint-", REJECTED_PREFIX)
 MODEL_FOLDERS = ("pruned", "model", "quantized")
+VerifyTrial = Callable[[SweepJob, str], Verification]
+"""Runs `verify_trial` on a machine that suits it."""
 
 
 def has_weights(folder: Path, trial: Trial) -> bool:
@@ -79,6 +82,32 @@ def locate_result(store: Store, run: Trial) -> Path | BucketFolder:
     if not digests.is_file():  # an earlier release trained it
         return make_run_storage(store, place).localize(folder)
     return BucketFolder(f"{place}/{folder.name}", read_json(digests, hint="remove it from the trial's folder"))
+
+
+def make_candidate(store: Store, run: Trial) -> Candidate:
+    """The result of `run`, which comes from `find_weights`, for `register_model`."""
+    assert run.details is not None
+    return replace(Candidate.from_details(run.details), folder=locate_result(store, run))
+
+
+def select_model_metrics(trial: Trial) -> dict[str, float]:
+    return {name: value for name, value in trial.metrics.items() if not name.startswith("run.")}
+
+
+def verify_trial(job: SweepJob, run_id: str) -> Verification:
+    """Brings the result of a finished trial to this machine, and runs `verify_model`. A trial of an earlier release has
+    no probe, and is not fetched."""
+    storage = TrialStore(job).get_storage(run_id)
+    storage.pull()
+    if not (storage.folder / PROBE_FILE).is_file():
+        return NOT_COMPARED
+
+    run = read_trial(storage.folder)
+    folder = _get_result_folder(run)
+    assert run.details is not None and folder is not None
+    candidate = replace(Candidate.from_details(run.details), folder=storage.localize(folder))
+    train_job = get_train_job(job)
+    return verify_model(candidate, storage=train_job.storage, trust_remote_code=train_job.model.trust_remote_code)
 
 
 def describe_drift(job: SweepJob, trial: Trial, run: Trial) -> str | None:

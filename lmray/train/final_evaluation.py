@@ -9,6 +9,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import torch
+
 from lmray.config import dump_for_run_key
 from lmray.context import RunContext
 from lmray.data.question import PosedQuestion
@@ -26,22 +28,30 @@ from lmray.evaluate.scores import save_scores
 from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
+from lmray.metrics.names import QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import load_empty_model, save_tokenizer
 from lmray.models.loading.merge_to_disk import PRUNING_FILE
+from lmray.models.loading.source import open_saved_model
 from lmray.models.pooling.spec import save_layout
-from lmray.resources.hardware import is_out_of_memory
+from lmray.models.saved import SavedModel
+from lmray.resources.hardware import is_out_of_memory, read_total_memory
 from lmray.tasks.base import Task
-from lmray.train.example_values import ExampleValues, set_quantized_values
+from lmray.train import shared
+from lmray.train.example_values import ExampleValues, set_quantized_values, write_example_values
 from lmray.train.interrupts import StepAbortedError, layer_abort_points, throttle
-from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
+from lmray.train.model import free_memory, load_base_model
 from lmray.train.out_of_memory import EVALUATING, SAVING, catch_oom, describe_saved_model
 from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.quantization import QuantizedResult
 from lmray.train.record import EXAMPLE_LOSSES
-from lmray.train.result_validation import validate_model
+from lmray.train.result_validation import as_saved, drops_quantization, validate_model
+from lmray.train.trained import TrainedModel, must_reload_base
 from lmray.train.trainer import Trainer
+
+MAX_WEIGHTS_FRACTION = 0.75
+"""The share of a device's memory that weights may take in an evaluation that the plan has not counted."""
 
 
 class EvaluationStoppedError(Exception):
@@ -52,7 +62,11 @@ def cache_final_losses(trainer: Trainer) -> None:
     """Keeps the last step's per-example losses, which a comparison needs for its confidence interval. Pruning and
     quantization change them."""
     job = trainer.job
-    if job.evaluate.tasks and trainer.final_losses and not (job.method.prunes or job.quantize):
+    if (
+        job.evaluate.tasks
+        and trainer.final_losses
+        and not (job.method.prunes or job.quantize or drops_quantization(job))
+    ):
         open_result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
 
 
@@ -77,20 +91,52 @@ def quantize_final_model(trainer: Trainer, trained: TrainedModel) -> None:
     result = QuantizedResult(job, trainer.prepared, ctx, trainer.plan.dtype, progress)
     with naming_saved_model(job, ctx):
         _write(ctx, partial(result.write, trainer.state.step))
+    trainer.warnings += result.warnings
     trained.load_quantized = result.load
+
+
+def reopen_unquantized(trainer: Trainer, trained: TrainedModel, saved: SavedModel) -> None:
+    """Frees the model that was trained on quantized weights, and makes `saved` the one that is evaluated. If that does
+    not fit the device, warns instead."""
+    device = trainer.ctx.device
+    dtype = trainer.plan.dtype
+    if not _fits_unquantized(trainer):
+        reason = f"the result is saved for unquantized weights, which do not fit `{device}`"
+        _warn(trainer, f"{reason}; its artifact has the run's scores only as `{QUANTIZED_PREFIX}*`")
+        return
+
+    def load() -> torch.nn.Module:
+        return open_saved_model(saved).load(dtype, device=device)
+
+    shared.release_model()
+    trained.release(trainer.ctx.folder / trainer.job.kept)
+    trained.load_quantized = load
+
+
+def _fits_unquantized(trainer: Trainer) -> bool:
+    device = trainer.ctx.device
+    capacity = read_total_memory() if device == "cpu" else torch.cuda.get_device_properties(device).total_memory
+    num_bytes = trainer.plan.model["parameters"] * getattr(torch, trainer.plan.dtype).itemsize
+    return num_bytes <= MAX_WEIGHTS_FRACTION * capacity
 
 
 def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
     """Evaluates the saved `tuned` model and, if the job asks, the `base` model."""
     job = trainer.job
     ctx = trainer.ctx
+    is_reopened = trained.load_quantized is not None
     own_metrics: dict[str, float] = {}
     values = None
-    if job.quantize and job.method.has_own_metrics and trainer.prepared.eval_sequences:
+    # With `output.quantize`, the per-token loss is among the tasks.
+    if is_reopened and trainer.prepared.eval_sequences and (job.method.has_own_metrics or not job.quantize):
         with naming_saved_model(job, ctx):
-            own_metrics, values = _validate_quantized(trainer, trained)
+            own_metrics, values = _validate_result(trainer, trained)
         free_memory()
-    _write(ctx, partial(set_quantized_values, ctx.folder, values))
+    if values and not job.quantize:
+        step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step
+        _write(ctx, partial(write_example_values, ctx.folder, step or 0, values))
+    else:
+        _write(ctx, partial(set_quantized_values, ctx.folder, values))
     if not job.evaluate.tasks:
         return {"tuned": TargetResult(own_metrics, ())} if own_metrics else {}
 
@@ -106,12 +152,12 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     return results
 
 
-def _validate_quantized(trainer: Trainer, trained: TrainedModel) -> tuple[dict[str, float], ExampleValues]:
-    """The method's own metrics for the quantized model. If this rank alone cannot compute them, there are none, and a
+def _validate_result(trainer: Trainer, trained: TrainedModel) -> tuple[dict[str, float], ExampleValues]:
+    """The method's own metrics for the model as saved. If this rank alone cannot compute them, there are none, and a
     warning says why: they are not worth the result of a long run."""
     job = trainer.job
     was_held_whole = trainer.plan.loading == "whole" and not job.model.quantization
-    if job.evaluate.engine is not None and not was_held_whole:
+    if job.quantize and job.evaluate.engine is not None and not was_held_whole:
         reason = "they need the whole model on one device, which `evaluate.engine` is set to avoid"
     else:
         try:
@@ -125,10 +171,19 @@ def _validate_quantized(trainer: Trainer, trained: TrainedModel) -> tuple[dict[s
                 raise
             reason = f"they need more memory than `{trainer.ctx.device}` has"
 
-    warning = f"the result lacks the metrics of `{job.method.name}`, and has only `train.unquantized_*`: {reason}"
-    trainer.ctx.retry.log(f"run `{job.name}`: warning: {warning}")
-    trainer.warnings.append(warning)
+    prefix = get_trained_prefix(job)
+    _warn(trainer, f"the result lacks the metrics of `{job.method.name}`, and has only `{prefix}*`: {reason}")
     return {}, {}
+
+
+def get_trained_prefix(job: TrainJob) -> str:
+    """What replaces `eval.` in the metrics of the model in training, if the result is another model."""
+    return UNQUANTIZED_PREFIX if job.quantize else QUANTIZED_PREFIX
+
+
+def _warn(trainer: Trainer, warning: str) -> None:
+    trainer.ctx.retry.log(f"run `{trainer.job.name}`: warning: {warning}")
+    trainer.warnings.append(warning)
 
 
 @contextmanager
@@ -156,10 +211,7 @@ def _save_model(trained: TrainedModel, ctx: RunContext) -> None:
     job = trained.job
     folder = ctx.folder / job.kept
     ctx.folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
-    if trained.weights != folder:
-        for older in folder.glob("model*.safetensors*"):  # may be linked to an artifact, and so not be overwritten
-            older.unlink()
-        trained.save(folder, ctx.report_progress)
+    trained.save(folder, partial(_report_or_stop, ctx))
     if job.data.question is not None:
         pose_question(trained.prepared.tokenizer, job.data.question).save(folder)
     if not trained.plan.steps:  # it is complete, and its files may be links, which must not be written to
@@ -210,7 +262,8 @@ def _evaluate_loaded(trainer: Trainer, trained: TrainedModel, tasks: Sequence[Ta
     if must_reload_base(job):
         tuned = _evaluate(trainer, "tuned", trained.load(), tasks)
         trained.release(ctx.folder / job.kept)
-        base_model = load_base_model(job, trainer.plan, trainer.prepared, ctx.device).to(ctx.device)
+        base_job = as_saved(job) if trained.load_quantized else job
+        base_model = load_base_model(base_job, trainer.plan, trainer.prepared, ctx.device).to(ctx.device)
         return {"base": _evaluate(trainer, "base", base_model, tasks), "tuned": tuned}
     model = trained.load()
     results = {"base": _evaluate(trainer, "base", model, tasks)} if job.evaluate.base else {}
@@ -264,7 +317,9 @@ def _bind_engine(run: Callable[..., Any], trainer: Trainer, label: str) -> Calla
     folder = trainer.prepared.model.folder
     adapter = None
     options = _get_model_options(job)
-    quantization = None if label == "tuned" and job.quantize else job.model.quantization
+    quantization = job.model.quantization
+    if (label == "tuned" and job.quantize) or (drops_quantization(job) and _fits_unquantized(trainer)):
+        quantization = None
     if label == "tuned" and job.result_folder != "adapter":
         folder = ctx.folder / job.result_folder
         options["rope_scaling"] = None  # it is in the config
@@ -297,6 +352,11 @@ def _judge(trainer: Trainer, results: Mapping[str, TargetResult]) -> dict[str, T
         )
 
 
+def _report_or_stop(ctx: RunContext, activity: str, done: int, total: int) -> None:
+    ctx.report_progress(activity, done, total)
+    check_stop(ctx)
+
+
 def check_stop(ctx: RunContext) -> None:
     if ctx.is_stop_requested():  # the trained weights are committed, and evaluation may outlast the grace period
         raise EvaluationStoppedError
@@ -308,6 +368,8 @@ def open_result_cache(trainer: Trainer, label: str) -> ResultCache:
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
     key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
     key += [trainer.job.quantization_settings] if label == "tuned" and trainer.job.quantize else []
+    if drops_quantization(trainer.job) and _fits_unquantized(trainer):
+        key.append("unquantized")
     if trainer.prepared.reference_examples is not None:  # earlier releases cached the outputs of all rows
         key.append("references")
     key += make_processor_key(trainer.prepared.tokenizer)

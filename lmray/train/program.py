@@ -2,7 +2,7 @@
 
 The run folder holds `job.yaml`, `plan.json`, `data.json`, `events.jsonl`, `progress.json`, `attempts.json`,
 checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `loss.png`, `report.html` and, written last, `result.json`.
-Validation adds `validation.json`, and `losses.json` or `example_metrics.json`.
+The last step adds `probe.json`. Validation adds `validation.json`, and `losses.json` or `example_metrics.json`.
 Quantization adds `quantized/`. Images add `thumbnails/`, pruning `masks.jsonl` and `pruned/`, an OOM
 `memory.json`, a hang `stacks-RANK.txt`, and profiling `trace-RANK.json.gz`. A run with a `result.json` is finished.
 """
@@ -53,7 +53,7 @@ from lmray.train.final_evaluation import (
 from lmray.train.kernel_check import check_kernels
 from lmray.train.local_round import LocalRound
 from lmray.train.micro_batches import BatchSource, MicroBatchCollator, SamplerBatchSource
-from lmray.train.model import RecoveryFinalizer, TrainedModel, make_policy
+from lmray.train.model import make_policy
 from lmray.train.out_of_memory import (
     EVALUATING,
     StepOutOfMemoryError,
@@ -71,6 +71,7 @@ from lmray.train.planning.quantization import add_quantized_loss, check_quantize
 from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.planning.statistics import compute_statistics
 from lmray.train.pooling import PoolingBatchSource
+from lmray.train.probe import BestProbeCallback, save_probe
 from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT, VALIDATION
 from lmray.train.recovery import Recovery, prepare_recovery
 from lmray.train.reference_cache import ReferenceCache
@@ -79,6 +80,7 @@ from lmray.train.result import BASE_MODEL_FIELDS, evaluate_and_register, get_res
 from lmray.train.rollouts.buffer import RolloutBuffer
 from lmray.train.save_check import check_save
 from lmray.train.sharded_evaluation import evaluate_on_shards
+from lmray.train.trained import TrainedModel
 from lmray.train.trainer import Trainer
 from lmray.train.validation_digests import hash_validation
 from lmray.train.watchdog import archive_stack_dumps, watch_for_hangs
@@ -232,6 +234,7 @@ def _train_and_finish(
         peaks = trainer.gather_peak_memory()
         eval_started = time.time()
         with catch_oom(None, activity=GATHERING):
+            save_probe(trainer)
             trained = _make_trained_model(trainer, recovery)
         is_saved = _finish_together(trainer, trained)
 
@@ -242,6 +245,7 @@ def _train_and_finish(
     if not is_saved:
         check_stop(ctx)
         save_final_model(trained, ctx)
+    trainer.warnings += trained.warnings
     return evaluate_and_register(
         trainer, trained, peaks=peaks, started=started, eval_started=eval_started, prepare_s=prepare_s
     )
@@ -311,6 +315,9 @@ def _make_trainer(
     plugins = [cast(Callback, callback.model_copy(deep=True)) for callback in job.callbacks]
     for plugin in plugins:
         plugin.setup(policy.model, ctx)
+    callbacks = [*built_in, *plugins, *options.callbacks]
+    if job.train.load_best_model_at_end and not policy.parallel.is_replicated:
+        callbacks.append(BestProbeCallback(job, prepared, collator, callbacks))
 
     return Trainer(
         job,
@@ -318,7 +325,7 @@ def _make_trainer(
         prepared,
         collator=collator,
         source=source,
-        callbacks=[*built_in, *plugins, *options.callbacks],
+        callbacks=callbacks,
         until=options.until,
         num_dense_steps=recovery.num_dense_steps if recovery else 0,
     )
@@ -448,14 +455,12 @@ def _make_trained_model(trainer: Trainer, recovery: Recovery | None) -> TrainedM
     policy = trainer.policy
     device = trainer.ctx.device
     if recovery is not None and not recovery.plan.steps:
-        pruned = recovery.prepared.model.folder
-        return TrainedModel(recovery.job, recovery.plan, recovery.prepared, device, pruned, is_finalized=True)
-
-    weights = trainer.gather_weights() or policy.model
+        weights = recovery.prepared.model.folder
+    else:
+        weights = trainer.gather_weights() or policy.model
     if recovery is not None:
-        is_saved = weights == trainer.ctx.folder / job.kept  # a sharded full model is gathered into its final place
-        finalizer = None if is_saved else RecoveryFinalizer()
-        return TrainedModel(recovery.job, recovery.plan, recovery.prepared, device, weights, finalizer)
+        trainer.warnings += recovery.warnings
+        return TrainedModel(recovery.job, recovery.plan, recovery.prepared, device, weights)
 
     finalizer = policy.method_callback.finalizer() if policy.method_callback else job.method.finalizer()
     return TrainedModel(job, trainer.plan, trainer.prepared, device, weights, finalizer)

@@ -1,9 +1,10 @@
-"""The result of a training run: evaluates and registers the saved model, and writes `result.json`. Rank 0 only."""
+"""The result of a training run: verifies, evaluates and registers the saved model, on rank 0."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import median_high
@@ -22,23 +23,29 @@ from lmray.evaluate.score_digests import hash_loss, hash_scores
 from lmray.job import TrainJob
 from lmray.methods.base import list_validation_metrics
 from lmray.metrics.events import EventLog
-from lmray.metrics.names import UNQUANTIZED_PREFIX
+from lmray.metrics.names import rename_scores
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.load import read_stop_token_ids
+from lmray.models.registration import NOT_COMPARED, Candidate, Verification, register_model, verify_model
 from lmray.redaction import redact_urls
 from lmray.storage.files import MANIFEST, folder_digests, write_json
 from lmray.storage.store import open_store
 from lmray.train.final_evaluation import (
+    check_stop,
     evaluate_final_model,
     get_held_out,
+    get_trained_prefix,
     quantize_final_model,
+    reopen_unquantized,
 )
 from lmray.train.initial_adapter import find_initial_adapter
+from lmray.train.interrupts import throttle
 from lmray.train.method_scores import hash_method_score
-from lmray.train.model import TrainedModel
 from lmray.train.planning.preflight import compute_cost
 from lmray.train.record import RESULT, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
+from lmray.train.result_validation import drops_quantization
+from lmray.train.trained import TrainedModel
 from lmray.train.trainer import Trainer
 from lmray.train.validation_digests import hash_validation
 
@@ -55,34 +62,73 @@ def evaluate_and_register(
     eval_started: float,
     prepare_s: float,
 ) -> Result:
-    """Quantizes the saved model if the job asks for that, evaluates it, and saves the run's result. Rank 0 only."""
+    """Verifies the saved model, quantizes it if the job asks for that, evaluates it, and saves the run's result."""
+    job = trainer.job
     ctx = trainer.ctx
-    if trainer.job.quantize:
-        _quantize(trainer, trained, peaks)
+    details = _collect_details(trainer, {}, peaks)
+    kept = _make_kept_candidate(job, ctx.folder, details)
+    verifications: dict[str, Verification] = {job.kept: _verify(trainer, kept)}
+    if job.quantize:
+        try:
+            quantize_final_model(trainer, trained)
+            verifications[job.result_folder] = _verify(trainer, Candidate.from_details(details))
+        except ArtifactError as error:
+            if _registers(job):  # what was trained is registered all the same
+                unquantized = _register(job, kept, verifications[job.kept], is_result=False)
+                error.hint = f"{error.hint}; what was trained is registered as `{unquantized.ref}`"
+            raise
+    elif drops_quantization(job):
+        saved = kept.describe(storage=job.storage, trust_remote_code=job.model.trust_remote_code)
+        reopen_unquantized(trainer, trained, saved)
     evaluations = evaluate_final_model(trainer, trained)
 
+    verify_s = sum(verification.seconds for verification in verifications.values())
     events = EventLog(ctx.folder / "events.jsonl").read()
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in events)
     times = {
         "run.prepare_seconds": prepare_s,
         "run.train_seconds": trainer.state.seconds,
-        "run.evaluate_seconds": held_out_s + time.time() - eval_started,
+        "run.evaluate_seconds": held_out_s + time.time() - eval_started - verify_s,
     }
+    if _registers(job):
+        times["run.verify_seconds"] = verify_s
 
-    save = partial(_save_result, trainer, trained, evaluations=evaluations, peaks=peaks, times=times, started=started)
+    save = partial(
+        _save_result,
+        trainer,
+        trained,
+        evaluations=evaluations,
+        verifications=verifications,
+        peaks=peaks,
+        times=times,
+        started=started,
+    )
     return ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))
 
 
-def _quantize(trainer: Trainer, trained: TrainedModel, peaks: Sequence[float]) -> None:
-    """If the quantizer fails, or its model is refused, what was trained is registered all the same."""
+def _registers(job: TrainJob) -> bool:
+    return job.output is not None and job.output.registry
+
+
+def _verify(trainer: Trainer, candidate: Candidate) -> Verification:
+    """A run that registers nothing, such as a trial, leaves this to whoever registers its result."""
     job = trainer.job
-    try:
-        quantize_final_model(trainer, trained)
-    except ArtifactError as error:
-        if job.output is not None and job.output.registry:
-            unquantized = _register_unquantized(job, trainer.ctx.folder, _collect_details(trainer, {}, peaks))
-            error.hint = f"{error.hint}; it is registered as `{unquantized.ref}`"
-        raise
+    ctx = trainer.ctx
+    if not _registers(job):
+        return NOT_COMPARED
+    check = throttle(partial(check_stop, ctx))
+
+    def progress(activity: str, done: int, total: int) -> None:
+        ctx.report_progress(activity, done, total)
+        check()
+
+    return verify_model(
+        candidate,
+        storage=job.storage,
+        trust_remote_code=job.model.trust_remote_code,
+        device=ctx.device,
+        progress=progress,
+    )
 
 
 def get_resume_hint(ctx: RunContext) -> str:
@@ -144,6 +190,7 @@ def _save_result(
     trained: TrainedModel,
     *,
     evaluations: Mapping[str, TargetResult],
+    verifications: Mapping[str, Verification],
     peaks: Sequence[float],
     times: dict[str, float],
     started: float,
@@ -166,11 +213,18 @@ def _save_result(
 
     details = _collect_details(trainer, evaluations, peaks)
     details["origin"]["score_digests"] = _hash_scores(trainer, metrics, evaluations)
+    if drops_quantization(job) and trained.load_quantized is None:
+        details["has_quantized_scores"] = True
     metrics["model.bytes"] = _count_model_bytes(folder / job.result_folder)
 
     ref = None
-    if job.output is not None and job.output.registry:
-        artifact = _register(job, folder, metrics, details)
+    if _registers(job):
+        candidate = Candidate.from_details(details)
+        if job.quantize:  # what was trained becomes an artifact too, and the parent of the quantized model
+            kept = _make_kept_candidate(job, folder, details)
+            parent = _register(job, kept, verifications[job.kept], is_result=False)
+            candidate = replace(candidate, parents=(parent.ref,))
+        artifact = _register(job, candidate, verifications[job.result_folder], metrics=metrics)
         ref = artifact.ref
         metrics["model.bytes"] = artifact.num_bytes
     elif trainer.ctx.uploads_checkpoints:
@@ -194,10 +248,8 @@ def _collect_model_metrics(
         **_train_metrics(trainer),
     }
 
-    if trainer.job.quantize:
-        # The evaluations during training measured the unquantized model, which is not the result.
-        for name in [name for name in metrics if name.startswith("eval.")]:
-            metrics[UNQUANTIZED_PREFIX + name.removeprefix("eval.")] = metrics.pop(name)
+    if trained.load_quantized is not None:  # the evaluations during training measured another model than the result
+        metrics = rename_scores(metrics, get_trained_prefix(trainer.job))
 
     for evaluation in evaluations.values():
         metrics.update(evaluation.metrics)
@@ -211,7 +263,9 @@ def _hash_scores(
     job = trainer.job
     prepared = trainer.prepared
     held_out = get_held_out(prepared)
-    own = set(list_validation_metrics(job.method)) - {"eval.loss"}  # a quantized model's evaluation has them too
+    own = set(list_validation_metrics(job.method))  # the evaluation of a reopened model has them too
+    if any(task.needs == "loss" for task in job.evaluate.tasks):
+        own.discard("eval.loss")
     of_tasks = [name for evaluation in evaluations.values() for name in evaluation.metrics if name not in own]
     opponent = (prepared.model.digest, None, 0)
     digests = hash_scores(
@@ -261,8 +315,7 @@ def _collect_details(
         "datasets": trainer.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
     }
-    # A LoftQ adapter is saved for the original weights.
-    if job.kept == "adapter" and not job.adapter.init_reads_quantization_error:
+    if job.kept == "adapter" and not drops_quantization(job):
         origin["quantization"] = job.model.quantization
     details["origin"] = {name: value for name, value in origin.items() if value}
     details["peak_memory_bytes_by_worker"] = list(peaks)
@@ -275,26 +328,20 @@ def _count_model_bytes(folder: Path) -> int:
     return sum(path.stat().st_size for path in files)
 
 
-def _register(job: TrainJob, folder: Path, metrics: Mapping[str, float], details: Mapping[str, Any]) -> Artifact:
-    """Registers the model in the run folder `folder` as the job's artifact, with the lineage in its `details`."""
+def _make_kept_candidate(job: TrainJob, folder: Path, details: Mapping[str, Any]) -> Candidate:
+    """What the run in `folder` has saved before any `output.quantize`."""
+    return Candidate.from_details({**details, "kind": job.kept, job.kept: folder / job.kept, "quantize": None})
+
+
+def _register(
+    job: TrainJob,
+    candidate: Candidate,
+    verification: Verification,
+    *,
+    metrics: Mapping[str, float] | None = None,
+    is_result: bool = True,
+) -> Artifact:
     assert job.output is not None
-    parents = details["parents"]
-    if job.quantize:  # what was trained becomes an artifact too, and the parent of the quantized model
-        parents = (_register_unquantized(job, folder, details).ref,)
-    register = _bind_lineage(job, details)
-    result = folder / job.result_folder
-    return register(job.output.artifact, result, kind=details["kind"], parents=parents, metrics=metrics)
-
-
-def _register_unquantized(job: TrainJob, folder: Path, details: Mapping[str, Any]) -> Artifact:
-    assert job.output is not None
-    register = _bind_lineage(job, details)
-    return register(name_unquantized(job.output.artifact), folder / job.kept, kind=job.kept, parents=details["parents"])
-
-
-def _bind_lineage(job: TrainJob, details: Mapping[str, Any]) -> Callable[..., Artifact]:
-    """`Artifacts.register` of the job's store, with what all artifacts of the run have in common."""
-    assert job.output is not None
-    base = job.output.extend_base(details["base"])
-    artifacts = Artifacts(open_store(job.storage))
-    return partial(artifacts.register, base=base, run_key=details["run_key"], origin=details["origin"], link=True)
+    name = job.output.artifact if is_result else name_unquantized(job.output.artifact)
+    candidate = replace(candidate, base=job.output.extend_base(candidate.base))
+    return register_model(Artifacts(open_store(job.storage)), name, candidate, verification, metrics=metrics)

@@ -1,4 +1,5 @@
-"""A method's own validation metrics for a model other than the one in training: a merged or quantized result.
+"""A method's own validation metrics for a model other than the one in training: a merged or quantized result, or one
+that is saved for the original weights of a quantized base model.
 
 The code is that of a validation during training, with the same rows and seeds. Runs on rank 0 alone, which holds one
 model at a time: the reference model goes first, and only its outputs are kept.
@@ -14,8 +15,11 @@ from typing import cast
 import torch
 
 from lmray.context import LocalContext, RunContext
-from lmray.data.batching.batch import Batch
+from lmray.data.batching.batch import Batch, PackedDataset
 from lmray.errors import ConfigError
+from lmray.evaluate.loss import held_out_loss
+from lmray.job import TrainJob
+from lmray.methods._pooling import PoolingMethod
 from lmray.metrics.events import read_events
 from lmray.models.loading.load import get_pad_token_id
 from lmray.ops.distillation import SoftTargets
@@ -26,6 +30,7 @@ from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.model import free_memory, load_base_model
 from lmray.train.objective_metrics import evaluate_objective
 from lmray.train.policy import Policy
+from lmray.train.pooling import PoolingBatchSource
 from lmray.train.rollouts.buffer import RolloutBuffer
 from lmray.train.teacher import Teacher
 from lmray.train.trainer import BASELINE_METRIC, Trainer
@@ -58,7 +63,14 @@ class _FrozenPolicy(Policy):
 
         # A parallel model must have an optimizer. This one has no state, and takes no step.
         parallel = Single().parallelize(model.eval(), lambda whole: torch.optim.SGD(whole.parameters()), device)
-        super().__init__(parallel, trainer.job.method.objective(), max_grad_norm=0.0, teacher=teacher, device=device)
+        super().__init__(
+            parallel,
+            trainer.job.method.objective(),
+            max_grad_norm=0.0,
+            teacher=teacher,
+            pooler=trainer.prepared.pooler,
+            device=device,
+        )
         self._reference = reference
 
     def token_logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
@@ -70,6 +82,18 @@ class _FrozenPolicy(Policy):
     def reference_targets(self, batch: Batch) -> SoftTargets:
         compute = super().reference_targets
         return cast(SoftTargets, self._reference.get(lambda: compute(batch)))
+
+
+def drops_quantization(job: TrainJob) -> bool:
+    """Whether the job trains on quantized weights, and saves a result for the original ones."""
+    return bool(job.model.quantization) and (job.merges_adapter or job.adapter.init_reads_quantization_error)
+
+
+def as_saved(job: TrainJob) -> TrainJob:
+    """`job` with the base model that its result is saved for."""
+    if not drops_quantization(job):
+        return job
+    return job.model_copy(update={"model": job.model.model_copy(update={"quantization": None})})
 
 
 def validate_model(trainer: Trainer, load: Callable[[], torch.nn.Module]) -> tuple[dict[str, float], ExampleValues]:
@@ -91,6 +115,12 @@ def validate_model(trainer: Trainer, load: Callable[[], torch.nn.Module]) -> tup
         policy.abort_check = throttle(check_stop)
         pad_token_id = get_pad_token_id(prepared.tokenizer)
         collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=trainer.micro_batch)
+        if isinstance(job.method, PoolingMethod):
+            source = PoolingBatchSource(job.method, prepared, trainer.plan, collator, job.train.seed)
+            metrics = source.evaluate()
+            return metrics, source.example_values
+        if not job.method.has_own_metrics:
+            return _validate_loss(collator, prepared.eval_sequences)
         if job.method.rollout_config is None:
             return evaluate_objective(collator, prepared.eval_sequences)
 
@@ -99,10 +129,24 @@ def validate_model(trainer: Trainer, load: Callable[[], torch.nn.Module]) -> tup
         return metrics, buffer.example_values
 
     if reference.is_recording:
-        validate(load_base_model(job, trainer.plan, prepared, ctx.device))
+        validate(load_base_model(as_saved(job), trainer.plan, prepared, ctx.device))
         reference.is_recording = False
         free_memory()
     return validate(load())
+
+
+def _validate_loss(collator: MicroBatchCollator, rows: PackedDataset) -> tuple[dict[str, float], ExampleValues]:
+    losses = list[tuple[float, int]]()
+    with collator.policy.abort_points():
+        loss = held_out_loss(
+            collator.policy.model,
+            rows,
+            batch_size=collator.micro_batch,
+            pad_token_id=collator.pad_token_id,
+            device=collator.ctx.device,
+            on_losses=losses.extend,
+        )
+    return {"eval.loss": loss}, {"eval.loss": losses}
 
 
 def _make_single_rank_context(ctx: RunContext) -> RunContext:

@@ -103,7 +103,7 @@ class Comparison:
     def measure(self, quantized: Path) -> Fidelity:
         """The fidelity of `quantized`: a GGUF file, or a folder in the compressed-tensors format."""
         if quantized.is_dir():
-            lazy = _load_compressed(quantized)
+            lazy = load_lazy_compressed(quantized)
         else:
             lazy = self._load_source()
             load_dequantized(lazy.model, quantized, lazy=lazy)
@@ -199,7 +199,7 @@ def _read_with_noise(read: Reader, noise: float, seed: int) -> torch.Tensor:
     return weight * torch.normal(1.0, noise, weight.shape, generator=torch.Generator().manual_seed(seed))
 
 
-def _load_compressed(folder: Path) -> LazyModel:
+def load_lazy_compressed(folder: Path) -> LazyModel:
     """The model as `transformers` loads it, rounding of activations included. Its matrices stay compressed, and each is
     decompressed when it is used."""
     compressors = import_module("compressed_tensors.compressors")

@@ -32,6 +32,7 @@ from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.layout import MODULES, list_module_files
 from lmray.models.pooling.spec import PoolingTask, check_merged, find_pooling_task, read_pooling_spec
+from lmray.models.registration import NOT_COMPARED, Candidate, register_model
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
 from lmray.storage.bucket_store import is_bucket_url
@@ -97,9 +98,9 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
         notes.insert(0, f"{content.folder} is the only checkpoint, and was imported")
     with _link_files(folder, content) as files:
         parents = base.parents if base else ()
-        artifact = artifacts.register(
-            request.name, files, kind=content.kind, base=record, parents=parents, origin={"source": origin}
-        )
+        candidate = Candidate(files, content.kind, record, parents, origin={"source": origin})
+        # The checks above have opened it, and no trainer has left outputs to compare.
+        artifact = register_model(artifacts, request.name, candidate, NOT_COMPARED, link=False)
     return ImportResult(artifact, tuple(notes), pooling)
 
 

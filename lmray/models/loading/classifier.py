@@ -63,6 +63,10 @@ def score_sequences(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequen
     """Scores (E,) of the texts packed in `inputs`, whose `lengths` are given per sequence; float32, with gradient."""
     ids_BT = inputs["input_ids"]
     indices_E = _find_last_tokens(ids_BT, lengths, get_classifier_pad_id(model.config))
+    if is_classifier(model.config):  # as saved; its own forward pass would score one text of each sequence
+        hidden_BTD = forward_packed(model.base_model, inputs).last_hidden_state
+        return model.score(hidden_BTD.flatten(0, 1).index_select(0, indices_E)).flatten().float()
+
     head = model.get_output_embeddings()
     *_, weight = head.parameters()  # the trainable one, if PEFT also has a frozen copy
 

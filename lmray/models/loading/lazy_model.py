@@ -26,6 +26,7 @@ from lmray.models.loading.load import load_empty_model, load_model, make_load_er
 from lmray.models.loading.progress import track_loading
 from lmray.models.loading.quantization import check_not_prequantized
 from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reason
+from lmray.models.pooling.spec import PoolingTask
 from lmray.models.rope import RopeScaling
 from lmray.torch_internals import TorchDispatchMode, mutates_arguments
 from lmray.units import human_bytes
@@ -61,6 +62,11 @@ class LazyModel:
         placeholder = torch.full((), torch.nan, dtype=like.dtype).expand(like.shape)
         self._readers[placeholder.untyped_storage()] = reader
         return torch.nn.Parameter(placeholder, requires_grad=False)
+
+    def defer_weights(self, find_reader: Callable[[str], Reader]) -> None:
+        """Makes all weights of a model on the meta device lazy, each with the reader for its name."""
+        for name, weight in self.model.named_parameters():
+            swap_tensors(weight, self.make_weight(weight, find_reader(name)))
 
     def get_reader(self, weight: torch.Tensor) -> Reader:
         return self._readers.get(weight.untyped_storage()) or weight.data.clone
@@ -169,24 +175,39 @@ def load_lazy_model(
     *,
     trust_remote_code: bool = False,
     rope_scaling: RopeScaling | None = None,
+    pooling: PoolingTask | None = None,
+    max_whole_bytes: float | None = None,
     progress: ProgressCallback = ignore_progress,
 ) -> LazyModel:
-    """The model of `load_model`, with lazy weights. If they cannot be read one by one, warns and loads them all, with
-    `progress`. Raises what `load_model` raises, as does reading a weight."""
+    """The model of `load_model`, with lazy weights. If they cannot be read one by one, loads them all, with `progress`:
+    after a warning, or else up to `max_whole_bytes`. Raises MemoryError beyond that, and what `load_model` raises, as
+    does reading a weight."""
     empty = load_empty_model(
-        fetch_weights(folder), dtype=dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling
+        fetch_weights(folder),
+        dtype=dtype,
+        trust_remote_code=trust_remote_code,
+        rope_scaling=rope_scaling,
+        pooling=pooling,
     )
     check_not_prequantized(empty.config, folder)
     if reason := find_full_load_reason(empty, folder):
-        size = human_bytes(sum(weight.nbytes for weight in empty.parameters()))
-        logger.warning("the model in %s is loaded whole, into %s of host memory: %s", folder, size, reason)
+        num_bytes = sum(weight.nbytes for weight in empty.parameters())
+        size = human_bytes(num_bytes)
+        if max_whole_bytes is None:
+            logger.warning("the model in %s is loaded whole, into %s of host memory: %s", folder, size, reason)
+        elif num_bytes > max_whole_bytes:
+            raise MemoryError(f"it would take {size} of host memory: {reason}")
         with track_loading(progress):
-            return LazyModel(load_model(folder, dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling))
+            model = load_model(
+                folder, dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling
+            )
+        return LazyModel(model)
 
-    deferred = DeferredModel(folder, dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
+    deferred = DeferredModel(
+        folder, dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling
+    )
     lazy = LazyModel(deferred.model)
-    for name, weight in deferred.model.named_parameters():
-        swap_tensors(weight, lazy.make_weight(weight, partial(_read_stored, deferred, name)))
+    lazy.defer_weights(lambda name: partial(_read_stored, deferred, name))
     return lazy
 
 

@@ -67,7 +67,7 @@ class DeferredModel:
         config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling)
         check_not_prequantized(config, folder)
         vars(config).pop("quantization_config", None)  # the weights are dequantized as they are read
-        with quiet(), _weights_on_meta():
+        with quiet(), weights_on_meta():
             self.model = make_model(
                 config, dtype, attn_implementation=attn_implementation, trust_remote_code=trust_remote_code
             )
@@ -143,7 +143,7 @@ class DeferredModel:
 
 
 @contextmanager
-def _weights_on_meta() -> Iterator[None]:
+def weights_on_meta() -> Iterator[None]:
     """Moves each parameter to the meta device on registration, before it is initialized (the hook replaces it)."""
 
     def move_to_meta(module: torch.nn.Module, name: str, weight: torch.nn.Parameter) -> torch.nn.Parameter | None:

@@ -14,9 +14,12 @@ from typing import Any
 
 import ray
 from ray import tune
+from ray.exceptions import RayTaskError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from lmray.context import Result
 from lmray.job import EvaluateJob, Resources, SweepJob
+from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
 from lmray.on_ray.driver_log import relay_worker_logs
 from lmray.on_ray.environment import joins_existing_cluster
@@ -43,6 +46,7 @@ from lmray.sweep.program import read_finished_result, run_sweep
 from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.search import Propose, SearchState
 from lmray.sweep.trials import TrialStore
+from lmray.sweep.weights import verify_trial
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 
@@ -101,7 +105,13 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
             gauges = SweepGauges(job.name)
 
         with storage.write_lock(), storage.syncing_up(Retry()), relay_worker_logs(storage.location):
-            result = run_sweep(resolved, engine, progress=progress, on_change=partial(_update_gauges, gauges, job))
+            result = run_sweep(
+                resolved,
+                engine,
+                verify=engine.verify,
+                progress=progress,
+                on_change=partial(_update_gauges, gauges, job),
+            )
 
     # Tune's grid may lack trials of an earlier attempt; then it is rebuilt from the trial folders.
     grid = engine.grid
@@ -187,6 +197,31 @@ class TuneEngine:
         task: Any = ray.remote(**options, max_retries=resources.max_failures)(call_in_workdir)
         with mark_store(open_run_storage(job, place)) as marker:
             return ray.get(task.remote(os.getcwd(), _evaluate_here, job, place, self._cpus, marker))
+
+    def verify(self, job: SweepJob, run_id: str) -> Verification:
+        """Runs `verify_trial` on the node with the most memory, which spares a small head node. The task asks for no
+        resources: between the phases of a search, Tune's idle actors may hold them all."""
+        own_id = ray.get_runtime_context().get_node_id()
+        nodes = [
+            node for node in ray.nodes() if node["Alive"] and (node["Resources"].get("CPU") or node["NodeID"] == own_id)
+        ]
+        largest = max(nodes, key=lambda node: (node["Resources"].get("memory", 0), node["NodeID"] == own_id))
+        if largest["NodeID"] == own_id:
+            return verify_trial(job, run_id)
+
+        strategy = NodeAffinitySchedulingStrategy(largest["NodeID"], soft=True)
+        task: Any = ray.remote(num_cpus=0, max_calls=1, scheduling_strategy=strategy)(call_in_workdir)
+        try:
+            return ray.get(task.remote(os.getcwd(), _verify_here, job, run_id, self._cpus))
+        except RayTaskError as error:
+            raise error.cause from error
+
+
+def _verify_here(job: SweepJob, run_id: str, cpus: int) -> Verification:
+    import torch
+
+    torch.set_num_threads(cpus)
+    return verify_trial(job, run_id)
 
 
 def _evaluate_here(job: EvaluateJob, place: str, cpus: int, marker: StoreMarker) -> Result:
