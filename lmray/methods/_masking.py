@@ -138,7 +138,7 @@ class Masking(MethodCallback):
 
 @dataclass
 class PruningFinalizer:
-    """The `ModelFinalizer` of pruning: merges the adapter and removes the masked units."""
+    """The final masks, by which a run slices its files. A plug-in with its own callback calls `finalize` instead."""
 
     structure: PrunableStructure
     budget: PruningBudget

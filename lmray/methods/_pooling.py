@@ -4,28 +4,15 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
+from lmray.methods._finalizer import MergingFinalizer
 from lmray.methods.base import Method, ModelFinalizer, Objective, Policy
 
 if TYPE_CHECKING:
     import torch
 
     from lmray.data.batching.batch import Batch
-
-
-class _MergingFinalizer:
-    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
-        from lmray.models.merge_in_memory import merge_and_round
-        from lmray.models.precision import cast_weights
-
-        compute_dtype = adapted.config.dtype
-        merged = merge_and_round(adapted, dtype) if hasattr(adapted, "get_base_model") else cast_weights(adapted, dtype)
-        return cast_weights(merged, compute_dtype)
-
-    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
-        """Writes nothing: the layout is that of the base model."""
 
 
 class PoolingMethod(Method):
@@ -46,7 +33,7 @@ class PoolingMethod(Method):
         return Objective(self.name, self._loss, self._count, step_losses=self.losses if self.couples_rows else None)
 
     def finalizer(self) -> ModelFinalizer:
-        return _MergingFinalizer()
+        return MergingFinalizer()
 
     def _count(self, batch: Batch) -> int:
         return len(batch.lengths) if self.couples_rows else sum(map(len, batch.lengths))

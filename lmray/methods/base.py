@@ -271,6 +271,12 @@ class Method(ComponentConfig):
         return self.prunes and not self.slices
 
     @property
+    def has_own_conversion(self) -> bool:
+        """Whether a plug-in overrides a hook that shapes the result. Its finalizer then gets the model in memory."""
+        hooks = (self.with_head, self.finalizer, self.make_callback)
+        return not self.slices and not all(hook.__module__.startswith("lmray.methods.") for hook in hooks)
+
+    @property
     def saves_classifier(self) -> bool:
         """Whether the result is the base model as a sequence classifier, which a merge can write without loading it."""
         return False

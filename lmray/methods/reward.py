@@ -9,11 +9,11 @@ Shapes: P pairs; a dimension of size 2 holds the chosen completion first, then t
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from pydantic import Field
 
+from lmray.methods._finalizer import MergingFinalizer
 from lmray.methods._preference import count_pairs
 from lmray.methods.base import DataKind, Method, ModelFinalizer, Objective, Policy
 
@@ -21,20 +21,6 @@ if TYPE_CHECKING:
     import torch
 
     from lmray.data.batching.batch import Batch
-
-
-class _ClassifierFinalizer:
-    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
-        """Merges in float32, then rounds once."""
-        from lmray.models.loading.classifier import to_classifier
-        from lmray.models.merge_in_memory import merge_and_round
-        from lmray.models.precision import cast_weights
-
-        merged = merge_and_round(adapted, dtype) if hasattr(adapted, "get_base_model") else adapted
-        return cast_weights(to_classifier(merged), dtype)
-
-    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
-        """Writes nothing: the model's config is sufficient."""
 
 
 class Reward(Method):
@@ -56,8 +42,7 @@ class Reward(Method):
 
     @property
     def saves_classifier(self) -> bool:
-        # A subclass with another head or finalizer is saved by its finalizer.
-        return type(self).with_head is Reward.with_head and type(self).finalizer is Reward.finalizer
+        return not self.has_own_conversion
 
     def with_head(self, model: Any) -> Any:
         from lmray.models.loading.classifier import add_score_head
@@ -65,7 +50,7 @@ class Reward(Method):
         return add_score_head(model)
 
     def finalizer(self) -> ModelFinalizer:
-        return _ClassifierFinalizer()
+        return MergingFinalizer(as_classifier=True)
 
     def objective(self) -> Objective:
         return Objective(

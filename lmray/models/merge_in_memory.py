@@ -6,16 +6,15 @@ and the merged model has `tie_word_embeddings: false`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import nn
-from transformers import Conv1D
 
 from lmray.models.layers import find_decoder_layers
-from lmray.models.merge_rounding import MergeRounding, RoundingMeter, sample_values
 from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer, LoraLinear
+from lmray.models.pooling.spec import get_pooling_task
 from lmray.models.precision import cast_weights
 
 PEFT_WRAPPERS = (BaseTunerLayer, AuxiliaryTrainingWrapper)
@@ -38,15 +37,21 @@ def merge_and_verify(attached: Any) -> Any:
 
 @torch.no_grad()
 def compute_probe_logits(model: Any) -> torch.Tensor:
-    """The logits for tokens spread over the vocabulary, including the last one, where added tokens are."""
+    """The logits for tokens spread over the vocabulary, including the last one, where added tokens are. An
+    embedder has no logits, and gives its hidden states."""
     weight = model.get_input_embeddings().weight
     probe_1T = torch.linspace(0, len(weight) - 1, NUM_PROBE_TOKENS, device=weight.device).long()[None]
-    return model(input_ids=probe_1T, use_cache=False).logits
+    task = get_pooling_task(model.config)
+    if task is None:
+        return model(input_ids=probe_1T, use_cache=False).logits
+    output = model(input_ids=probe_1T, attention_mask=torch.ones_like(probe_1T))
+    return output.last_hidden_state if task == "embed" else output.logits
 
 
 def check_probe_logits(merged: Any, expected: torch.Tensor) -> None:
     """Raises MergeMismatchError unless `merged` gives the unmerged model's `compute_probe_logits`."""
-    error = float((compute_probe_logits(merged) - expected).abs().max() / expected.abs().max().clamp(min=1e-6))
+    min_scale = 1.0 if expected.numel() == 1 else 1e-6  # a reranker's only logit may be near zero by chance
+    error = float((compute_probe_logits(merged) - expected).abs().max() / expected.abs().max().clamp(min=min_scale))
     if not error <= TOLERANCE:
         raise MergeMismatchError(f"its logits differ by {error:.1%} from the unmerged model's")
 
@@ -64,8 +69,8 @@ def merge_adapter(attached: Any) -> Any:
 
 
 def merge_and_round(attached: Any, dtype: torch.dtype) -> Any:
-    """`merge_adapter` for a model in any dtype: merges in float32 and rounds once, to `dtype`. A LoRA layer is float32
-    only while it is merged, since the whole model would not fit on its GPU."""
+    """`merge_adapter` for the finalizers of plug-ins, unverified: merges in float32 and rounds once, to `dtype`. A LoRA
+    layer is float32 only while it is merged, since the whole model would not fit on its GPU."""
     for layer in find_decoder_layers(attached):
         for name, module in list(layer.named_modules()):
             if type(module) is LoraLinear:
@@ -75,45 +80,6 @@ def merge_and_round(attached: Any, dtype: torch.dtype) -> Any:
         if isinstance(module, PEFT_WRAPPERS):
             module.float()  # type: ignore[attr-defined]
     return cast_weights(merge_adapter(attached), dtype)
-
-
-@torch.no_grad()
-def measure_rounding(attached: nn.Module, dtype: torch.dtype) -> MergeRounding:
-    """How much of the update of the linear layers `merge_and_round` would keep. Merges into a float32 copy of one layer
-    at a time, and leaves the model as it was."""
-    meter = RoundingMeter(dtype)
-    initial_factors = getattr(attached, "initial_factors", {})
-    for name, layer in attached.named_modules():
-        base = getattr(layer, "base_layer", None)
-        if not isinstance(layer, BaseTunerLayer) or not isinstance(base, (nn.Linear, Conv1D)):
-            continue
-
-        before = sample_values(_compute_untrained_weight(layer, name, initial_factors))
-        originals = {weight: weight.data for weight in base.parameters()}
-        try:
-            for weight in originals:
-                weight.data = weight.data.to(torch.float32, copy=True)
-            layer.merge()
-            meter.add(before, base.weight)
-        finally:  # `unmerge` would not restore the weights bit for bit
-            layer.merged_adapters.clear()
-            for weight, values in originals.items():
-                weight.data = values
-    return meter.summarize()
-
-
-def _compute_untrained_weight(layer: Any, name: str, initial_factors: Mapping[str, torch.Tensor]) -> torch.Tensor:
-    """The weight of `layer` before training. PiSSA and OLoRA move a large part of it into their initial factors, and
-    that part is no update."""
-    weight = layer.base_layer.weight
-    if f"{name}.lora_A.weight" not in initial_factors:
-        return weight
-
-    lora_a = initial_factors[f"{name}.lora_A.weight"].to(weight.device, torch.float32)
-    lora_b = initial_factors[f"{name}.lora_B.weight"].to(weight.device, torch.float32)
-    (scaling,) = layer.scaling.values()
-    moved = (lora_b @ lora_a).mul_(scaling)
-    return weight + (moved.T if layer.fan_in_fan_out else moved)
 
 
 def has_tied_weights(model: Any) -> bool:

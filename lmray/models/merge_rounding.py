@@ -39,10 +39,16 @@ class MergeRounding:
     def is_lossy(self) -> bool:
         return self.kept < MIN_KEPT
 
-    def warn_if_lossy(self, where: str, *, hint: str) -> None:
-        if self.is_lossy:
-            found = f"rounding to {self.dtype} keeps only about {self.kept:.0%} of the adapter's change to the weights"
-            logger.warning("%s: %s; hint: %s", where, found, hint)
+    def __str__(self) -> str:
+        return f"rounding to {self.dtype} keeps only about {self.kept:.0%} of the adapter's change to the weights"
+
+    def warn_if_lossy(self, where: str, *, hint: str) -> list[str]:
+        """Logs a warning if the merge is lossy, and returns the warnings that it has logged."""
+        if not self.is_lossy:
+            return []
+        warning = f"{self}; hint: {hint}"
+        logger.warning("%s: %s", where, warning)
+        return [warning]
 
     def save(self, folder: Path) -> None:
         write_json(folder / ROUNDING_FILE, asdict(self))

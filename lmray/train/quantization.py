@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import tempfile
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -93,6 +93,8 @@ class QuantizedResult:
     ctx: RunContext
     dtype: str
     progress: ProgressCallback
+    warnings: list[str] = field(default_factory=list)
+    """What the merge has warned of, in whichever attempt."""
 
     @property
     def folder(self) -> Path:
@@ -125,7 +127,7 @@ class QuantizedResult:
             shutil.rmtree(merged)
             rounding = merge(dtype="float32", final_dtype="float16" if job.quantize == "f16" else None)
         hint = "with `output.quantize=null`, the same command makes the adapter the result without training again"
-        rounding.warn_if_lossy(
+        self.warnings = rounding.warn_if_lossy(
             "output.quantize", hint=f"{hint}; serve it unmerged, or export it with `--dtype float32`"
         )
         return merged
@@ -155,6 +157,7 @@ class QuantizedResult:
             manifest = json.loads(path.read_bytes())
         if manifest["fidelity"] is None and self.job.quantize != "merged":  # a merge checks its own logits
             write_json(path, manifest | {"fidelity": asdict(self._check())})
+        self.warnings = manifest.get("warnings", [])
 
     def _check(self) -> Fidelity:
         scheme = str(self.job.quantize)
@@ -191,7 +194,7 @@ class QuantizedResult:
                 staging.mkdir()
                 write_gguf(source, staging / GGUF_FILE, type=scheme, name=self.job.name, progress=self.progress)
                 copy_metadata(source, staging)
-            write_manifest(staging, **facts)
+            write_manifest(staging, warnings=self.warnings, **facts)
             move_folder(staging, self.folder)
         finally:
             shutil.rmtree(staging, ignore_errors=True)

@@ -23,16 +23,12 @@ from lmray.job import TrainJob
 from lmray.methods._masking import Masking, PruningFinalizer
 from lmray.methods._pruning import PruningMethod
 from lmray.methods.sft import Sft
-from lmray.models.loading.lazy_model import load_lazy_model
 from lmray.models.loading.load import get_pad_token_id, save_tokenizer
-from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.tensors import save_tensors
-from lmray.pruning.layerwise import write_pruned_model
 from lmray.pruning.record import PruningRecord
 from lmray.runs.archive import RESTART_HINT
 from lmray.storage.files import (
     MANIFEST,
-    make_temporary_path,
     move_folder,
     sha256_json,
     verify_manifest,
@@ -41,6 +37,7 @@ from lmray.storage.files import (
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.callbacks.pruning import PruningCallback, is_log_due, log_masks, select_calibration_rows
 from lmray.train.checkpoint import save_weights
+from lmray.train.conversion import Converter, open_temporary_folder
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.model import free_memory, make_policy
 from lmray.train.out_of_memory import catch_oom
@@ -48,7 +45,6 @@ from lmray.train.planning.duration import count_token_flops
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import compute_shape
-from lmray.train.trained import choose_save_dtype
 from lmray.train.trainer import Trainer
 from lmray.train.watchdog import watch_for_hangs
 
@@ -73,6 +69,8 @@ class Recovery(TrainerCallback):
     remaining: float
     num_dense_steps: int
     """The first steps of the run, which trained the dense model under masks."""
+    warnings: tuple[str, ...] = ()
+    """What the pruning has warned of, in whichever attempt."""
 
     def state_dict(self) -> dict[str, Any]:
         return {"digest": self.prepared.model.digest}
@@ -112,12 +110,14 @@ def prepare_recovery(
         free_memory()
     with ctx.sync_errors():
         folder = ctx.localize(ctx.folder / PRUNED)
-    digest = ctx.broadcast_from_rank0(lambda: sha256_json(verify_manifest(folder)["files"]))
+    manifest = ctx.broadcast_from_rank0(partial(verify_manifest, folder))
+    digest = sha256_json(manifest["files"])
     prepared = replace(prepared, model=replace(prepared.model, folder=folder, digest=digest))
     job = job.model_copy(update={"model": job.model.model_copy(update={"rope_scaling": None})})  # it is in the config
     record = PruningRecord.load(folder)
     assert record is not None
-    return Recovery(job, _plan_recovery(job, plan, prepared), prepared, record.remaining, num_dense_steps)
+    warnings = tuple(manifest.get("warnings", ()))
+    return Recovery(job, _plan_recovery(job, plan, prepared), prepared, record.remaining, num_dense_steps, warnings)
 
 
 def _with_masks(job: TrainJob, plan: TrainPlan) -> tuple[TrainJob, TrainPlan]:
@@ -195,7 +195,7 @@ def _prune(
     adapter: Path | None,
 ) -> bool:
     """Writes `pruned/` on rank 0, with `adapter` merged in. False if the run was asked to stop first."""
-    folder = prepared.model.folder
+    folder = ctx.folder / PRUNED
     sequences = _load_calibration_sequences(job, prepared)
 
     def progress(activity: str, done: int, total: int) -> None:
@@ -203,44 +203,19 @@ def _prune(
         if ctx.is_stop_requested():
             raise _StoppedError
 
-    def write(source: Path) -> None:
-        staging = make_temporary_path(ctx.folder / PRUNED)
-        staging.mkdir()
-        try:
-            dense = load_lazy_model(source, plan.dtype, rope_scaling=job.model.rope_scaling)
-            pruned = write_pruned_model(
-                dense,
-                masks.structure,
-                masks.units,
-                masks.budget,
-                staging,
-                dtype=choose_save_dtype(job, plan, prepared),
-                sequences=sequences,
-                device=ctx.device,
-                progress=progress,
-            )
-            finalizer = replace(masks, num_parameters_before=dense.model.num_parameters())
-            finalizer.write_metadata(staging, pruned, plan.model)
+    def write() -> None:
+        converter = Converter(job, plan, prepared, progress)
+        with open_temporary_folder(folder) as staging:
+            converter.prune(adapter, masks, staging, sequences=sequences, device=ctx.device)
             save_tokenizer(prepared.tokenizer, staging)
-            write_manifest(staging)
-            move_folder(staging, ctx.folder / PRUNED)
-        finally:
-            shutil.rmtree(staging, ignore_errors=True)
+            write_manifest(staging, warnings=[f"before pruning, {warning}" for warning in converter.warnings])
+            move_folder(staging, folder)
 
-    merged = ctx.scratch / "merged"
     try:
-        if adapter is not None:
-            final_dtype = str(choose_save_dtype(job, plan, prepared)).removeprefix("torch.")
-            rounding = write_merged(folder, adapter, merged, final_dtype=final_dtype, progress=progress)
-            hint = "a higher `train.learning_rate` keeps more of what is learned during the search"
-            rounding.warn_if_lossy(f"run `{job.name}`, before pruning", hint=hint)
         with catch_oom(None, activity="reconstructing the pruned layers"):
-            activity = f"writing {ctx.folder / PRUNED}"
-            ctx.retry(activity, partial(write, folder if adapter is None else merged), hint=_resume_hint(ctx))
+            ctx.retry(f"writing {folder}", write, hint=_resume_hint(ctx))
     except _StoppedError:
         return False
-    finally:
-        shutil.rmtree(merged, ignore_errors=True)
     shutil.rmtree(ctx.folder / SEARCH, ignore_errors=True)
     ctx.flush()
     return True

@@ -4,11 +4,9 @@ time; see `sharded_evaluation` for what needs none."""
 from __future__ import annotations
 
 import shutil
-import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -16,27 +14,24 @@ import torch
 from peft import PeftModel
 
 from lmray.job import TrainJob
-from lmray.logs import get_logger
+from lmray.methods._masking import PruningFinalizer
 from lmray.methods.base import ModelFinalizer
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.kernels.attention import set_packed_attention
+from lmray.models.loading.classifier import to_classifier
 from lmray.models.loading.load import load_empty_model, load_model
-from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.weight_files import save_model
-from lmray.models.merge_in_memory import measure_rounding, merge_and_round
-from lmray.models.merge_rounding import MergeRounding
-from lmray.models.precision import cast_weights, get_stored_dtype
+from lmray.models.precision import cast_weights
 from lmray.models.quiet import quiet
-from lmray.storage.files import MANIFEST, replace_folder
+from lmray.storage.files import MANIFEST, link_or_copy, move_folder
 from lmray.train import shared
+from lmray.train.conversion import Converter, choose_save_dtype, open_temporary_folder
 from lmray.train.model import attach_adapter, configure_model, free_memory, load_base_model, make_load_options
-from lmray.train.planning.evaluation import merges_on_disk
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 
 SIZE_FACTS = ("disk_bytes", "host_bytes")
 """Facts in the plan's `model` that depend on the placement, and so belong in no result."""
-logger = get_logger(__name__)
 
 
 @dataclass
@@ -50,88 +45,131 @@ class TrainedModel:
     weights: torch.nn.Module | Path
     """The model or, if it was sharded or freed, the folder that the adapter saved it to."""
     finalizer: ModelFinalizer | None = None
-    """The method's conversion of the trained model into the saved one, if it has one."""
+    """A plug-in's conversion of the trained model into the saved one, or the masks of a pruning method."""
     is_finalized: bool = False
-    """Whether `finalizer` has been applied to `weights`."""
+    """Whether `weights` have been converted into the result."""
     load_quantized: Callable[[], torch.nn.Module] | None = None
     """Loads the result, once that is a quantized model."""
+    warnings: list[str] = field(default_factory=list)
+    """What the conversion has warned of."""
     _num_finalized: int | None = None
     """The number of parameters after the conversion."""
-    _keeps_float32: bool = False
-    """Whether it is saved in float32, because the dtype of the base model's files would lose the adapter's update."""
-
-    def load(self) -> torch.nn.Module:
-        """The model to evaluate, in the form in which it is saved."""
-        if self.load_quantized is not None:
-            return self.load_quantized()
-        if self.finalizer is None:
-            return self._load_trained()
-        return self._finalize().to(self.device)
-
-    def _finalize(self) -> Any:
-        """The converted model. The finalizer consumes the trained one, so it is applied only once."""
-        assert self.finalizer is not None
-        if not self.is_finalized:
-            shared.release_model()  # the conversion may change base weights that a sweep's next trial would reuse
-            is_base_quantized = self.job.merges_adapter and self.job.model.quantization
-            model = self._load_on_original_weights() if is_base_quantized else self._load_trained()
-            if self.job.merges_adapter and self._save_dtype != torch.float32:
-                self._widen_or_warn(measure_rounding(model, self._save_dtype))
-
-            model = self.finalizer.finalize(model, self._save_dtype)
-            set_packed_attention(model, self.plan.packed_attention)
-            self.weights = model
-            self.is_finalized = True
-            self._num_finalized = model.num_parameters()
-            free_memory()
-        return self.weights
-
-    def release(self, saved: Path) -> None:
-        """Frees the model, which has been `saved` and is not loaded again."""
-        self.weights = saved
-        if self.job.evaluate.engine is not None or self.job.quantize:  # both need the shared model's memory
-            shared.release_model()
-        free_memory()
 
     @property
-    def _save_dtype(self) -> torch.dtype:
-        return torch.float32 if self._keeps_float32 else choose_save_dtype(self.job, self.plan, self.prepared)
+    def num_parameters(self) -> int:
+        """Parameters of the model, including the adapter's."""
+        return self._num_finalized or self.plan.model["parameters"]
 
-    def _widen_or_warn(self, rounding: MergeRounding) -> None:
-        """Answers a lossy merge. A model gets no wider than it was in training, since it might then not fit where it is
-        used, and a pruned model no wider than its base."""
-        where = f"run `{self.job.name}`"
-        hint = "train for more steps, or with a higher `train.learning_rate`"
-        if self.job.method.prunes:
-            rounding.warn_if_lossy(where, hint=hint)
-        elif self.plan.dtype != "float32":
-            rounding.warn_if_lossy(where, hint=f"{hint}; a run with `model.dtype=float32` keeps all of it")
-        elif rounding.is_lossy:
-            message = (
-                "%s: the model is saved in float32, since %s would keep only about %.0f%% of the adapter's change to "
-                "the weights; load it in float32 too"
-            )
-            logger.info(message, where, rounding.dtype, 100 * rounding.kept)
-            self._keeps_float32 = True
+    def save(self, folder: Path, progress: ProgressCallback = ignore_progress) -> None:
+        """Makes `folder` the run's result, atomically: what was trained, or its conversion. Idempotent."""
+        converter = Converter(self.job, self.plan, self.prepared, progress)
+        convert = self._choose_conversion(converter)
+        finalizer = self.finalizer if self.job.method.has_own_conversion else None
+        if self.weights != folder:
+            for older in folder.glob("model*.safetensors*"):  # the disk may have no room for two results
+                older.unlink()
+        elif convert is None and finalizer is None:  # the ranks have written their shards there
+            return
+
+        with open_temporary_folder(folder) as staging:
+            if finalizer is not None:
+                self._save_by_finalizer(finalizer, staging)
+            elif convert is None:
+                self._save_weights(staging)
+            else:
+                with self._open_weights(beside=folder) as trained:
+                    convert(trained, staging)
+            move_folder(staging, folder)
+
+        if convert is not None or not self.plan.steps:
+            self._adopt_result(folder)
+        self.warnings += converter.warnings
+
+    def _choose_conversion(self, converter: Converter) -> Callable[[Path, Path], None] | None:
+        """The function that writes the result from a folder with what was trained. None if there is nothing to do."""
+        method = self.job.method
+        masks = self.finalizer
+        if self.is_finalized or method.has_own_conversion or not self.plan.steps:
+            return None
+        if isinstance(masks, PruningFinalizer):
+            return lambda adapter, target: converter.prune(adapter, masks, target)
+        if self.job.merges_adapter:
+            return converter.merge
+        if method.prunes and converter.dtype != getattr(torch, self.plan.dtype):
+            return converter.round
+        return None
+
+    def _save_weights(self, folder: Path) -> None:
+        """Writes what was trained into the empty `folder`."""
+        model = self.weights
+        if isinstance(model, Path):
+            ignore = shutil.ignore_patterns(MANIFEST)
+            shutil.copytree(model, folder, copy_function=link_or_copy, ignore=ignore, dirs_exist_ok=True)
+            return
+
+        if self.job.method.saves_classifier and not self.job.merges_adapter:
+            model = to_classifier(model)  # no class loads a language model with a score head
+            model.config.dtype = getattr(torch, self.plan.dtype)  # rather than that of the master weights
+            self._num_finalized = model.num_parameters()
+        self.job.adapter.save(model, folder)
 
     @contextmanager
-    def _open_adapter_folder(self) -> Iterator[Path]:
-        """A folder with the trained adapter, which is saved for the block if it is in memory."""
+    def _open_weights(self, *, beside: Path) -> Iterator[Path]:
+        """A folder with what was trained, which is saved for the block if it is in memory."""
         if isinstance(self.weights, Path):
             yield self.weights
             return
-        with tempfile.TemporaryDirectory() as scratch:
-            self.job.adapter.save(self.weights, Path(scratch))
-            yield Path(scratch)
+        with open_temporary_folder(beside.with_name("trained")) as folder:
+            self._save_weights(folder)
+            yield folder
 
-    def _load_on_original_weights(self) -> torch.nn.Module:
+    def _adopt_result(self, folder: Path) -> None:
+        """Frees the trained model, so that the converted one in `folder` is evaluated in its place."""
+        method = self.job.method
+        pooling = "rerank" if method.saves_classifier else method.pooling  # a reranker is a sequence classifier too
+        saved = load_empty_model(folder, trust_remote_code=self.job.model.trust_remote_code, pooling=pooling)
+        self._num_finalized = saved.num_parameters()
+        self.weights = folder
+        self.is_finalized = True
+        shared.release_model()
+        free_memory()
+
+    def _save_by_finalizer(self, finalizer: ModelFinalizer, folder: Path) -> None:
+        """Applies a plug-in's conversion, which takes the whole model in memory and consumes it."""
+        dtype = choose_save_dtype(self.job, self.plan, self.prepared)
+        if not self.is_finalized:
+            shared.release_model()  # the conversion may change base weights that a sweep's next trial would reuse
+            if self.job.merges_adapter and self.job.model.quantization:
+                self.weights = self._load_on_original_weights(beside=folder)
+            self.weights = finalizer.finalize(self._load_weights(), dtype)
+            self.is_finalized = True
+            free_memory()
+
+        model: Any = self._load_weights()
+        set_packed_attention(model, self.plan.packed_attention)
+        self._num_finalized = model.num_parameters()
+        compute_dtype = model.dtype
+        with quiet():
+            save_model(cast_weights(model, dtype), folder)
+        cast_weights(model, compute_dtype)  # back, because this model is evaluated next
+        parent = {name: value for name, value in self.plan.model.items() if name not in SIZE_FACTS}
+        finalizer.write_metadata(folder, model, parent)
+
+    def _load_on_original_weights(self, *, beside: Path) -> torch.nn.Module:
         """The trained adapter on the unquantized base model, on the CPU. Quantized weights cannot hold a merge."""
         base = load_model(self.prepared.model.folder, self.plan.dtype, **make_load_options(self.job, self.plan))
-        with self._open_adapter_folder() as adapter:
+        with self._open_weights(beside=beside) as adapter:
             return PeftModel.from_pretrained(self.job.method.with_head(base), str(adapter), torch_device="cpu")
 
-    def _load_trained(self) -> torch.nn.Module:
-        """The model as it was trained: the one in memory, or else loaded from its folder."""
+    def load(self) -> torch.nn.Module:
+        """The model to evaluate after `save`, in the form in which it was saved."""
+        if self.load_quantized is not None:
+            return self.load_quantized()
+        model = self._load_weights()
+        return model.to(self.device) if self.is_finalized else model  # a finalizer may leave it on the CPU
+
+    def _load_weights(self) -> torch.nn.Module:
+        """The model in memory, or else loaded from its folder."""
         if isinstance(self.weights, torch.nn.Module):
             return self.weights
 
@@ -147,92 +185,12 @@ class TrainedModel:
         self.job.adapter.load(model, self.weights)
         return model.to(self.device)
 
-    @property
-    def num_parameters(self) -> int:
-        """Parameters of the model, including the adapter's."""
-        return self._num_finalized or self.plan.model["parameters"]
-
-    def save(self, folder: Path, progress: ProgressCallback = ignore_progress) -> None:
-        """Writes the adapter or the full model into `folder`, converted if the method has a finalizer."""
-        if not self.plan.steps:
-            self._link_untrained(folder)
-        elif merges_on_disk(self.job, self.plan.loading):
-            self._merge_on_disk(folder, progress)
-        elif self.finalizer is not None:
-            model = self._finalize()
-            compute_dtype = model.dtype
-            with quiet():
-                save_model(cast_weights(model, self._save_dtype), folder)
-            cast_weights(model, compute_dtype)  # back, because this model is evaluated next
-            parent = {name: value for name, value in self.plan.model.items() if name not in SIZE_FACTS}
-            self.finalizer.write_metadata(folder, model, parent)
-        elif isinstance(self.weights, torch.nn.Module):
-            self.job.adapter.save(self.weights, folder)
-        else:  # the weights are in a folder already
-            replace_folder(self.weights, folder, link=True)
-
-    def _link_untrained(self, folder: Path) -> None:
-        """Makes the pruned model the result as it is, with its tokenizer and its record of the pruning."""
-        replace_folder(self.prepared.model.folder, folder, link=True)
-        (folder / MANIFEST).unlink(missing_ok=True)
-        self.weights = folder
-        self._num_finalized = load_empty_model(folder).num_parameters()
-
-    def _merge_on_disk(self, folder: Path, progress: ProgressCallback) -> None:
-        """Merges the adapter into the base model's files a weight at a time, without loading the model. Those are the
-        original weights, also if they were quantized for training."""
-        spec = self.job.model
-        trust_remote_code = spec.trust_remote_code
-        is_classifier = self.job.method.saves_classifier
-        shared.release_model()  # a sweep's next trial must not reuse a base model whose head was replaced
-        with self._open_adapter_folder() as adapter:
-            merge = partial(
-                write_merged,
-                self.prepared.model.folder,
-                adapter,
-                folder,
-                rope_scaling=spec.rope_scaling,
-                trust_remote_code=trust_remote_code,
-                as_classifier=is_classifier,
-                progress=progress,
-            )
-            is_stored_dtype = self._save_dtype == self.prepared.load_config(self.job).dtype
-            rounding = merge(dtype="auto" if is_stored_dtype else str(self._save_dtype).removeprefix("torch."))
-            self._widen_or_warn(rounding)
-            if rounding.is_lossy and self._keeps_float32:
-                shutil.rmtree(folder)
-                merge(dtype="float32")
-
-        pooling = "rerank" if is_classifier else None  # a reranker is a sequence classifier too
-        saved = load_empty_model(folder, trust_remote_code=trust_remote_code, pooling=pooling)
-        self._num_finalized = saved.num_parameters()
-        self.weights = folder
-        self.finalizer = None
-        self.is_finalized = True
-
-
-class RecoveryFinalizer:
-    """The `ModelFinalizer` of a model that was pruned before it was trained: merges its adapter, if it has one."""
-
-    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
-        compute_dtype = adapted.dtype
-        if isinstance(adapted, PeftModel):
-            merged = merge_and_round(adapted, dtype)
-        else:
-            merged = cast_weights(adapted, dtype)
-        return cast_weights(merged.cpu(), compute_dtype)
-
-    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
-        """Writes nothing: the pruning is recorded with the pruned model, which is this one's base model."""
-
-
-def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -> torch.dtype:
-    """The dtype in which a converted model is saved: the training dtype, or that of the base model's files if it is
-    narrower. In a wider dtype than its base, a pruned model might be no smaller."""
-    config = prepared.load_config(job)
-    trained = getattr(torch, plan.dtype)
-    stored = get_stored_dtype(config)
-    return stored if stored.itemsize < trained.itemsize else trained
+    def release(self, saved: Path) -> None:
+        """Frees the model, which has been `saved` and is not loaded again."""
+        self.weights = saved
+        if self.job.evaluate.engine is not None or self.job.quantize:  # both need the shared model's memory
+            shared.release_model()
+        free_memory()
 
 
 def must_reload_base(job: TrainJob) -> bool:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import traceback
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
-from transformers import PreTrainedModel
 
 from lmray.context import LocalContext
 from lmray.engines.native import generate
@@ -73,16 +71,10 @@ def test_training_on_simulated_gpu_matches_cpu(case, trained):
 
 
 def pooling_curves(rank: int, kind: str, folder: Path) -> list[list[float]]:
-    save = PreTrainedModel.save_pretrained
-
-    def save_from_host(model, target):  # this device's tensors have no address, by which tied weights are found
-        save(model, target, state_dict={name: tensor.cpu() for name, tensor in model.state_dict().items()})
-
     changes = {"method": "embed" if kind == "encoder" else "rerank", "evaluate": {"tasks": ["retrieval"]}}
     changes |= {"train__gradient_accumulation_steps": 2, "data__eval": {"split": 0.25, "by": None}}
     model, data = save_model(folder / "model", kind), write_jsonl(folder / "rows.jsonl", make_rows())
-    with mock.patch.object(PreTrainedModel, "save_pretrained", save_from_host):
-        return curves(rank, model, data, folder, changes)
+    return curves(rank, model, data, folder, changes)
 
 
 @pytest.mark.slow

@@ -38,6 +38,7 @@ from lmray.models.merge_in_memory import (
 )
 from lmray.models.merge_rounding import MergeRounding, RoundingMeter, sample_values
 from lmray.models.peft_internals import BaseTunerLayer, ParamWrapper, TrainableTokensWrapper
+from lmray.models.pooling.spec import PoolingTask
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.vision.processor import ImageProcessor
@@ -70,6 +71,7 @@ def write_merged(
     dtype: str = "auto",
     rope_scaling: RopeScaling | None = None,
     trust_remote_code: bool = False,
+    pooling: PoolingTask | None = None,
     as_classifier: bool = False,
     final_dtype: str | None = None,
     progress: ProgressCallback = ignore_progress,
@@ -81,16 +83,22 @@ def write_merged(
     record, and the tensors that `transformers` does not load. Raises ArtifactError if the adapter is not mergeable,
     does not match the base model, or contains NaN or infinity.
 
-    With `as_classifier`, the adapter holds a score head, and a sequence classifier is written.
+    With `as_classifier`, the adapter holds a score head, and a sequence classifier is written. With `pooling`, the
+    model is an embedder or a reranker, whose other modules the caller copies.
 
     Returns how much of the adapter's update is left in `dtype`, or in the `final_dtype` to which the caller will round
     the files, if that is coarser. The caller warns of a loss, because the remedy depends on what the model is for.
     """
     with quiet():
-        config = load_config(base, trust_remote_code=trust_remote_code)
+        config = load_config(base, trust_remote_code=trust_remote_code, pooling=pooling)
         written_dtype = (config.dtype or torch.float32) if dtype == "auto" else getattr(torch, dtype)
         lazy = load_lazy_model(
-            base, "float32", trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, progress=progress
+            base,
+            "float32",
+            trust_remote_code=trust_remote_code,
+            rope_scaling=rope_scaling,
+            pooling=pooling,
+            progress=progress,
         )
         in_float32 = set[str]()
         if dtype == "auto" and written_dtype != torch.float32:  # such as the decay rates of a hybrid's recurrent layers

@@ -47,7 +47,7 @@ def track_merging(attached: Any, progress: ProgressCallback) -> AbstractContextM
     def poll() -> None:
         progress("merging layers", sum(layer.merged for layer in layers), len(layers))
 
-    return polling(poll, interval_s=POLL_INTERVAL_S, name="lmray-merging")
+    return _poll_progress(poll, name="lmray-merging")
 
 
 @contextmanager
@@ -62,6 +62,25 @@ def track_writing(folder: Path, num_bytes: int, progress: ProgressCallback) -> I
             return
         progress("writing MiB", min(written // MIB, total), total)
 
-    with polling(poll, interval_s=POLL_INTERVAL_S, name="lmray-writing"):
+    with _poll_progress(poll, name="lmray-writing"):
         yield
     progress("writing MiB", total, total)
+
+
+@contextmanager
+def _poll_progress(poll: Callable[[], None], *, name: str) -> Iterator[None]:
+    """`polling` that raises the thread's error after the block: a progress callback raises to stop the work."""
+    errors = list[Exception]()
+
+    def poll_until_error() -> None:
+        if errors:
+            return
+        try:
+            poll()
+        except Exception as error:
+            errors.append(error)
+
+    with polling(poll_until_error, interval_s=POLL_INTERVAL_S, name=name):
+        yield
+    if errors:
+        raise errors[0]

@@ -18,6 +18,8 @@ from lmray.config.places import store_place
 from lmray.context import RunContext
 from lmray.job import TrainJob
 from lmray.models.loading.hub_models import count_download, count_shards, make_download_need
+from lmray.models.loading.load import load_config
+from lmray.models.precision import get_stored_dtype
 from lmray.models.shape import DTYPE_BYTES, ModelShape
 from lmray.resources.disk import DiskNeed, check_disk, count_bytes, is_same_file_system
 from lmray.resources.hardware import Machine
@@ -49,7 +51,7 @@ def estimate_disk(
     """Sizes in bytes: one `checkpoint`, the `result`, the `best` step's weights, the weights `gathered` on rank 0, the
     peak in the `store`, the peak `scratch` of a worker, and the `download` of the model in `folder`. Also `num_saves`,
     the number of checkpoints, `is_sharded`, whether each worker writes a shard, and `is_in_store`, whether weights
-    are written straight into the store."""
+    are written straight into the store. The peak includes the `quantized` result and `intermediate` folders."""
     weights = 4 * shape.trained if sharding.has_master_weights else shape.trained_bytes
     optimizer = job.train.optim.state_bytes(shape.trained_shapes) * weights // (4 * max(1, shape.trained))
     saved = shape.trained_bytes if job.adapter.artifact_kind == "adapter" else shape.total * DTYPE_BYTES[dtype]
@@ -66,12 +68,26 @@ def estimate_disk(
         "num_saves": math.ceil(steps / (min(every, job.train.eval_steps or every) if saves_best else every)),
         "is_sharded": int("optimizer" in sharding.sharded_state),
     }
-    if job.quantize:  # at most the merged model, which an adapter's run holds in scratch space meanwhile
-        sizes["quantized"] = shape.base * 2
-        sizes["gathered"] = max(sizes["gathered"], sizes["quantized"] * (job.kept == "adapter"))
+    sizes["intermediate"] = _count_intermediate(job, trained=saved, dense=sizes["result"], dtype=dtype)
+    if job.quantize:
+        stored = get_stored_dtype(load_config(folder, trust_remote_code=job.model.trust_remote_code))
+        merged = shape.base * (4 if job.quantize == "f32" else stored.itemsize)
+        unquantized = merged if job.kept == "adapter" else sizes["result"]
+        sizes["quantized"] = {"f32": 4 * shape.base, "merged": unquantized}.get(job.quantize, 2 * shape.base)
+        if job.kept == "adapter":  # the merged model is in scratch space meanwhile
+            sizes["gathered"] += merged
     share = _checkpoint_fraction(sizes, 1, job.resources.workers.min, has_rank0=True)
     scratch = _count_scratch(job, sizes, share=share, has_rank0=True)
     return sizes | {"store": _count_store(job, sizes), "scratch": scratch}
+
+
+def _count_intermediate(job: TrainJob, *, trained: int, dense: int, dtype: str) -> int:
+    """What lies in the run folder only during a conversion: what was `trained`, and the `dense` merge to be sliced."""
+    if job.method.trains_under_masks:
+        return trained + dense
+    may_be_rounded = job.method.prunes and dtype == "float32"
+    is_converted = (job.merges_adapter or may_be_rounded) and job.train.max_steps != 0
+    return trained if is_converted else 0
 
 
 def describe_disk(sizes: Mapping[str, int]) -> list[str]:
@@ -132,11 +148,20 @@ def _count_retained(sizes: Mapping[str, int]) -> int:
 
 
 def _count_store(job: TrainJob, sizes: Mapping[str, int]) -> int:
+    return _count_retained(sizes) * sizes["checkpoint"] + _count_other_models(job, sizes) + _count_results(job, sizes)
+
+
+def _count_other_models(job: TrainJob, sizes: Mapping[str, int]) -> int:
+    """The weights in the run folder, apart from checkpoints and the result."""
     pruned = sizes["result"] * job.method.slices  # the base model of the recovery
     if job.train.max_steps == 0 and not _uses_bucket(job):  # the result links to its files
         pruned = 0
-    kept = sizes["best"] + pruned + sizes.get("quantized", 0)
-    return _count_retained(sizes) * sizes["checkpoint"] + kept + _count_results(job, sizes)
+    return sizes["best"] + pruned + _count_conversions(sizes)
+
+
+def _count_conversions(sizes: Mapping[str, int]) -> int:
+    """Intermediate folders are gone before the quantized model is written."""
+    return max(sizes.get("intermediate", 0), sizes.get("quantized", 0))
 
 
 def _count_results(job: TrainJob, sizes: Mapping[str, int]) -> int:
@@ -158,7 +183,9 @@ def _list_store_needs(job: TrainJob, plan: DiskPlan, folder: Path) -> list[DiskN
         return []
     sizes = plan.disk_bytes
     if (folder / checkpoint_name(plan.steps)).is_dir():
-        num_bytes = _count_results(job, sizes)
+        # An attempt that was killed after its last step has left files, which this one reuses or removes.
+        left = [path for name in (job.kept, "quantized", ".*.tmp") for path in folder.glob(f"{name}/*")]
+        num_bytes = _count_results(job, sizes) + _count_conversions(sizes) - count_bytes(left)
     else:
         num_bytes = sizes["store"] - count_bytes(folder.rglob("*"))
     hint = f"set `storage` to a larger volume or a bucket; or {SHRINK_HINT}"
@@ -179,7 +206,8 @@ def _list_node_needs(
         needs.append(make_download_need(count_shards(source, commit).missing_bytes))
     if _uses_bucket(job):  # uploaded shards move into the local mirror if it is on the same disk
         retained = min(sizes["num_saves"] - 1, MAX_CHECKPOINTS) if is_same_file_system(scratch, folder) else 0
-        num_bytes = math.ceil(retained * share * sizes["checkpoint"]) + has_rank0 * (sizes["result"] + sizes["best"])
+        models = sizes["result"] + _count_other_models(job, sizes)
+        num_bytes = math.ceil(retained * share * sizes["checkpoint"]) + has_rank0 * models
         hint = "set LMRAY_CACHE to a larger volume"
         needs.append(DiskNeed("the run's local copy", folder, num_bytes - count_bytes(folder.rglob("*")), hint))
     return needs

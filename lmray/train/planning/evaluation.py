@@ -41,9 +41,9 @@ def evaluates_on_shards(job: TrainJob, loading: str) -> bool:
 
 
 def merges_on_disk(job: TrainJob, loading: str) -> bool:
-    """Whether the job's adapter is merged into its base model's files a weight at a time, on no GPU."""
-    is_sharded_recovery = job.method.slices and loading == "by part"
-    return job.merges_adapter and (job.method.saves_classifier or is_sharded_recovery)
+    """Whether the job's adapter is merged into its base model's files a weight at a time, on no GPU. That holds for
+    any `loading`."""
+    return job.merges_adapter and not job.method.has_own_conversion
 
 
 def list_unsharded_tasks(job: TrainJob, loading: str) -> list[Task]:

@@ -15,7 +15,7 @@ from lmray.job.space import with_values
 from lmray.storage.files import write_json
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here
-from lmray.train import recovery
+from lmray.train import conversion
 from lmray.train.callbacks.pruning import select_calibration_rows
 from lmray.train.planning import calibration
 from lmray.train.planning.identity import load_stored_plan
@@ -114,14 +114,14 @@ def test_a_run_calibrates_on_the_rows_of_its_first_plan(job, tmp_path, monkeypat
     passes = []
     refitted = []
     forward = Policy.loss_no_grad
-    write = recovery.write_pruned_model
+    write = conversion.write_pruned_model
 
     def record_refit(*args, sequences, **kwargs):
         refitted.extend(sequences)
         return write(*args, sequences=sequences, **kwargs)
 
     monkeypatch.setattr(Policy, "loss_no_grad", lambda self, batch: passes.append(batch) or forward(self, batch))
-    monkeypatch.setattr(recovery, "write_pruned_model", record_refit)
+    monkeypatch.setattr(conversion, "write_pruned_model", record_refit)
     run_here(one, tmp_path / "scratch")
 
     plan = json.loads((run_folder(one) / "plan.json").read_text())

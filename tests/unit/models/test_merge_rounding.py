@@ -20,7 +20,6 @@ from lmray.models.exporting.export import export
 from lmray.models.loading import lazy_model, merge_to_disk, source
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
-from lmray.models.merge_in_memory import measure_rounding
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
@@ -75,8 +74,6 @@ def test_every_merge_measures_what_the_written_logits_keep(base, tmp_path, monke
 
     monkeypatch.setattr(lazy_model, "find_full_load_reason", lambda *_: "it is loaded whole")
     assert write_merged(base, adapter, tmp_path / "whole").kept == pytest.approx(streamed.kept)
-    attached = PeftModel.from_pretrained(load_model(base, "bfloat16"), adapter)
-    assert measure_rounding(attached, torch.bfloat16).kept == pytest.approx(streamed.kept)
 
 
 def test_finer_final_dtype_does_not_hide_what_the_files_lose(base, tmp_path):
@@ -91,16 +88,15 @@ def test_finer_final_dtype_does_not_hide_what_the_files_lose(base, tmp_path):
     ids=["dora", "ia3", "pissa"],
 )
 @torch.no_grad()
-def test_measuring_leaves_the_model_as_it_was(base, adapter):
+def test_only_what_was_trained_counts_as_the_update(base, adapter, tmp_path):
     attached = adapter.attach(load_model(base, "float32"), seed=0)
-    assert not measure_rounding(attached, torch.bfloat16).is_lossy, "an untrained adapter has nothing to lose"
+    adapter.save(attached, tmp_path / "adapter")
+    assert not write_merged(base, tmp_path / "adapter", tmp_path / "untrained").is_lossy, "it has nothing to lose"
 
     for weight in adapter.trainable_parameters(attached).values():
         weight.add_(1e-6)
-    ids = torch.arange(20)[None]
-    expected = attached(ids).logits
-    assert measure_rounding(attached, torch.bfloat16).is_lossy
-    assert torch.equal(attached(ids).logits, expected)
+    adapter.save(attached, tmp_path / "adapter")
+    assert write_merged(base, tmp_path / "adapter", tmp_path / "trained").is_lossy
 
 
 def test_large_update_of_a_few_rows_does_not_hide_a_lost_one():

@@ -18,6 +18,7 @@ from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
+from lmray.train import conversion
 from lmray.train.planning.disk import check_worker_disk
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import preflight
@@ -144,3 +145,31 @@ def test_needs_add_up_per_file_system_and_unknown_space_passes(tmp_path, monkeyp
         check_disk(lambda: needs)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=0, free=0))
     check_disk(lambda: needs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheme", ["f32", "merged"])
+def test_a_result_in_float32_is_counted(wide_model, tiny_data, tmp_path, scheme):
+    output = {"artifact": "kept", "quantize": scheme}
+    job = tiny_job(wide_model, tiny_data, tmp_path / "store", output=output, train__max_steps=1)
+    run_here(job, tmp_path / "scratch")
+    sizes = read_record(run_folder(job)).plan.disk_bytes
+    assert sizes["quantized"] == pytest.approx(count_bytes((run_folder(job) / "quantized").iterdir()), rel=0.03)
+    assert sizes["scratch"] >= sizes["quantized"]
+
+
+@pytest.mark.slow
+def test_the_folders_of_a_conversion_are_counted(wide_model, tiny_data, tmp_path, monkeypatch):
+    method = {"name": "prune", "recovery": "masked"}
+    job = tiny_job(wide_model, tiny_data, tmp_path / "store", method=method, train__max_steps=2)
+    write = conversion.write_pruned_model
+    used = []
+
+    def write_and_measure(*args, **options):
+        pruned = write(*args, **options)
+        used.append(count_bytes(run_folder(job).rglob("*")))
+        return pruned
+
+    monkeypatch.setattr(conversion, "write_pruned_model", write_and_measure)
+    run_here(job, tmp_path / "scratch")
+    assert used[0] <= read_record(run_folder(job)).plan.disk_bytes["store"] < 1.25 * used[0]

@@ -10,22 +10,24 @@ from peft import PeftModel
 from safetensors.torch import load_file
 
 from lmray.context import LocalContext
-from lmray.errors import CapacityError
+from lmray.errors import ArtifactError, CapacityError
 from lmray.methods.reward import Reward
-from lmray.models import merge_rounding
-from lmray.models.loading import lazy_model
+from lmray.models.loading import lazy_model, merge_to_disk
 from lmray.models.loading.classifier import add_score_head, load_classifier
 from lmray.models.loading.load import load_model
+from lmray.storage.files import folder_digests, make_temporary_path
 from lmray.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
+from lmray.train.conversion import Converter
 from lmray.train.trainer import Trainer
 from tests import pooling_models
 from tests.support.ranks import train_ranks
 
 pytestmark = pytest.mark.integration
 IDS = torch.arange(3, 83).view(4, 20)
+MASKED = {"name": "prune", "recovery": "masked", "multiple_of": 4}
 GENTLE = {"train__learning_rate": 2e-6, "train__max_steps": 3}
 
 
@@ -42,13 +44,6 @@ def bf16_model(tmp_path) -> Path:
     return folder
 
 
-@pytest.fixture
-def warnings(monkeypatch) -> list[str]:
-    messages = []
-    monkeypatch.setattr(merge_rounding.logger, "warning", lambda text, *values: messages.append(text % values))
-    return messages
-
-
 def write_wide_llama(root: Path) -> Path:
     """A model whose rows hold NF4's blocks."""
     return tiny_model_folder(root / "base", hidden_size=64, intermediate_size=128, head_dim=16)
@@ -57,6 +52,11 @@ def write_wide_llama(root: Path) -> Path:
 @torch.no_grad()
 def score(job) -> torch.Tensor:
     return load_classifier(run_folder(job) / "model", device="cpu")(IDS).logits
+
+
+def list_warnings(result) -> list[str]:
+    assert result.status == "succeeded"
+    return result.details.get("warnings", [])
 
 
 def list_saved_dtypes(job) -> set[torch.dtype]:
@@ -79,7 +79,9 @@ def test_reward_model_is_its_adapter_on_the_original_weights(pairs, tmp_path, mo
     if merge == "whole":
         monkeypatch.setattr(lazy_model, "find_full_load_reason", lambda *_: "it is loaded whole")
     if merge == "by its finalizer":  # as for a plug-in
-        monkeypatch.setattr(Reward, "saves_classifier", False)
+        inherited = Reward.finalizer
+        monkeypatch.setattr(Reward, "finalizer", lambda self: inherited(self))
+        monkeypatch.delattr(Converter, "merge")
     monkeypatch.setattr(Trainer, "gather_weights", lambda self: job.adapter.save(self.policy.model, tmp_path / "lora"))
     result = run_here(job, tmp_path / "scratch")
 
@@ -109,31 +111,89 @@ def test_two_ranks_save_the_reward_model_of_one(pairs, tmp_path, sharding, quant
         (GENTLE | {"model__dtype": "bfloat16"}, torch.bfloat16, True),
     ],
 )
-def test_reward_model_keeps_a_small_update_or_warns(bf16_model, pairs, tmp_path, warnings, changes, dtype, warns):
+def test_reward_model_keeps_a_small_update_or_warns(bf16_model, pairs, tmp_path, changes, dtype, warns):
     job = tiny_job(bf16_model, pairs, tmp_path / "store", method="reward", **changes)
-    run_here(job, tmp_path / "scratch")
+    warnings = list_warnings(run_here(job, tmp_path / "scratch"))
     assert list_saved_dtypes(job) == {dtype}
     assert len(warnings) == warns
     assert all("model.dtype=float32" in warning for warning in warnings)
 
 
 @pytest.mark.slow
-def test_merge_of_a_reward_model_reports_its_progress(bf16_model, pairs, tmp_path, monkeypatch):
-    activities = set()
-    monkeypatch.setattr(LocalContext, "report_progress", lambda _, what, done, total: activities.add(what))
-    run_here(tiny_job(bf16_model, pairs, tmp_path / "store", method="reward"), tmp_path / "scratch")
-    assert "writing weights" in activities
+@pytest.mark.parametrize("activity", ["writing weights", "merging layers", "pruning layers"])
+def test_stopped_conversion_leaves_no_model_and_resumes(tiny_model, tiny_data, tmp_path, monkeypatch, activity):
+    if activity == "merging layers":
+        monkeypatch.setattr(lazy_model, "find_full_load_reason", lambda *_: "it is loaded whole")
+    straight = tiny_job(tiny_model, tiny_data, tmp_path / "straight", method=MASKED, train__max_steps=2)
+    job = straight.changed({"storage": str(tmp_path / "stopped")})
+    folder = run_folder(job)
+    run_here(straight, tmp_path / "scratch")
+
+    reported = []
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalContext, "report_progress", lambda _, what, done, total: reported.append(what))
+        patch.setattr(LocalContext, "is_stop_requested", lambda _: activity in reported)
+        assert run_here(job, tmp_path / "scratch").status == "stopped"
+    assert reported.count(activity) == 1 and reported[-1] == activity
+    assert not (folder / "model").exists() and not list(folder.glob(".*.tmp"))
+
+    make_temporary_path(folder / "merged").mkdir()  # as a kill leaves it
+    run_here(job, tmp_path / "scratch")
+    assert folder_digests(folder / "model") == folder_digests(run_folder(straight) / "model")
+    assert not list(folder.glob(".*.tmp"))
 
 
 @pytest.mark.slow
-def test_merge_before_quantizing_is_not_widened_on_a_full_disk(bf16_model, tiny_data, tmp_path, monkeypatch, warnings):
+@pytest.mark.parametrize("kind", ["encoder", "reranker", "sliced", "masked"])
+def test_wrong_merge_is_refused(tiny_model, tiny_data, tmp_path, monkeypatch, kind):
+    if kind in ("sliced", "masked"):
+        job = tiny_job(tiny_model, tiny_data, tmp_path / "store", method=MASKED | {"recovery": kind})
+    else:
+        job = pooling_models.make_job(pooling_models.save_model(tmp_path / "base", kind), tmp_path)
+    monkeypatch.setattr(merge_to_disk, "_read_merged", lambda name, _layer, readers, *_: readers[name]())
+    with pytest.raises(ArtifactError, match="differ"):
+        run_here(job, tmp_path / "scratch")
+    assert not (run_folder(job) / "model").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "quantization"), [("decoder", "nf4"), ("reranker", "int8")])
+def test_pooling_model_is_its_adapter_on_the_original_weights(tmp_path, monkeypatch, kind, quantization):
+    pytest.importorskip("bitsandbytes")
+    monkeypatch.setattr(pooling_models, "WIDTH", 64)
+    monkeypatch.setattr(pooling_models, "SIZES", pooling_models.SIZES | {"hidden_size": 64, "num_attention_heads": 8})
+    base = pooling_models.save_model(tmp_path / "base", kind)
+    job = pooling_models.make_job(base, tmp_path, model__quantization=quantization, output={"artifact": "tuned"})
+    monkeypatch.setattr(Trainer, "gather_weights", lambda self: job.adapter.save(self.policy.model, tmp_path / "lora"))
+    assert run_here(job, tmp_path / "scratch").artifact
+
+    original = load_model(base, "float32", pooling=job.method.pooling)
+    saved = load_model(run_folder(job) / "model", "float32", pooling=job.method.pooling)
+    assert not torch.allclose(saved(IDS)[0], original(IDS)[0], atol=1e-3)
+    expected = PeftModel.from_pretrained(original, tmp_path / "lora").merge_and_unload()
+    torch.testing.assert_close(saved.state_dict(), expected.state_dict())
+
+
+@pytest.mark.slow
+def test_fully_tuned_model_is_narrowed_only_if_pruned(bf16_model, tiny_data, pairs, tmp_path):
+    reward = tiny_job(bf16_model, pairs, tmp_path / "reward", method="reward", adapter="full", **GENTLE)
+    pruned = tiny_job(
+        bf16_model, tiny_data, tmp_path / "pruned", method=MASKED | {"recovery": "sliced"}, adapter="full"
+    )
+    for job, dtype in [(reward, torch.float32), (pruned, torch.bfloat16)]:
+        run_here(job, tmp_path / "scratch")
+        assert list_saved_dtypes(job) == {dtype}
+
+
+@pytest.mark.slow
+def test_merge_before_quantizing_is_not_widened_on_a_full_disk(bf16_model, tiny_data, tmp_path, monkeypatch):
     def refuse(_list_needs):
         raise CapacityError("disk", "is full")
 
     monkeypatch.setattr("lmray.train.quantization.check_disk", refuse)
     output = {"artifact": "gentle", "quantize": "q8_0"}
     job = tiny_job(bf16_model, tiny_data, tmp_path / "store", output=output, **GENTLE)
-    assert run_here(job, tmp_path / "scratch").artifact
+    warnings = list_warnings(run_here(job, tmp_path / "scratch"))
     assert "bfloat16" in warnings[0]
 
 
@@ -148,17 +208,19 @@ def test_reranker_keeps_a_small_update(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recovery", ["sliced", "masked"])
-def test_pruned_model_stays_small_and_warns(bf16_model, tiny_data, tmp_path, warnings, recovery):
+def test_pruned_model_stays_small_and_warns(bf16_model, tiny_data, tmp_path, recovery):
     method = {"name": "prune", "recovery": recovery, "multiple_of": 4}
     job = tiny_job(bf16_model, tiny_data, tmp_path / "store", method=method, **GENTLE)
-    run_here(job, tmp_path / "scratch")
+    warnings = list_warnings(run_here(job, tmp_path / "scratch"))
     assert list_saved_dtypes(job) == {torch.bfloat16}
     assert "train.learning_rate" in warnings[0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "warns"), [("merged", True), ("q8_0", False)])
-def test_merge_before_quantizing_is_widened_or_warns(bf16_model, tiny_data, tmp_path, warnings, scheme, warns):
+def test_merge_before_quantizing_is_widened_or_warns(bf16_model, tiny_data, tmp_path, scheme, warns):
     output = {"artifact": "gentle", "quantize": scheme}
-    run_here(tiny_job(bf16_model, tiny_data, tmp_path / "store", output=output, **GENTLE), tmp_path / "scratch")
+    warnings = list_warnings(
+        run_here(tiny_job(bf16_model, tiny_data, tmp_path / "store", output=output, **GENTLE), tmp_path / "scratch")
+    )
     assert len(warnings) == warns

@@ -1,0 +1,146 @@
+"""Converts what a run has trained into a full model, from folder to folder: merges its adapter, and slices its weights.
+
+Runs on rank 0, which holds one layer at a time. Unfinished and intermediate models lie in hidden folders beside the
+result, and the next attempt removes those of a killed run.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import torch
+
+from lmray.job import TrainJob
+from lmray.logs import get_logger
+from lmray.methods._masking import PruningFinalizer
+from lmray.metrics.progress_state import ProgressCallback
+from lmray.models.loading.lazy_model import load_lazy_model
+from lmray.models.loading.merge_to_disk import write_merged
+from lmray.models.loading.weight_files import ModelWriter
+from lmray.models.merge_rounding import MergeRounding
+from lmray.models.precision import get_stored_dtype
+from lmray.pruning.layerwise import write_pruned_model
+from lmray.storage.files import make_temporary_path
+from lmray.train.planning.plan import TrainPlan
+from lmray.train.planning.prepare import PreparedTraining
+
+logger = get_logger(__name__)
+
+
+@dataclass
+class Converter:
+    """The conversions of a run. Each writes into an empty folder `target`, and ends if `progress` raises."""
+
+    job: TrainJob
+    plan: TrainPlan
+    prepared: PreparedTraining
+    progress: ProgressCallback
+    warnings: list[str] = field(default_factory=list)
+    """What the conversions have warned of, for the run's result."""
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return choose_save_dtype(self.job, self.plan, self.prepared)
+
+    def merge(self, adapter: Path, target: Path) -> None:
+        """Merges `adapter` into the base model's files, which have the original weights even if training quantized
+        them. If rounding loses the update, the model is widened, or else the run warns. It gets no wider than it was in
+        training, since it might then not fit where it is used, and a pruned model no wider than its base."""
+        rounding = self._write_merged(adapter, target, self.dtype)
+        if not rounding.is_lossy:
+            return
+
+        where = f"run `{self.job.name}`"
+        hint = "train for more steps, or with a higher `train.learning_rate`"
+        if self.job.method.prunes:
+            self.warnings += rounding.warn_if_lossy(where, hint=hint)
+        elif self.plan.dtype != "float32":
+            hint += "; a run with `model.dtype=float32` keeps all of it"
+            self.warnings += rounding.warn_if_lossy(where, hint=hint)
+        else:
+            logger.info("%s: the model is saved in float32, since %s; load it in float32 too", where, rounding)
+            shutil.rmtree(target)
+            self._write_merged(adapter, target, torch.float32)
+
+    def _write_merged(self, adapter: Path, target: Path, dtype: torch.dtype) -> MergeRounding:
+        job = self.job
+        is_stored_dtype = dtype == self.prepared.load_config(job).dtype
+        return write_merged(
+            self.prepared.model.folder,
+            adapter,
+            target,
+            dtype="auto" if is_stored_dtype else str(dtype).removeprefix("torch."),
+            rope_scaling=job.model.rope_scaling,
+            trust_remote_code=job.model.trust_remote_code,
+            pooling=job.method.pooling,
+            as_classifier=job.method.saves_classifier,
+            progress=self.progress,
+        )
+
+    def prune(
+        self,
+        adapter: Path | None,
+        masks: PruningFinalizer,
+        target: Path,
+        *,
+        sequences: Sequence[torch.Tensor] = (),
+        device: str = "cpu",
+    ) -> None:
+        """Writes the units of the base model that `masks` keep, with `adapter` merged in. With calibration `sequences`,
+        the layers are reconstructed on `device`."""
+        spec = self.job.model
+        source = self.prepared.model.folder
+        rope_scaling = spec.rope_scaling
+        with open_temporary_folder(target.with_name("merged")) as merged:
+            if adapter is not None:
+                self.merge(adapter, merged)
+                source = merged
+                rope_scaling = None  # it is in the config now
+
+            dense = load_lazy_model(
+                source, self.plan.dtype, rope_scaling=rope_scaling, trust_remote_code=spec.trust_remote_code
+            )
+            pruned = write_pruned_model(
+                dense,
+                masks.structure,
+                masks.units,
+                masks.budget,
+                target,
+                dtype=self.dtype,
+                sequences=sequences,
+                device=device,
+                progress=self.progress,
+            )
+        masks = replace(masks, num_parameters_before=dense.model.num_parameters())
+        masks.write_metadata(target, pruned, self.plan.model)
+
+    def round(self, model: Path, target: Path) -> None:
+        """Writes the full `model` in the dtype of the result."""
+        lazy = load_lazy_model(model, self.plan.dtype, trust_remote_code=self.job.model.trust_remote_code)
+        weights = lazy.model.state_dict()
+        with lazy.report_reads("writing weights", self.progress):
+            ModelWriter(lazy.model, self.dtype).write(target, lambda name, _rank: lazy.read(weights[name]))
+
+
+def choose_save_dtype(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -> torch.dtype:
+    """The dtype in which a converted model is saved: the training dtype, or that of the base model's files if it is
+    narrower. In a wider dtype than its base, a pruned model might be no smaller."""
+    config = prepared.load_config(job)
+    trained = getattr(torch, plan.dtype)
+    stored = get_stored_dtype(config)
+    return stored if stored.itemsize < trained.itemsize else trained
+
+
+@contextmanager
+def open_temporary_folder(beside: Path) -> Iterator[Path]:
+    """An empty hidden folder next to `beside`. It is removed after the block, unless the block has moved it."""
+    folder = make_temporary_path(beside)
+    folder.mkdir()
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
