@@ -20,7 +20,7 @@ from transformers import BitsAndBytesConfig, PreTrainedModel
 
 from lmray.errors import ConfigError
 from lmray.libraries import import_bitsandbytes, is_installed
-from lmray.models.kinds import find_parts, get_model_kind
+from lmray.models.kinds import Reranker, find_parts, get_model_kind
 from lmray.models.loading.hub_models import list_shards, read_headers
 from lmray.models.loading.weight_files import choose_stored_dtypes
 from lmray.models.quiet import quiet
@@ -53,8 +53,10 @@ def make_quantization_config(quantization: str, dtype: str, config: Any = None) 
 
 
 def _list_skipped_modules(config: Any) -> list[str] | None:
-    """The modules of a multimodal model that are not quantized. None for a text model: the default, its head."""
+    """The modules of a multimodal model or a reranker that are not quantized. None: the default, the last layer."""
     kind = get_model_kind(config)
+    if isinstance(kind, Reranker):  # its head may have several layers, which `modules_to_save` trains in full
+        return ["classifier", "pre_classifier", "head", "score"]
     if not kind.takes_images:
         return None
     with quiet(), torch.device("meta"):
