@@ -17,7 +17,7 @@ from lmray.models.loading.load import read_stop_token_ids
 from lmray.train.planning.untrained_tokens import teaches_answers
 from lmray.train.trainer import Trainer
 
-METRIC = "eval.stop_probability"
+METRIC = "eval.eos_probability"
 MIN_PROBABILITY = 0.3
 """Well below 1, because a free answer might rightly go on where its reference ends."""
 logger = get_logger(__name__)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import torch
+from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from lmray.testing.tiny import tiny_model_folder
+from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 
 EOS_TOKEN = "<|endoftext|>"
 
@@ -28,4 +30,25 @@ def base_model_folder(folder: Path, **changes) -> Path:
     tiny_model_folder(folder, **{**defaults, **changes})
     (folder / "chat_template.jinja").unlink()
     base_tokenizer().save_pretrained(folder)
+    return folder
+
+
+def untrained_model_folder(
+    folder: Path, *, template: str | None = None, eos: str = EOS_TOKEN, noise: float = 0.003, is_tied: bool = True
+) -> Path:
+    """Saves a tiny model whose head has nearly one row for `<|im_end|>`, `<tool_call>` and the spare tokens. `noise`
+    is their standard deviation, where that of other rows is 0.3."""
+    tokenizer = tiny_tokenizer()
+    tokenizer.add_tokens(["<tool_call>"])
+    tokenizer.eos_token = eos
+    tokenizer.chat_template = template
+    tiny_model_folder(folder, eos_token_id=tokenizer.eos_token_id, tie_word_embeddings=is_tied)
+    (folder / "chat_template.jinja").unlink()
+    tokenizer.save_pretrained(folder)
+
+    weights = {name: weight.clone() for name, weight in load_file(folder / "model.safetensors").items()}
+    head = weights["model.embed_tokens.weight" if is_tied else "lm_head.weight"]
+    unused = [2, *range(259, len(head))]
+    head[unused] = head[2] + noise * torch.randn(len(unused), 32, generator=torch.Generator().manual_seed(0))
+    save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
     return folder

@@ -149,11 +149,11 @@ def find_untrained_token_warnings(job: TrainJob, prepared: PreparedTraining) -> 
     except (ArtifactError, RemoteError) as error:
         if not check.is_chat_model:
             found = f"cannot tell whether the base model has learned `{check.end_of_turn}`"
-            yield f"{found} ({error.where} {error.found}): look at `eval.stop_probability` after the run"
+            yield f"{found} ({error.where} {error.found}): look at `eval.eos_probability` after the run"
         return
 
     if check.untrained:
-        yield f"{check.describe()}: set `{_format_overrides(prepared.model.chat, remedy)}`"
+        yield f"{check.describe()}: {_format_hint(prepared.model.chat, remedy)}"
 
 
 def teaches_answers(job: TrainJob, examples: DatasetSplits) -> bool:
@@ -168,15 +168,14 @@ def _trains_head(job: TrainJob) -> bool:
     return "lm_head" in modules or "embed_out" in modules
 
 
-def _format_overrides(chat: ChatSettings, remedy: ChatSettings) -> str:
+def _format_hint(chat: ChatSettings, remedy: ChatSettings) -> str:
     overrides = []
     if remedy.template != chat.template:
         overrides.append(f"model.chat_template={remedy.template}")
-    if remedy.kwargs != chat.kwargs:
-        overrides.append("model.chat_template_kwargs={}")
     if remedy.tokens != chat.tokens:
         overrides.append(f"model.add_tokens={json.dumps(remedy.tokens, ensure_ascii=False)}")
-    return shlex.join(overrides)
+    hint = f"set `{shlex.join(overrides)}`"
+    return hint if remedy.kwargs == chat.kwargs else f"remove `model.chat_template_kwargs`, and {hint}"
 
 
 def _find_end_of_turn(tokenizer: Any) -> str | None:

@@ -71,6 +71,6 @@ def test_a_validation_that_does_not_fit_costs_only_its_metrics(make_job, tmp_pat
     monkeypatch.setattr("lmray.train.result_validation.load_base_model", run_out_of_memory)
     job = make_job("dpo").changed({"output.quantize": "merged"})
     result = run_here(job, tmp_path / "scratch")
-    assert result.artifact and "memory" in result.details["warnings"][-1]
+    assert result.artifact and any("memory" in warning for warning in result.details["warnings"])
     assert "eval.preference_loss" not in result.metrics
     assert read_example_values(run_folder(job), "eval.preference_loss") is None
