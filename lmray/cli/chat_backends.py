@@ -93,7 +93,7 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
     except CapacityError as error:
         print_stderr(f"running on the CPU: {error}")
     dtype, _ = resolve_dtype("auto", device)
-    loaded = model.load_language_model(dtype, device=device)
+    loaded = model.load_weights(dtype, device=device)
     tokenizer = model.load_tokenizer()
     max_length = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
     config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)

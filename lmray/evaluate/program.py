@@ -34,7 +34,7 @@ from lmray.data.spec import DataSpec
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines._native.loading import load_model_for_engine
+from lmray.engines._native.loading import load_opened_model
 from lmray.engines.base import EngineConfig
 from lmray.episodes.chat import FEATURES
 from lmray.errors import ArtifactError, ConfigError, DataError
@@ -69,15 +69,8 @@ from lmray.metrics.progress_state import with_label
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
-from lmray.models.loading.load import (
-    get_stop_token_ids,
-    load_config,
-    load_empty_model,
-    load_model,
-    load_tokenizer,
-    read_stop_token_ids,
-)
-from lmray.models.loading.opened import attach_adapter
+from lmray.models.loading.load import get_stop_token_ids, load_tokenizer, read_stop_token_ids
+from lmray.models.loading.opened import OpenedModel, attach_adapter
 from lmray.models.loading.quantization import check_compressed_tensors, check_not_prequantized, is_compressed
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
@@ -134,18 +127,17 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         _warn_of_unread(job, examples, base)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
-    distinct = {model.folder: model for model in (base, *models.values())}.values()
-    configs = [load_config(model.folder, **_get_model_options(job, model, base)) for model in distinct]
+    distinct = {model.folder: _open_model(job, model, base) for model in (base, *models.values())}.values()
+    configs = [opened.load_config() for opened in distinct]
     job = _fit_default_length(job, [get_max_positions(config) for config in configs])
     packs = True
-    for resolved, config in zip(distinct, configs, strict=True):
-        options = _get_model_options(job, resolved, base)
+    for opened, config in zip(distinct, configs, strict=True):
         if job.engine is None and is_compressed(config) and not job.model.quantization:
             check_compressed_tensors("model.source")
         elif job.engine is None or job.engine.needs_weights:
-            check_not_prequantized(config, resolved.folder, quantization=job.model.quantization)
+            check_not_prequantized(config, opened.folder, quantization=job.model.quantization)
         if job.data:
-            check_positions(config, job.data.max_length, options["rope_scaling"])
+            check_positions(config, job.data.max_length, opened.rope_scaling)
             trust_remote_code = job.model.trust_remote_code
             packs = packs and probe_packing_support(config, trust_remote_code=trust_remote_code).is_isolated_with(
                 "auto"
@@ -240,7 +232,7 @@ def _check_engine(
         found = f"`{engine.name}` does not take images as configured, and the data has some"
         raise ConfigError("evaluate.engine", found, hint="use `vllm` or `native`")
     for label, resolved in prepared.models.items():
-        model = load_empty_model(resolved.folder, **_get_model_options(job, resolved, prepared.model))
+        model = _open_model(job, resolved, prepared.model).load_empty()
         adapter = adapters[label]
         folders = {adapter.name: adapter.folder} if adapter else {}
         as_started = engine.model_copy(update={"max_adapters": len(folders)})
@@ -249,7 +241,7 @@ def _check_engine(
         except ConfigError as error:
             where = f"evaluate.{error.where}" if error.where.startswith("engine") else error.where
             raise ConfigError(where, error.found, allowed=error.allowed, hint=error.hint) from None
-    config = load_config(prepared.model.folder, **_get_model_options(job, prepared.model, prepared.model))
+    config = _open_model(job, prepared.model, prepared.model).load_config()
     if lengths := list(_list_request_lengths(job, prepared, get_max_positions(config))):
         check_engine_length(engine, *max(lengths, key=sum))
 
@@ -422,10 +414,10 @@ def _free_models() -> None:
     torch.cuda.empty_cache()  # what follows may be another process, such as vLLM
 
 
-def _get_model_options(job: EvaluateJob, model: ResolvedModel, base: ResolvedModel) -> dict[str, Any]:
+def _open_model(job: EvaluateJob, model: ResolvedModel, base: ResolvedModel) -> OpenedModel:
     """The job's RoPE scaling applies to its base model only; a full model has its own in its config."""
     scaling = job.model.rope_scaling if model.folder == base.folder else None
-    return {"trust_remote_code": job.model.trust_remote_code, "rope_scaling": scaling}
+    return model.open(trust_remote_code=job.model.trust_remote_code, rope_scaling=scaling)
 
 
 def _evaluate_targets(
@@ -520,10 +512,10 @@ def _evaluate_retrieval(
     resolved: ResolvedModel, dtype: str, job: EvaluateJob, held_out: EvalData, ctx: RunContext, label: str
 ) -> TargetResult:
     folder = resolved.folder
-    trust_remote_code = job.model.trust_remote_code
+    opened = resolved.open(trust_remote_code=job.model.trust_remote_code)
     spec = read_pooling_spec(folder, require_pooling_task(folder, resolved.source), job.model)
-    tokenizer = load_tokenizer(folder, chat=False, trust_remote_code=trust_remote_code)
-    model = load_model(folder, dtype, device=ctx.device, trust_remote_code=trust_remote_code, pooling=spec.task)
+    tokenizer = opened.load_tokenizer(chat=False)
+    model = opened.load_weights(dtype, device=ctx.device, pooling=spec.task)
     held_out = replace(held_out, pooler=Pooler(folder, TextEncoder(spec, tokenizer)))
     progress = with_label(label, ctx.report_progress)
     return evaluate_model(model, tokenizer, held_out, job.evaluate, adapter=None, device=ctx.device, progress=progress)
@@ -534,8 +526,8 @@ def _select_on_model(
 ) -> Generator[EvaluateFn]:
     """Loads the model with all `adapters`, and activates one after the other."""
     dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
-    options = _get_model_options(job, resolved, prepared.model)
-    model: Any = load_model(resolved.folder, dtype, quantization=job.model.quantization, device=ctx.device, **options)
+    opened = _open_model(job, resolved, prepared.model)
+    model: Any = opened.load_weights(dtype, device=ctx.device, quantization=job.model.quantization)
     enable_feature_cache(model, resolved.digest, dtype, job.model.quantization)
     handles = [None if adapter is None else f"target_{index}" for index, adapter in enumerate(adapters)]
     for adapter, handle in zip(adapters, handles, strict=True):
@@ -553,11 +545,11 @@ def _select_on_engine(
 ) -> Generator[EvaluateFn]:
     """Selects one of `adapters` after the other on the job's engine. The tasks get a model without weights."""
     engine = _resolve_engine(job)
-    options = _get_model_options(job, resolved, prepared.model)
-    options["dtype"], _ = resolve_dtype(job.model.dtype, ctx.device)
-    empty = load_empty_model(resolved.folder, **options)
-    options |= {"device": ctx.device, "quantization": job.model.quantization}
-    load = partial(load_model_for_engine, engine, resolved.folder, **options)
+    opened = _open_model(job, resolved, prepared.model)
+    dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
+    empty = opened.load_empty(dtype)
+    quantization = job.model.quantization
+    load = partial(load_opened_model, engine, opened, dtype=dtype, device=ctx.device, quantization=quantization)
     stops = get_stop_token_ids(empty, prepared.tokenizer)
     tokenizer = None if engine.needs_weights else prepared.tokenizer
     with closing(EngineRunner(engine, load, stop_token_ids=stops, threads=ctx.threads, tokenizer=tokenizer)) as runner:

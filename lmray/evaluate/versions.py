@@ -10,6 +10,7 @@ from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, Target
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
 from lmray.storage.store import open_store
 
@@ -30,20 +31,20 @@ def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> Eva
     """The job that scores `version` as `job` scores `target`. The version is its last target, and runs on its own base
     model, with its own tokenizer. Raises ConfigError if the job's engine cannot run it."""
     ref = get_artifact_ref(target)
-    replaced = Artifacts(open_store(job.storage)).find(ref) if ref else None
-    is_merged = target.adapter is None and replaced is not None and replaced.kind == "adapter"
+    replaced_base = SavedBase.needed_by(Artifacts(open_store(job.storage)).find(ref)) if ref else None
+    is_merged = target.adapter is None and replaced_base is not None
+    base = SavedBase.needed_by(version)
 
     model = job.model
-    if version.kind == "model" or is_merged:
+    if base is None or is_merged:
         scored = target.model_copy(update={"model": ARTIFACT_PREFIX + version.ref, "adapter": None})
         model = _make_full_model_spec(job.model, version, keeps_quantization=target.adapter is None)
-    elif replaced is not None and _have_same_base(replaced, version):
+    elif base.is_same_model(replaced_base):
         scored = target.model_copy(update={"adapter": version.ref})
     else:
         scored = target.model_copy(update={"model": None, "adapter": version.ref})
-        model = _change_spec(
-            job.model, {name: version.base.get(name) for name in ("source", "revision", *BASE_SETTINGS)}
-        )
+        section = base.to_model_section()
+        model = _change_spec(job.model, {name: section.get(name) for name in ("source", "revision", *BASE_SETTINGS)})
 
     if model != job.model and job.engine is not None and not job.engine.loads_job_model:
         found = f"`{job.engine.name}` does not load the model of {version.ref}"
@@ -55,11 +56,6 @@ def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> Eva
         targets = (opponent.model_copy(update={"label": "base"}), scored.model_copy(update={"label": "version"}))
         model = job.model
     return job.model_copy(update={"model": model, "targets": targets, "tolerances": {}})
-
-
-def _have_same_base(one: Artifact, other: Artifact) -> bool:
-    names = ("digest", *BASE_SETTINGS)
-    return one.kind == other.kind and all(one.base.get(name) == other.base.get(name) for name in names)
 
 
 def _make_full_model_spec(spec: ModelSpec, version: Artifact, *, keeps_quantization: bool) -> ModelSpec:

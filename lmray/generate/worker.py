@@ -19,7 +19,7 @@ from lmray.data.response_template import ResponseFormat, ResponseStream
 from lmray.data.responses import encode_answer_opening, get_response_format, join_reasoning
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines._gather import gather_or_cancel
-from lmray.engines._native.loading import load_model_for_engine
+from lmray.engines._native.loading import load_opened_model
 from lmray.engines.base import Engine, Placement, Request
 from lmray.errors import CapacityError, DataError, LmrayError
 from lmray.generate.plan import (
@@ -201,8 +201,8 @@ def open_shard_store(job: BatchJob, plan: GeneratePlan) -> ShardStore:
 
 def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, threads: int) -> Engine:
     dtype, _ = resolve_dtype(job.model.dtype, device)
-    options: Any = {name: getattr(job.model, name) for name in ("quantization", "rope_scaling", "trust_remote_code")}
-    model = load_model_for_engine(job.engine, prepared.model.folder, dtype=dtype, device=device, **options)
+    opened = prepared.model.open(trust_remote_code=job.model.trust_remote_code, rope_scaling=job.model.rope_scaling)
+    model = load_opened_model(job.engine, opened, dtype=dtype, device=device, quantization=job.model.quantization)
     if job.engine.needs_weights:
         enable_feature_cache(model, prepared.model.digest, dtype, job.model.quantization)
     stops = get_stop_token_ids(model, prepared.tokenizer)

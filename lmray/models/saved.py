@@ -76,6 +76,11 @@ class SavedBase:
         )
 
     @classmethod
+    def needed_by(cls, artifact: Artifact) -> SavedBase | None:
+        """The base model that `artifact` runs on; None for a full model. Reads only its record."""
+        return cls.from_artifact(artifact) if artifact.kind == "adapter" else None
+
+    @classmethod
     def from_adapter_folder(cls, folder: Path) -> SavedBase:
         """Raises ArtifactError for a corrupt file."""
         config = read_json(folder / ADAPTER_CONFIG, hint=_CORRUPT_HINT)
@@ -94,6 +99,18 @@ class SavedBase:
         is_hub_id = isinstance(source, str) and source.count("/") == 1 and not Path(source).exists()
         revision = config.get("revision") if is_hub_id else None
         return cls(source, revision, chat=chat, rope_scaling=RopeScaling.from_folder(folder))
+
+    def is_same_model(self, other: SavedBase | None) -> bool:
+        """Whether `other` has these weights, this chat format and this RoPE scaling, under whatever name."""
+        if other is None:
+            return False
+        return (self.digest, self.chat, self.rope_scaling) == (other.digest, other.chat, other.rope_scaling)
+
+    def check_digest(self, where: str, source: str, digest: str, *, hint: str) -> None:
+        """Raises ArtifactError for the adapter `where`, unless this is `source`, whose weights have `digest`."""
+        if self.digest != digest:
+            found = f"was trained on `{self.source}` ({str(self.digest)[:12]})"
+            raise ArtifactError(where, found, allowed=f"adapters of `{source}` ({digest[:12]})", hint=hint)
 
     def to_model_section(self) -> dict[str, Any]:
         """The `model:` section of a job that runs this base model, unquantized."""
@@ -171,9 +188,7 @@ class SavedModel:
         """Raises ArtifactError, with `hint`, unless this is an adapter of `source`, whose weights have `digest`."""
         if not self.is_adapter:
             raise ArtifactError(str(self), "is a model", allowed="adapter", hint=hint)
-        if self.base.digest != digest:
-            found = f"was trained on `{self.base.source}` ({str(self.base.digest)[:12]})"
-            raise ArtifactError(str(self), found, allowed=f"adapters of `{source}` ({digest[:12]})", hint=hint)
+        self.base.check_digest(str(self), source, digest, hint=hint)
 
 
 def read_base_source(adapter: Path) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from lmray.evaluate.recheck import add_evaluation
 from lmray.evaluate.versions import make_version_job
 from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, Target, TrainJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.models.saved import SavedBase
 from lmray.programs import JobRunner
 from lmray.resources.spec import ONE_WORKER
 from lmray.storage.files import sha256_json
@@ -46,7 +47,7 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
 
     assert candidate is not None
     training = _get_training(job)
-    if Artifacts(open_store(job.storage)).find(candidate).kind == "adapter":
+    if SavedBase.needed_by(Artifacts(open_store(job.storage)).find(candidate)):
         target = Target(label="tuned", adapter=candidate)
         model = training.model
     else:
@@ -79,9 +80,10 @@ def quantize_as_trained(evaluation: EvaluateJob, version: Artifact) -> EvaluateJ
     """`evaluation`, with the quantization that the adapter `version` was trained for. That of a QLoRA candidate would
     make another adapter look worse than it is. Earlier releases recorded neither digests nor the quantization."""
     is_recorded = "score_digests" in version.origin and "train.steps" in version.metrics  # a federation omits it
-    if version.kind != "adapter" or not is_recorded:
+    base = SavedBase.needed_by(version)
+    if base is None or not is_recorded:
         return evaluation
-    model = evaluation.model.model_copy(update={"quantization": version.origin.get("quantization")})
+    model = evaluation.model.model_copy(update={"quantization": base.quantization})
     return evaluation.model_copy(update={"model": model})
 
 

@@ -25,6 +25,7 @@ from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
+from lmray.models.saved import SavedBase
 from lmray.protocol.sampling_defaults import read_sampling_defaults
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
@@ -452,7 +453,7 @@ def _choose_engine(
     registry = Artifacts(store)
     unmerged = [adapter for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]
     artifacts = [registry.find(ArtifactRef(adapter.artifact, adapter.stage)) for adapter in unmerged]
-    folders = {artifact.name: registry.checkout(artifact) for artifact in artifacts if artifact.kind == "adapter"}
+    folders = {artifact.name: registry.checkout(artifact) for artifact in artifacts if SavedBase.needed_by(artifact)}
     folders.update(later)
     strict = plan.nodes.availability.assume_known_releases()
 

@@ -6,16 +6,14 @@ Whether a version fits an engine and its GPUs shows only on the endpoint, in `lm
 from __future__ import annotations
 
 import shlex
-import tempfile
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.leases import list_driverless_endpoints, list_leases
 from lmray.artifacts.stages import STAGES
 from lmray.errors import ArtifactError
-from lmray.models.pooling.layout import MODULES
-from lmray.models.pooling.spec import LABELS, PoolingTask, find_pooling_task
+from lmray.models.pooling.spec import LABELS
+from lmray.models.saved import SavedBase, SavedModel
 from lmray.serve.stage_followers import Follower, list_followers
 from lmray.storage.files import sha256_json
 
@@ -63,9 +61,10 @@ def _find_obstacle(registry: Artifacts, follower: Follower, version: Artifact, s
         return None
 
     error = _find_misfit(registry, follower, version)
-    if error is None or (version.kind == "adapter" and version.base.get("digest") == follower.requirements.digest):
+    base = SavedBase.needed_by(version)
+    if error is None or (base is not None and base.digest == follower.requirements.digest):
         return error
-    found = "is a full model" if version.kind == "model" else error.found
+    found = "is a full model" if base is None else error.found
     allowed = f"adapters of `{follower.requirements.source}`"
     return ArtifactError(error.where, found, allowed=allowed, hint=_suggest_replicas(follower, version.name, stage))
 
@@ -93,38 +92,30 @@ def _suggest_replicas(follower: Follower, name: str, stage: str) -> str:
 
 def _check_model(registry: Artifacts, follower: Follower, version: Artifact) -> None:
     """Raises ArtifactError if `version` cannot replace a base model."""
-    where = f"artifact `{version.ref}`"
-    task = _read_task(registry, version)
+    saved = SavedModel.from_artifact(registry, version)
+    where = str(saved)
+    task = "rerank" if saved.task == "reward" else saved.pooling  # an endpoint serves every classifier as a reranker
     if task != follower.task:
         found = f"is {LABELS[task] if task else 'a language model'}, so it does not answer at the same route"
         raise ArtifactError(where, found, hint=f"serve it apart: lmray new serve {version.ref} --name {task or 'chat'}")
 
-    is_unmerged = follower.form == "unmerged" and version.kind == "adapter"
+    is_unmerged = follower.form == "unmerged" and saved.is_adapter
     if is_unmerged:
         follower.requirements.check_size(version, version.num_bytes)
     for ref in follower.adapters:
         if ref.partition("@")[0] == version.name:
             continue
         adapter = registry.find(ref)
-        has_same_base = adapter.base.get("digest") == version.base.get("digest")
-        if not (has_same_base if is_unmerged else _is_trained_on(adapter, version)):
+        base = SavedBase.from_artifact(adapter)
+        if not (base.digest == saved.base.digest if is_unmerged else _is_artifact(base, version)):
             hint = f"promote a version of `{adapter.name}` that fits it, and the endpoint takes both"
             raise ArtifactError(where, f"does not fit the endpoint's adapter `{ref}`", hint=hint)
 
 
-def _is_trained_on(adapter: Artifact, model: Artifact) -> bool:
+def _is_artifact(base: SavedBase, model: Artifact) -> bool:
     weights = sorted(name for name in model.files if name.endswith(".safetensors") and "/" not in name)
     digest = sha256_json([model.files[name]["sha256"] for name in weights])
-    return adapter.base.get("source") == f"artifact:{model.ref}" or adapter.base.get("digest") == digest
-
-
-def _read_task(registry: Artifacts, version: Artifact) -> PoolingTask | None:
-    """Without a checkout, which would copy the weights."""
-    with tempfile.TemporaryDirectory() as folder:
-        for name in ("config.json", MODULES):
-            if (content := registry.read_file(version, name)) is not None:
-                Path(folder, name).write_bytes(content)
-        return find_pooling_task(Path(folder))
+    return base.source == f"artifact:{model.ref}" or base.digest == digest
 
 
 def _list_driverless(registry: Artifacts, followers: Sequence[Follower], version: Artifact, stage: str) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
@@ -13,16 +13,14 @@ from lmray.config.writer import Scaffold, fill_template
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import decode_job
 from lmray.job.serve import SingleModelJob
-from lmray.models.chat import DECISION_FILE, ChatSettings
-from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
-from lmray.models.pooling.spec import find_pooling_task
+from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.models.saved import SavedBase, SavedModel
 from lmray.serve.access import check_port
 from lmray.serve.engine_choice import find_availability
 from lmray.serve.first_promotion import describe_failed_gate, is_unused_stage
 from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
-from lmray.serve.unmerged import find_reason_to_merge, read_base_section
-from lmray.storage.files import sha256_json
+from lmray.serve.unmerged import find_reason_to_merge
 from lmray.storage.store import open_store
 
 HEAD = """\
@@ -80,7 +78,8 @@ def scaffold_serve_job(
         newest = max(artifacts, key=lambda ref: artifacts[ref].created)
         groups = [group for group in groups if newest in group]
     served = [ref for group in groups for ref in group]
-    entries = [_make_entry(group, is_named=bool(names)) for group in groups]
+    saved = {ref: SavedModel.from_artifact(registry, artifacts[ref]) for ref in served}
+    entries = [_make_entry(group, saved, is_named=bool(names)) for group in groups]
     unused = [ref for ref in served if is_unused_stage(registry, ref)]
 
     values: dict[str, Any] = {"name": name}
@@ -89,13 +88,15 @@ def scaffold_serve_job(
     else:
         values["host"], values["port"], values["route_prefix"] = address
 
-    summary = [line for group, entry in zip(groups, entries, strict=True) for line in _describe(group, entry)]
+    summary = []
+    for group, entry in zip(groups, entries, strict=True):
+        summary += _describe(group, saved, entry)
     summary += [f"stage      {ref} is empty: the endpoint promotes the newest version when it starts" for ref in unused]
     for ref in served:
         if ref.at is None and (reason := _find_reason_not_to_promote(registry, artifacts[ref], is_named=bool(names))):
             summary.append(f"stage      {ref} follows no stage, because {reason}")
     summary += [f"skipped    {ref.name}: belongs to another model" for ref in artifacts if ref not in served]
-    if any(_is_pooling(artifacts[ref]) for ref in served):
+    if not all(model.is_language_model for model in saved.values()):
         return Scaffold(_render(values, entries, initializes=bool(unused)), tuple(summary))
 
     summary.append("engine     chosen where the job runs: vLLM on GPU nodes that have it, if it runs the model")
@@ -104,13 +105,6 @@ def scaffold_serve_job(
         summary.append("           without a GPU llama.cpp, which quantizes the model to 8 bits; `native` does not")
     text = _render(values, entries, initializes=bool(unused), allows_llama_cpp=allows_llama_cpp)
     return Scaffold(text, tuple(summary))
-
-
-def _is_pooling(artifact: Artifact) -> bool:
-    """Whether it is an embedder or a reranker. Its weights stay in the store."""
-    if artifact.kind != "model":
-        return False
-    return find_pooling_task(find_model(f"{ARTIFACT_PREFIX}{artifact.ref}", weights=False).folder) is not None
 
 
 def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
@@ -159,25 +153,24 @@ def _is_served_by_default(registry: Artifacts, name: str) -> bool:
 
 def _group_by_model(artifacts: Versions) -> list[Versions]:
     """The artifacts that share replicas. Revisions of a Hub model with the same weights count as one model."""
-    groups: dict[str, Versions] = {}
+    groups: dict[Hashable, Versions] = {}
     for ref, artifact in artifacts.items():
-        base = [artifact.base.get(name) for name in ("source", "digest", "rope_scaling")]
-        identity = sha256_json(base) if artifact.kind == "adapter" else str(ref)
+        base = SavedBase.needed_by(artifact)
+        identity = ref if base is None else (base.source, base.digest, base.rope_scaling)
         groups.setdefault(identity, {})[ref] = artifact
     return list(groups.values())
 
 
-def _make_entry(group: Versions, *, is_named: bool) -> dict[str, Any]:
+def _make_entry(group: Versions, saved: Mapping[ArtifactRef, SavedModel], *, is_named: bool) -> dict[str, Any]:
     """An entry of `models`. Adapters get the chat settings of the first that the user named, else of the newest."""
     ref = next(iter(group)) if is_named else max(group, key=lambda ref: group[ref].created)
-    artifact = group[ref]
     alone = {"name": ref.name, "model": {"source": f"{ARTIFACT_PREFIX}{ref}"}}
-    if len(group) == 1 and ref.at in STAGES and not _is_pooling(artifact):
+    if len(group) == 1 and ref.at in STAGES and saved[ref].is_language_model:
         return alone | {"adapters": [{"artifact": ref.name, "stage": ref.at}]}
-    if artifact.kind == "model":
+    if not saved[ref].is_adapter:
         return alone
 
-    model = read_base_section(artifact)
+    model = saved[ref].base.to_model_section()
     job = decode_job(Document("the generated job", {"kind": "serve", "name": "endpoint", "model": model}))
     adapters = [_make_adapter_entry(one, version, job) for one, version in group.items()]
     return {"name": f"{ref.name}/base", "model": model, "adapters": adapters}
@@ -186,19 +179,19 @@ def _make_entry(group: Versions, *, is_named: bool) -> dict[str, Any]:
 def _make_adapter_entry(ref: ArtifactRef, artifact: Artifact, job: SingleModelJob) -> dict[str, Any]:
     """Merged if no engine can serve `artifact` as an adapter, or if it was trained with other chat settings."""
     served = {"artifact": ref.name} | ({"stage": ref.at} if ref.at else {})
-    if ChatSettings.from_record(artifact.base) != job.model.chat or find_reason_to_merge(artifact, job):
+    if SavedBase.from_artifact(artifact).chat != job.model.chat or find_reason_to_merge(artifact, job):
         return served | {"merged": True}
     return served
 
 
-def _describe(group: Versions, entry: Mapping[str, Any]) -> list[str]:
+def _describe(group: Versions, saved: Mapping[ArtifactRef, SavedModel], entry: Mapping[str, Any]) -> list[str]:
     lines = [f"model      {entry['model']['source']}"]
     for ref, artifact in group.items():
-        if artifact.kind == "adapter":
+        if saved[ref].is_adapter:
             lines.append(f"adapter    {ref}: {artifact.ref}")
         if is_colleague(artifact.owner):
             lines.append(f"owner      {artifact.ref} was made by {format_owner(artifact.owner)}")
-        if DECISION_FILE in artifact.files:
+        if saved[ref].task == "decide":
             lines.append(f"decisions  {ref}: ask it at /v1/decisions, since its chat may be nonsense")
     if len(group) > 1:
         lines.append("           these follow only adapters of this model; `lmray new serve NAME` also a pruned model")

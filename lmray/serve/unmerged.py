@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
@@ -28,17 +27,11 @@ from lmray.storage.store import open_store
 logger = get_logger(__name__)
 
 
-def read_base_section(adapter: Artifact) -> dict[str, Any]:
-    """The `model` section of a job that serves `adapter` unmerged."""
-    return SavedBase.from_artifact(adapter).to_model_section()
-
-
 def find_reason_to_merge(adapter: Artifact, job: SingleModelJob) -> str | None:
     """Why no engine can load `adapter` beside the model of `job`; None if one can. Imports torch."""
     from lmray.models.loading.adapter_folder import read_adapter_folder
-    from lmray.models.loading.load import load_empty_model
 
-    model = load_empty_model(find_job_model(job).folder, rope_scaling=job.model.rope_scaling)
+    model = find_job_model(job).open(rope_scaling=job.model.rope_scaling).load_empty()
     folder = Artifacts(open_store(job.storage)).checkout(adapter)
     try:
         read_adapter_folder(folder, model)
@@ -58,9 +51,9 @@ def plan_unmerged(
     others = tuple(adapter for adapter in job.adapters if adapter != own)
     unmerged = UnmergedModel(artifact.name, stage, f"{ARTIFACT_PREFIX}{artifact.ref}")
 
-    if artifact.kind == "adapter":
+    if needed := SavedBase.needed_by(artifact):
         settings = job.model.model_dump(exclude_defaults=True, exclude={"source"})
-        base = ModelSpec.model_validate(read_base_section(artifact) | settings)
+        base = ModelSpec.model_validate(needed.to_model_section() | settings)
         adapters = (own, *others)
         if stage and registry.stages(artifact.name).get(stage) != artifact.id:  # a resume takes the last served version
             pinned = own.model_copy(update={"stage": ArtifactRef.parse(artifact.ref).at})

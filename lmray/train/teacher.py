@@ -60,7 +60,7 @@ class Teacher:
         quantization = config.spec.quantization
         trust_remote_code = prepared.trust_remote_code
         opened = prepared.model.open(trust_remote_code=trust_remote_code)
-        model = opened.load_language_model(dtype, device=device, quantization=quantization)
+        model = opened.load_weights(dtype, device=device, quantization=quantization)
         settings = [prepared.digest, dtype, quantization, prepared.num_tokens, config.top_k, config.temperature]
         if (opened.folder / GGUF_CONFIGS).is_file():  # the digest leaves out the config beside a GGUF file
             settings.append(sha256_file(opened.folder / GGUF_CONFIGS))

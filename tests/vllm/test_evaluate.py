@@ -7,8 +7,8 @@ import torch
 
 from lmray.config import Document, decode
 from lmray.engines.vllm import Vllm
-from lmray.evaluate import program
 from lmray.job import EvaluateJob
+from lmray.models.loading.opened import OpenedModel
 from lmray.testing.jobs import write_jsonl
 from tests.unit.evaluate.parity import assert_same_results, run
 from tests.unit.evaluate.test_engine import record_starts
@@ -44,7 +44,7 @@ def test_two_adapters_and_the_base_model_on_one_server(tmp_path, monkeypatch):
     job = decode(EvaluateJob, Document("test", tree))
     expected = run(job, tmp_path)
     starts = record_starts(monkeypatch, Vllm)
-    monkeypatch.delattr(program, "load_model")
+    monkeypatch.delattr(OpenedModel, "load_weights")
     found = run(job.changed({"name": "vllm", "evaluate.engine": engine}), tmp_path)
     assert_same_results(found, expected)
     assert starts == ["meta"]

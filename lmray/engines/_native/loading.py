@@ -7,8 +7,18 @@ from pathlib import Path
 from transformers import PreTrainedModel
 
 from lmray.engines.base import EngineConfig
-from lmray.models.loading.load import load_empty_model, load_model
+from lmray.models.loading.opened import OpenedModel
 from lmray.models.rope import RopeScaling
+
+
+def load_opened_model(
+    engine: EngineConfig, opened: OpenedModel, *, dtype: str, device: str, quantization: str | None = None
+) -> PreTrainedModel:
+    """Loads `opened` onto `device` as `engine` takes it: without its adapter, and without weights if it needs none."""
+    pooling = engine.choose_pooling(opened.folder, str(opened.folder))
+    if not engine.needs_weights:
+        return opened.load_empty(dtype, pooling=pooling)
+    return opened.load_weights(dtype, device=device, quantization=quantization, pooling=pooling)
 
 
 def load_model_for_engine(
@@ -21,18 +31,6 @@ def load_model_for_engine(
     trust_remote_code: bool = False,
     rope_scaling: RopeScaling | None = None,
 ) -> PreTrainedModel:
-    """Load the model in `folder` onto `device`, optionally quantized; without weights if the engine needs none."""
-    pooling = engine.choose_pooling(folder, str(folder))
-    if not engine.needs_weights:
-        return load_empty_model(
-            folder, dtype=dtype, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling, pooling=pooling
-        )
-    return load_model(
-        folder,
-        dtype,
-        quantization=quantization,
-        device=device,
-        trust_remote_code=trust_remote_code,
-        rope_scaling=rope_scaling,
-        pooling=pooling,
-    )
+    """`load_opened_model` for the full model in `folder`."""
+    opened = OpenedModel.from_folder(Path(folder), trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
+    return load_opened_model(engine, opened, dtype=dtype, device=device, quantization=quantization)

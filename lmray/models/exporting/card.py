@@ -26,7 +26,7 @@ from lmray.models.kinds import CausalLm, ImageTextToText, get_model_kind
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation, parse_cached_repo_id
 from lmray.models.loading.load import load_config
 from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED, open_saved_model
-from lmray.models.saved import ADAPTER_CONFIG, SavedModel
+from lmray.models.saved import ADAPTER_CONFIG, SavedBase, SavedModel
 from lmray.models.vision.processor import ImageProcessor
 from lmray.redaction import redact_urls
 from lmray.units import human_count
@@ -287,7 +287,8 @@ def _find_artifact_origin(ref: str, artifacts: Artifacts) -> PublicModel:
     except ArtifactError:
         return PublicModel()
     origin = str(artifact.origin.get("source", ""))
-    source = origin if artifact.kind == "model" and origin.startswith(HUB_PREFIX) else artifact.base.get("source")
+    is_hub_model = origin.startswith(HUB_PREFIX) and SavedBase.needed_by(artifact) is None
+    source = origin if is_hub_model else SavedBase.from_artifact(artifact).source
     ancestor = find_public_model(source, artifacts)
     if source == origin:
         return ancestor

@@ -23,7 +23,7 @@ from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import ResolvedModel, find_base, open_saved_model
 from lmray.models.pooling.spec import save_prompts
-from lmray.models.saved import SavedModel
+from lmray.models.saved import SavedBase, SavedModel
 from lmray.storage.files import move_folder, write_json
 
 FORMATS = ("hf", "peft", "gguf", "gguf-lora")
@@ -135,7 +135,7 @@ def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type:
         raise ArtifactError(f"type `{gguf_type}`", "is not for adapters", allowed=", ".join(ADAPTER_TYPES), hint=hint)
     if gguf_type in K_QUANT_TYPES:
         find_program(QUANTIZE, where=f"type `{gguf_type}`")
-    if format in ADAPTER_FORMATS and artifact.kind == "model":
+    if format in ADAPTER_FORMATS and SavedBase.needed_by(artifact) is None:
         found = "is a full model, not a PEFT adapter"
         hint = f"lmray artifacts export {artifact.ref} ..."
         raise ArtifactError(f"artifact `{artifact.ref}`", found, allowed="--format hf or gguf", hint=hint)

@@ -16,7 +16,8 @@ from safetensors import safe_open
 from lmray.errors import ArtifactError
 from lmray.models.importing.folder import ImportRequest, quote_path
 from lmray.models.kinds import get_model_kind
-from lmray.models.loading.load import load_config, load_empty_model, load_model
+from lmray.models.loading.load import load_config
+from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.source import ResolvedModel, check_readable
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
@@ -77,7 +78,10 @@ class ExternalAdapter:
 
     def load_empty_base(self) -> Any:
         """The base model on the meta device, with the adapter's RoPE scaling."""
-        return load_empty_model(self.base.folder, rope_scaling=RopeScaling.from_folder(self.folder))
+        return self._open_base().load_empty()
+
+    def _open_base(self) -> OpenedModel:
+        return self.base.open(rope_scaling=RopeScaling.from_folder(self.folder))
 
     def _inspect_attached(self, inspect: Callable[[Any], T]) -> T:
         """Calls `inspect` on the base model with the adapter attached. Uses the meta device, except for the few adapter
@@ -88,8 +92,7 @@ class ExternalAdapter:
                 with torch.device("meta"):
                     return inspect(get_peft_model(self.load_empty_base(), self._load_config()))
             except RuntimeError:
-                scaling = RopeScaling.from_folder(self.folder)
-                base = load_model(self.base.folder, "float32", rope_scaling=scaling)
+                base = self._open_base().load_weights("float32", device="cpu")
                 return inspect(get_peft_model(base, self._load_config()))
 
     def _load_config(self) -> PeftConfig:

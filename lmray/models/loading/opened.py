@@ -13,11 +13,12 @@ from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.merge_rounding import MergeRounding
+from lmray.models.pooling.spec import PoolingTask
 from lmray.models.rope import RopeScaling
 from lmray.models.saved import SavedModel
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+    from transformers import PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
 
 @dataclass(frozen=True)
@@ -28,20 +29,30 @@ class OpenedModel:
     folder: Path
     """A full model in safetensors: the saved one, or an adapter's base with the chat settings of its training."""
     digest: str
-    """Digest of the weights in `folder`."""
+    """Digest of the weights in `folder`; empty if `from_folder` was given none."""
     adapter: Path | None = None
+    job_rope_scaling: RopeScaling | None = None
+    """The `model.rope_scaling` of the job that runs a full model."""
+
+    @classmethod
+    def from_folder(
+        cls, folder: Path, digest: str = "", *, trust_remote_code: bool = False, rope_scaling: RopeScaling | None = None
+    ) -> OpenedModel:
+        """The full model in safetensors in `folder`, whose weights are not hashed. Raises ArtifactError for a missing
+        or corrupt config."""
+        saved = SavedModel.from_folder(folder, trust_remote_code=trust_remote_code)
+        return cls(saved, folder, digest, job_rope_scaling=rope_scaling)
 
     @property
     def rope_scaling(self) -> RopeScaling | None:
         """The scaling to apply to the config in `folder`. A full model has its own in that config already."""
-        return self.saved.base.rope_scaling if self.adapter else None
+        return self.saved.base.rope_scaling if self.adapter else self.job_rope_scaling
 
     def load(self, dtype: str = "auto", *, device: str = "cpu") -> PreTrainedModel:
         """The model with the head of its task, in eval mode. An adapter is attached to its base, which is quantized as
         in training. Raises what `load_model` raises."""
         from lmray.models.loading.adapter_keys import match_adapter_keys
         from lmray.models.loading.classifier import load_classifier
-        from lmray.models.loading.load import load_model
         from lmray.models.precision import resolve_dtype
 
         trust_remote_code = self.saved.trust_remote_code
@@ -50,16 +61,16 @@ class OpenedModel:
             return load_classifier(folder, device=device, dtype=dtype, trust_remote_code=trust_remote_code)
 
         dtype, _ = resolve_dtype(dtype, device)
-        if pooling := self.saved.pooling:
-            return load_model(self.folder, dtype, device=device, trust_remote_code=trust_remote_code, pooling=pooling)
         if self.adapter is None:
-            return self.load_language_model(dtype, device=device)
-        base = self.load_language_model(dtype, device=device, quantization=self.saved.base.quantization)
+            return self.load_weights(dtype, device=device, pooling=self.saved.pooling)
+        base = self.load_weights(dtype, device=device, quantization=self.saved.base.quantization)
         return attach_adapter(base, match_adapter_keys(self.adapter, base))
 
-    def load_language_model(self, dtype: str, *, device: str, quantization: str | None = None) -> PreTrainedModel:
-        """The model in `folder` without the adapter, which an engine attaches in its own way. Raises what `load_model`
-        raises, also for a model that generates no text."""
+    def load_weights(
+        self, dtype: str, *, device: str, quantization: str | None = None, pooling: PoolingTask | None = None
+    ) -> PreTrainedModel:
+        """The model in `folder` without the adapter, which an engine attaches in its own way. It is a language model
+        unless `pooling` is given. Raises what `load_model` raises, also if the files hold no such model."""
         from lmray.models.loading.load import load_model
 
         return load_model(
@@ -69,7 +80,26 @@ class OpenedModel:
             device=device,
             trust_remote_code=self.saved.trust_remote_code,
             rope_scaling=self.rope_scaling,
+            pooling=pooling,
         )
+
+    def load_empty(self, dtype: str = "auto", *, pooling: PoolingTask | None = None) -> PreTrainedModel:
+        """The model of `load_weights` on the meta device."""
+        from lmray.models.loading.load import load_empty_model
+
+        return load_empty_model(
+            self.folder,
+            dtype=dtype,
+            trust_remote_code=self.saved.trust_remote_code,
+            rope_scaling=self.rope_scaling,
+            pooling=pooling,
+        )
+
+    def load_config(self) -> PreTrainedConfig:
+        """The config of the language model, with the RoPE scaling applied."""
+        from lmray.models.loading.load import load_config
+
+        return load_config(self.folder, trust_remote_code=self.saved.trust_remote_code, rope_scaling=self.rope_scaling)
 
     def load_tokenizer(self, *, chat: bool = True) -> PreTrainedTokenizerBase:
         """Raises ArtifactError if the tokenizer is missing or, with `chat`, has no chat template."""

@@ -29,6 +29,7 @@ from lmray.models.loading.bucket_models import open_bucket_model, open_registere
 from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.merge_rounding import MergeRounding
+from lmray.models.rope import RopeScaling
 from lmray.models.saved import BFLOAT16_DIGESTS, GGUF_CONFIGS, SavedBase, SavedModel
 from lmray.models.spec import ModelSpec
 from lmray.storage.bucket_store import is_bucket_url
@@ -86,10 +87,11 @@ class ResolvedModel:
 
         return ImageProcessor.find(self.folder, trust_remote_code=trust_remote_code)
 
-    def open(self, *, trust_remote_code: bool = False) -> OpenedModel:
-        """The model as `open_saved_model` gives it. Raises ArtifactError for a corrupt config."""
-        saved = SavedModel.from_folder(self.folder, trust_remote_code=trust_remote_code)
-        return OpenedModel(saved, self.folder, self.digest)
+    def open(self, *, trust_remote_code: bool = False, rope_scaling: RopeScaling | None = None) -> OpenedModel:
+        """The model as `open_saved_model` gives it, with a job's scaling. Raises ArtifactError for a corrupt config."""
+        return OpenedModel.from_folder(
+            self.folder, self.digest, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling
+        )
 
     def with_chat(self, chat: ChatSettings, *, trust_remote_code: bool = False) -> ResolvedModel:
         """The same weights with `chat` applied. Raises what `build_chat_folder` raises."""

@@ -16,6 +16,7 @@ from lmray.engines.base import check_lora_rank
 from lmray.errors import ArtifactError
 from lmray.models.chat import ChatSettings, check_same_chat
 from lmray.models.rope import RopeScaling, check_same_scaling
+from lmray.models.saved import SavedBase
 from lmray.serve.models.adapter_cache import LocalAdapter
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.storage.store import Store
@@ -38,18 +39,15 @@ class AdapterRequirements:
     def check(self, artifact: Artifact) -> None:
         """Raises ArtifactError for an incompatible artifact."""
         where = f"artifact `{artifact.ref}`"
-        if artifact.kind != "adapter":
+        base = SavedBase.needed_by(artifact)
+        if base is None:
             hint = f"serve it as `model.source: artifact:{artifact.name}@production`, or with the stage that holds it"
-            raise ArtifactError(where, f"is a {artifact.kind}", allowed="adapter", hint=hint)
-        digest = artifact.base.get("digest")
-        source = artifact.base.get("source")
-        if digest != self.digest:
-            hint = f"set `model.source: {source}`, or retrain it on this model"
-            allowed = f"adapters of `{self.source}` ({self.digest[:12]})"
-            raise ArtifactError(where, f"was trained on `{source}` ({str(digest)[:12]})", allowed=allowed, hint=hint)
-        check_same_scaling(where, RopeScaling.from_record(artifact.base), self.rope_scaling)
+            raise ArtifactError(where, "is a model", allowed="adapter", hint=hint)
+        hint = f"set `model.source: {base.source}`, or retrain it on this model"
+        base.check_digest(where, self.source, self.digest, hint=hint)
+        check_same_scaling(where, base.rope_scaling, self.rope_scaling)
         if self.chat is not None:
-            trained = ChatSettings.from_record(artifact.base)
+            trained = base.chat
             # Each version of a team's model is prompted with its own template, and the engine stops at EOS too.
             if not (is_team_artifact(artifact.name) and trained == self.chat.with_eos_template()):
                 check_same_chat(where, trained, self.chat)

@@ -12,6 +12,7 @@ from typing import Any
 from lmray.engines.base import Engine, EngineConfig, EngineLaunch, Placement
 from lmray.engines.best_available import BestAvailable
 from lmray.models.loading.hub_models import fetch_weights
+from lmray.models.loading.opened import OpenedModel
 from lmray.resources.torch_process import hide_torch_from_transformers, open_torch_process
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
 
@@ -102,12 +103,11 @@ def _resolve_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
 
 def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num_gpus: float) -> Any:
     """The model of `plan` as `config` takes it. Raises as `check_out` and `load_model`."""
-    from lmray.engines._native.loading import load_model_for_engine
+    from lmray.engines._native.loading import load_opened_model
     from lmray.models.precision import resolve_dtype
     from lmray.resources.cuda import select_device
 
-    folder = check_out(plan)
+    opened = OpenedModel.from_folder(check_out(plan), plan.digest, rope_scaling=plan.rope_scaling)
     device = select_device(num_gpus)
     dtype, _ = resolve_dtype(dtype, device)  # type: ignore[arg-type]
-    options: Any = {"quantization": plan.quantization, "rope_scaling": plan.rope_scaling}
-    return load_model_for_engine(config, folder, dtype=dtype, device=device, **options)
+    return load_opened_model(config, opened, dtype=dtype, device=device, quantization=plan.quantization)

@@ -11,7 +11,7 @@ import torch
 
 from lmray.data.responses import find_response_problem, read_response
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines._native.loading import load_model_for_engine
+from lmray.engines._native.loading import load_opened_model
 from lmray.engines.base import EngineConfig, Placement, Request, SamplingParams
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError, ConfigError, DataError
@@ -66,8 +66,8 @@ class EngineJudge:
         judge = find_judge_model(config, storage)
         dtype, _ = resolve_dtype("auto", device)
         with torch.random.fork_rng(devices=[]):  # training must not depend on whether a judge was loaded
-            model = load_model_for_engine(
-                judge.engine, judge.resolved.folder, dtype=dtype, device=device, quantization=config.quantization
+            model = load_opened_model(
+                judge.engine, judge.resolved.open(), dtype=dtype, device=device, quantization=config.quantization
             )
         is_rank = torch.distributed.is_initialized() and device.startswith("cuda")  # which sees its peers' GPUs too
         self._engine = judge.engine.start_on(

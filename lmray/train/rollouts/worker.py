@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from lmray.engines._gather import CompleteFn, complete_on, gather_or_cancel
-from lmray.engines._native.loading import load_model_for_engine
+from lmray.engines._native.loading import load_opened_model
 from lmray.engines._remote.timing import MAX_TOKEN_S
 from lmray.engines.base import Placement, Request, SampledCompletion, SamplingInput
 from lmray.episodes.episode import Episode
 from lmray.episodes.loop import EpisodeRequest, EpisodeRunner
 from lmray.job import TrainJob
 from lmray.models.kinds import enable_feature_cache
-from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
+from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.source import find_job_model
 from lmray.resources.hardware import limit_onednn_cache
 from lmray.rewards._episodes import list_environment_scorers
@@ -48,19 +48,11 @@ class RolloutSampler:
         engine = config.engine.model_copy(update={"max_length": job.data.max_length})
         if timeout_s := getattr(engine, "read_timeout_s", None):  # a rollout is not streamed, and comes whole
             engine = engine.model_copy(update={"read_timeout_s": max(timeout_s, config.max_tokens * MAX_TOKEN_S)})
-        source = find_job_model(job)
-        model = load_model_for_engine(
-            engine,
-            source.folder,
-            dtype=dtype,
-            device=device,
-            trust_remote_code=job.model.trust_remote_code,
-            quantization=spec.quantization,
-            rope_scaling=spec.rope_scaling,
-        )
+        opened = find_job_model(job).open(trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
+        model = load_opened_model(engine, opened, dtype=dtype, device=device, quantization=spec.quantization)
         if engine.needs_weights:
-            enable_feature_cache(model, source.digest, dtype, spec.quantization)
-        tokenizer = load_tokenizer(source.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
+            enable_feature_cache(model, opened.digest, dtype, spec.quantization)
+        tokenizer = opened.load_tokenizer(chat=False)
         stops = get_stop_token_ids(model, tokenizer)
         self._tokenizer = tokenizer
         self._runner = make_episode_runner(job, tokenizer) if config.episodes else None

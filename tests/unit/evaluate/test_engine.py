@@ -12,6 +12,7 @@ from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.evaluate import program
 from lmray.evaluate.engine import EngineRunner
 from lmray.job import EvaluateJob
+from lmray.models.loading.opened import OpenedModel
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.listening import listening
@@ -64,7 +65,7 @@ def record_starts(monkeypatch, config) -> list[str]:
 def test_a_server_gives_the_same_results_with_one_start_and_no_local_weights(job, tiny_model, tmp_path, monkeypatch):
     expected = run(job, tmp_path)
     server, starts = VllmServer(tiny_model, (2,), max_length=200, max_adapters=1), record_starts(monkeypatch, Openai)
-    monkeypatch.delattr(program, "load_model")
+    monkeypatch.delattr(OpenedModel, "load_weights")
     with listening(server.app()) as url:
         found = run(job.changed({"name": "remote", "evaluate.engine": REMOTE | {"url": url}}), tmp_path)
     assert_same_results(found, expected)

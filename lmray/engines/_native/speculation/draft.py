@@ -52,11 +52,12 @@ class Draft(SpeculationConfig):
             raise ConfigError(_WHERE, f"`{self.model}` has a different tokenizer than the target model", hint=hint)
 
     def start(self, model: Any, limits: SchedulerConfig) -> Proposer:
-        from lmray.models.loading.load import load_model
+        from lmray.models.loading.opened import OpenedModel
 
         self.check(model)
         weight = model.get_input_embeddings().weight
-        draft: Any = load_model(Path(self.model), str(weight.dtype).removeprefix("torch."))
+        dtype = str(weight.dtype).removeprefix("torch.")
+        draft: Any = OpenedModel.from_folder(Path(self.model)).load_weights(dtype, device="cpu")
         return _DraftModelProposer(draft.to(weight.device).requires_grad_(False), limits)
 
     def _make_meta_model(self) -> Any:

@@ -14,6 +14,7 @@ from transformers import AutoModelForCausalLM
 from lmray.artifacts.artifact import Artifacts
 from lmray.models.chat import DEFAULT_CHAT, ChatSettings
 from lmray.models.exporting import adapter_base
+from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.export import export
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.source import find_model, open_saved_model
@@ -23,7 +24,7 @@ from lmray.storage.store import open_store
 
 pytestmark = pytest.mark.integration
 IDS = torch.tensor([[5, 9, 7]])
-ADDED_TOKEN = ChatSettings(tokens=("<|call|>",))
+ADDED_TOKENS = ChatSettings(tokens=tuple(f"<|call_{index}|>" for index in range(100)))  # more than the spare rows
 
 
 @pytest.fixture(autouse=True)
@@ -60,9 +61,10 @@ def test_base_without_a_usable_name_is_written_beside_the_adapter(kind, tiny_mod
     if kind == "artifact":
         source = "artifact:" + Artifacts(open_store()).register("full", tiny_model, base={}, kind="model").ref
     elif kind == "gguf":
-        source = str(tmp_path / "tiny.gguf")
+        copy_metadata(tiny_model, tmp_path / "gguf")
+        source = str(tmp_path / "gguf" / "tiny.gguf")
         write_gguf(tiny_model, Path(source), type="f32", name="tiny")
-    expected = register_adapter(source, ADDED_TOKEN if kind == "tokens" else DEFAULT_CHAT, tmp_path)
+    expected = register_adapter(source, ADDED_TOKENS if kind == "tokens" else DEFAULT_CHAT, tmp_path)
 
     run = tmp_path / "run"
     base = export_adapter(run / "one")
@@ -78,7 +80,7 @@ def test_base_without_a_usable_name_is_written_beside_the_adapter(kind, tiny_mod
     assert open_saved_model(SavedModel.from_folder(moved / "one")).digest == find_model(source).digest
 
 
-@pytest.mark.parametrize(("chat", "copy_base"), [(ChatSettings("alpaca"), True), (ADDED_TOKEN, False)])
+@pytest.mark.parametrize(("chat", "copy_base"), [(ChatSettings("alpaca"), True), (ADDED_TOKENS, False)])
 def test_without_a_copy_the_jobs_model_is_named(chat, copy_base, tiny_model, tmp_path):
     register_adapter(str(tiny_model), chat, tmp_path)
     assert export_adapter(tmp_path / "out", copy_base=copy_base) == tiny_model
@@ -90,7 +92,7 @@ def test_only_small_weights_are_copied_to_another_file_system(is_large, tiny_mod
     def refuse_link(*_):
         raise OSError(errno.EXDEV, "another file system")
 
-    expected = register_adapter(str(tiny_model), ADDED_TOKEN, tmp_path)
+    expected = register_adapter(str(tiny_model), ADDED_TOKENS, tmp_path)
     monkeypatch.setattr("os.link", refuse_link)
     if is_large:
         monkeypatch.setattr(adapter_base, "MAX_COPIED_BYTES", 1)
