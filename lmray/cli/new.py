@@ -24,7 +24,10 @@ DEFAULT_VISION_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 MODEL_HELP = f"Base model: a Hub id, or a folder. Default: {DEFAULT_MODEL}; for images, {DEFAULT_VISION_MODEL}."
 DEFAULT_EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
 EMBED_HELP = f"Train an embedder, by default {DEFAULT_EMBEDDER}, or the reranker that --model names."
-MAPPING_HELP = "With --embed: the columns of DATA, as in a job: '{name: retrieval, query: COLUMN, document: COLUMN}'."
+MAPPING_HELP = (
+    "The columns of DATA, as in a job: '{prompt: COLUMN, completion: COLUMN}', or with --embed "
+    "'{name: retrieval, query: COLUMN, document: COLUMN}'. Default: guessed."
+)
 GENERATE_HELP = "For a column of labels: train the model to write them in a chat, instead of for /v1/decisions."
 DEFAULT_TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TEACHER_HELP = f"The model that writes new rows. Default: {DEFAULT_TEACHER}; with --model, that model."
@@ -82,8 +85,8 @@ def train(
         raise ConfigError("--unlabeled", "does not apply with `--embed`", hint="pass the texts as `--documents`")
     if embed and generate:
         raise ConfigError("--generate", "does not apply with `--embed`", hint="leave it out")
-    if mapping is not None and not (embed and data):
-        raise ConfigError("--mapping", "applies only to the DATA of `--embed`", hint="leave it out")
+    if mapping is not None and not (data or unlabeled):
+        raise ConfigError("--mapping", "does not apply to `--documents`", hint="leave it out, or name a table too")
     options: dict[str, Any] = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
     with clean_stdout(True):
         from lmray.config import Document, decode
@@ -95,12 +98,21 @@ def train(
         fields = {"source": "DATA", "mapping": mapping and parse_value(mapping, "--mapping"), **options}
         source = decode(DataSource, Document("command line", fields))  # refuses an unknown encoding too
         if source.mapping is not None:
+            _check_mapping(source.mapping.name, embed=embed, generates=generate or bool(documents or unlabeled))
             options["mapping"] = source.mapping
         name = name or derive_name([*data, *documents, *unlabeled][0])
         scaffold = _scaffold_training(
             PipelineInputs(data, documents, unlabeled, options), model, teacher, name, embed=embed, generate=generate
         )
     _print_scaffold(scaffold, "job.yaml")
+
+
+def _check_mapping(name: str, *, embed: bool, generates: bool) -> None:
+    if name in ("retrieval", "beir") and not embed:
+        raise ConfigError("--mapping", f"`{name}` is for embedders and rerankers", hint="add `--embed`")
+    if name == "decision" and generates:
+        hint = "name the columns as `--mapping '{prompt: COLUMN, completion: COLUMN}'`"
+        raise ConfigError("--mapping", "`decision` does not apply to a model that writes its answers", hint=hint)
 
 
 def _scaffold_training(

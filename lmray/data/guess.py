@@ -1,19 +1,26 @@
-"""Guesses the mapping of a file whose format is not recognized, from its column names and contents."""
+"""Guesses how a source is read, for `lmray new train`, the console and the fine-tuning API."""
 
 from __future__ import annotations
 
-import re
+import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Any
 
-from lmray.data.base import ChatMapping, DataRow, Mapping
-from lmray.data.chat.turns import SHAREGPT, detect_dialect, parse_list
-from lmray.data.detect import HEAD_ROWS, detect
+from lmray.config.writer import to_inline_yaml
+from lmray.data.base import ChatMapping, DataRow, Example, Mapping
+from lmray.data.cells import list_names
+from lmray.data.column_kinds import GUESS_ROWS, Column, list_columns
+from lmray.data.column_names import COMPLETION_WORDS, find_by_name
+from lmray.data.column_roles import PLACEHOLDER, Guess, assign_roles, find_prompt, has_unread_input
+from lmray.data.detect import HEAD_ROWS, TOKEN_IDS_COLUMN, detect, find_format
+from lmray.data.fields import has_field
 from lmray.data.images.columns import find_named_columns, guess_image_column, is_image_like, list_references
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
+from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
@@ -22,32 +29,74 @@ from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import DataSource, PromptSource
 from lmray.errors import DataError
 
-PROMPT_WORDS = """
-    prompt question query instruction request ask asked q input
-    text sentence utterance message review comment title subject body article document user human customer source
-    frage pregunta domanda pergunta вопрос 質問 問い 问题 問題 질문
-"""
-CONTEXT_WORDS = "input context passage background"
-COMPLETION_WORDS = """
-    completion answer response reply output assistant bot agent solution a
-    label category class intent sentiment target summary translation result
-    antwort respuesta réponse risposta resposta ответ 回答 答え 答案 答复 답변
-"""
-"""Words in column names, most indicative first."""
 BATCH_COLUMNS = ("body", "params", "request", "modelInput", "response", "result")
 """Columns in the files of the batch APIs of OpenAI, Anthropic, Gemini and Bedrock."""
 IMAGE_SEARCH_ROWS = 1000
 """Number of rows in which an image is looked for."""
+MAX_SAMPLE_CHARS = 5_000_000
+"""A guess stops reading here, since a row may be a book or an image."""
+SETTINGS = ("instructions", "separator", "use")
+"""The fields of mappings whose text names no column."""
 
 
-def read_head(source: str, **options: Any) -> tuple[OpenedSource, list[DataRow]]:
+def read_head(source: str, mapping: Mapping | None = None, **options: Any) -> tuple[OpenedSource, list[DataRow]]:
     """`source`, opened with `options`, and its first rows. Bad rows are left to the reading of the whole data. Raises
     DataError if there is no other."""
     errors: list[DataError] = []
-    opened = open_source(source, None, **options, bad_row=errors.append)
+    opened = open_source(source, mapping, **options, bad_row=errors.append)
     if not (head := list(islice(opened.rows, HEAD_ROWS))):
         raise errors[0] if errors else DataError(f"data source `{source}`", "is empty: it has no rows")
     return opened, head
+
+
+def take_sample(rows: Iterable[DataRow]) -> list[DataRow]:
+    """As many of the first `rows` as a guess needs."""
+    sample = []
+    num_chars = 0
+    for row in islice(rows, GUESS_ROWS):
+        sample.append(row)
+        num_chars += len(str(row.value))
+        if num_chars > MAX_SAMPLE_CHARS and len(sample) >= HEAD_ROWS:
+            break
+    return sample
+
+
+def guess_table(rows: Sequence[DataRow], *, image: str | None = None) -> Guess:
+    """How a source that begins with `rows` is read for supervised training: in a known format, or by the roles of its
+    columns. The column `image` holds images. Raises DataError for a file of a batch API."""
+    check_not_batch_file(rows[0])
+    columns = [column for column in list_columns(rows) if column.name != image]
+    try:
+        detected = find_format(rows[:HEAD_ROWS]).mapping
+    except DataError:
+        return assign_roles(columns)
+    known = Guess(detected, columns, is_detected=True)
+    if not _may_mislead(detected, rows, columns):
+        return known
+
+    guess = assign_roles(columns)
+    if guess.mapping is None or (isinstance(detected, Messages | Sharegpt) and not find_example(guess.mapping, rows)):
+        return known  # reading the rows tells best what is wrong with them
+    return replace(guess, is_detected=guess.mapping == detected)
+
+
+def _may_mislead(detected: Mapping, rows: Sequence[DataRow], columns: Sequence[Column]) -> bool:
+    """Whether a table may have the column names of a known format without being in it."""
+    if isinstance(detected, Text):
+        return len(columns) > 1
+    if isinstance(detected, Messages | Sharegpt):  # the answers may have their own column
+        return any(column.meaning in ("answer", "choices") for column in columns) and not find_example(detected, rows)
+    return isinstance(detected, Columns | Alpaca) and has_unread_input(columns, find_roles(detected, rows))
+
+
+def find_example(mapping: Mapping, rows: Sequence[DataRow]) -> Example | None:
+    """The first example with a completion among `rows`."""
+    for row in rows:
+        with suppress(DataError):  # reported when the data is read
+            example = mapping.to_example(row)
+            if not example.has_empty_completion:
+                return example
+    return None
 
 
 def check_not_batch_file(row: DataRow) -> None:
@@ -59,11 +108,49 @@ def check_not_batch_file(row: DataRow) -> None:
         raise DataError(row.where, found, allowed="`messages`, or a prompt and a completion", hint=hint)
 
 
+def find_roles(mapping: Mapping, rows: Sequence[DataRow]) -> dict[str, str]:
+    """The columns and nested fields of `rows` that `mapping` names, each with the field that names it."""
+    roles = {}
+    for role, value in sorted(mapping, key=lambda field: field[0] == "image"):
+        is_setting = role in SETTINGS or (role == "choices" and isinstance(mapping, Decision))
+        if is_setting or not isinstance(value, str | tuple):
+            continue
+        for name in list_names(value):
+            if isinstance(name, str) and any(has_field(row.value, name) for row in rows):
+                roles[name] = role
+    return roles
+
+
 def describe_columns(mapping: Mapping, row: DataRow) -> str:
     """The mapping's name, and the role of each column of `row` that it reads."""
-    fields = sorted(mapping, key=lambda field: field[0] == "image")
-    columns = [f"{role} `{name}`" for role, name in fields if isinstance(name, str) and name in row.value]
+    columns = [f"{role} `{name}`" for name, role in find_roles(mapping, [row]).items()]
     return f"{mapping.name}{': ' if columns else ''}{', '.join(columns)}"
+
+
+def describe_doubt(guess: Guess) -> str:
+    columns = ", ".join(f"{column.name} ({column.kind})" for column in guess.columns)
+    return f"the roles of the columns {columns} are not certain: {guess.doubt}"
+
+
+def to_fields(mapping: Mapping) -> dict[str, Any]:
+    """The mapping as a person would write it, without defaults."""
+    fields = mapping.model_dump(mode="json", exclude_defaults=True)
+    if isinstance(mapping, Decision):  # what a reader may want to change is there, even at its default
+        fields = mapping.model_dump(mode="json")
+    if "image" in fields:
+        fields["image"] = fields.pop("image")  # last
+    if mapping.name == "columns" and len(fields) > 1:
+        del fields["name"]
+    return fields
+
+
+def format_option(mapping: Mapping) -> str:
+    """The `--mapping` that can be pasted into a shell."""
+    fields = to_fields(mapping)
+    if isinstance(mapping, Columns):
+        fields = mapping.model_dump(mode="json", include={"prompt", "completion"}) | fields
+        fields.pop("name", None)
+    return f"--mapping {shlex.quote(to_inline_yaml(fields))}"
 
 
 def has_images(source: str, **options: Any) -> bool:
@@ -90,25 +177,70 @@ def _find_image_column(head: Sequence[DataRow]) -> str | None:
     return _find_named_column(head) or guess_image_column(head)
 
 
-def guess_source(source: str, *, takes_images: bool = False, **options: Any) -> tuple[DataSource, str]:
-    """A source for supervised training, with a `mapping` if the format is not detected, and a description of the
-    columns used. If the model `takes_images`, one of them may hold images. `options` are the source's reader fields.
-    Raises DataError if there is nothing to train on."""
-    opened, head = read_head(source, **options, split="train")
-    check_not_batch_file(head[0])
-    detected = opened.mapping or try_detect(head)
+@dataclass(frozen=True)
+class GuessedSource:
+    """A source for supervised training."""
+
+    source: DataSource
+    """With a `mapping`, unless its format is detected."""
+    mapping: Mapping
+    rows: Sequence[DataRow]
+    """Its first rows."""
+    warning: str | None = None
+
+    def with_mapping(self, mapping: Mapping) -> GuessedSource:
+        if mapping == self.mapping:
+            return self
+        return replace(self, source=self.source.model_copy(update={"mapping": mapping}), mapping=mapping)
+
+
+def inspect_source(
+    source: str, *, mapping: Mapping | None = None, takes_images: bool = False, **options: Any
+) -> GuessedSource:
+    """`source`, read by the user's `mapping` or else by a guess. If the model `takes_images`, a column may hold images.
+    `options` are the source's reader fields. Raises DataError if there is nothing to train on, or the guess is not
+    certain."""
+    opened, head = read_head(source, mapping, **options, split="train")
+    rows = take_sample(chain(head, opened.rows))
     image = _find_image_column(head) if takes_images else None
-    texts = [DataRow(row.where, {name: cell for name, cell in row.value.items() if name != image}) for row in head]
-    mapping = detected or guess_mapping(texts) or detect(head).mapping  # raises the error
-    if image is not None and isinstance(mapping, Text):  # captions
-        mapping = Columns(completion=mapping.column)
-    if isinstance(mapping, Preference):
-        mapping = mapping.model_copy(update={"use": "chosen"})
-    is_detected = mapping is detected
-    if image is not None and isinstance(mapping, ChatMapping):
-        mapping = mapping.model_copy(update={"image": image})
-    data_source = DataSource(source=source, mapping=None if is_detected else mapping, **options)
-    return data_source, describe_columns(mapping, head[0])
+    guess = Guess(opened.mapping, is_detected=mapping is None) if opened.mapping else guess_table(rows, image=image)
+    if TOKEN_IDS_COLUMN in head[0].value and guess.doubt:
+        detect(head)  # raises the error that explains token ids, unless the text is there too
+    chosen = guess.mapping or detect(head).mapping  # raises the error that lists the known formats
+
+    if image is not None and mapping is None and isinstance(chosen, Text):  # captions
+        chosen = Columns(completion=chosen.column)
+    if guess.doubt is not None:
+        hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess.columns)])
+        allowed = "a `prompt`, which may be a list of columns, and a `completion`; `COLUMN.FIELD` is a nested field"
+        raise DataError(head[0].where, describe_doubt(guess), allowed=allowed, hint=hint)
+
+    if isinstance(chosen, Preference):
+        chosen = chosen.model_copy(update={"use": "chosen"})
+    is_detected = guess.is_detected and chosen is guess.mapping
+    if image is not None and isinstance(chosen, ChatMapping) and chosen.image is None:
+        chosen = chosen.model_copy(update={"image": image})
+    warning = guess.warning and f"{guess.warning}; to change that, edit and add `{format_option(chosen)}`"
+    data_source = DataSource(source=source, mapping=None if is_detected else chosen, **options)
+    return GuessedSource(data_source, chosen, rows, warning)
+
+
+def _suggest_mappings(mapping: Mapping, columns: Sequence[Column]) -> str:
+    option = format_option(mapping)
+    hint = f"{'complete' if PLACEHOLDER in option else 'check'} and add `{option}`"
+    texts = [column for column in columns if column.kind == "text"]
+    if any(column.has_word("positive negative neg") for column in columns if column.kind in ("text", "JSON")):
+        return f"{hint}; to train an embedder, add `--embed` instead"
+    if not texts or isinstance(mapping, Text) or any(column.meaning == "answer" for column in columns):
+        return hint
+    longest = max(texts, key=lambda column: column.width)
+    return f"{hint}; for plain text without answers, `{format_option(Text(column=longest.name))}`"
+
+
+def guess_source(source: str, *, takes_images: bool = False, **options: Any) -> tuple[DataSource, str]:
+    """The source of `inspect_source`, and a description of the columns used."""
+    guessed = inspect_source(source, takes_images=takes_images, **options)
+    return guessed.source, describe_columns(guessed.mapping, guessed.rows[0])
 
 
 def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> PromptSource:
@@ -123,10 +255,9 @@ def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> Pr
     with suppress(DataError):
         if opened.mapping or not isinstance(detect(head, require_completion=False).mapping, Text):
             return PromptSource(source=source)
-    texts = {column: size for column in head[0].value if (size := _mean_length(head, column))}
-    if not texts:
+    column = find_prompt(list_columns(head))
+    if column is None:
         raise DataError(head[0].where, f"has no text to use as the prompt in its columns {', '.join(head[0].value)}")
-    column = find_by_name(texts, PROMPT_WORDS) or max(texts, key=texts.__getitem__)
     return PromptSource(source=source, mapping=Columns(prompt=column))
 
 
@@ -142,55 +273,5 @@ def try_detect(head: Sequence[DataRow]) -> Mapping | None:
 
 
 def guess_mapping(head: Sequence[DataRow]) -> Mapping | None:
-    """Guesses a mapping for the non-empty `head`: a column of turns; else prompt and completion columns with an
-    optional context column; else the only text column; else None. Where names do not decide, the longest texts do."""
-    columns = dict.fromkeys(column for row in head for column in row.value)
-    turns = next(filter(None, (_guess_conversation(head[0].value.get(column), column) for column in columns)), None)
-    if turns is not None:
-        return turns
-    texts = {column: size for column in columns if (size := _mean_length(head, column))}
-    completion = find_by_name(texts, COMPLETION_WORDS)
-    prompt = find_by_name(texts.keys() - {completion}, PROMPT_WORDS)
-    rest = sorted(texts.keys() - {completion, prompt}, key=lambda column: (-texts[column], column))
-    if prompt is None and completion is None:
-        rest = sorted(rest[:2], key=list(texts).index)  # the prompt comes first
-    prompt = prompt or next(iter(rest), None)
-    completion = completion or next((column for column in rest if column != prompt), None)
-    if prompt is None or completion is None:
-        only = prompt or completion
-        return Text(column=only) if only else None
-    context = find_by_name(texts.keys() - {completion, prompt}, CONTEXT_WORDS)
-    if context:
-        return Alpaca(instruction=prompt, input=context, output=completion)
-    return Columns(prompt=prompt, completion=completion)
-
-
-def _guess_conversation(value: Any, column: str) -> Mapping | None:
-    try:
-        turns = parse_list(value, column)
-    except DataError:
-        return None
-    first = turns[0] if isinstance(turns, list) and turns else None
-    if not isinstance(first, dict) or not first.keys() & {"role", "from"}:
-        return None
-    return Sharegpt(conversations=column) if detect_dialect(turns) is SHAREGPT else Messages(column=column)
-
-
-def _mean_length(head: Sequence[DataRow], column: str) -> float:
-    """Mean text length in `column`; 0 if any value is not a string."""
-    values = [value for row in head if (value := row.value.get(column)) is not None]
-    return sum(map(len, values)) / len(head) if all(isinstance(value, str) for value in values) else 0.0
-
-
-def find_by_name(columns: Iterable[str], words: str) -> str | None:
-    """The column whose name has the most indicative of `words`; ties go to the name with the fewest words."""
-    order = {word: rank for rank, word in enumerate(words.split())}
-    split = {column: split_words(column) for column in columns}
-    candidates = [(order[word], len(parts), name) for name, parts in split.items() for word in parts if word in order]
-    return min(candidates)[-1] if candidates else None
-
-
-def split_words(column: str) -> list[str]:
-    """`userQuestion_1` -> `user`, `question`."""
-    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", column)
-    return [word.casefold() for word in re.findall(r"[^\W\d_]+", spaced)]
+    """The likeliest mapping by the roles of the columns, certain or not; None if `head` has no text."""
+    return assign_roles(list_columns(head)).mapping

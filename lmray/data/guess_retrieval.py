@@ -1,4 +1,5 @@
-"""Guesses which column of retrieval data is what. It refuses whenever a column that may matter would stay unread."""
+"""The roles that only retrieval data has: queries, documents, negatives and grades. As in `column_roles`, the guess
+refuses whenever a column that may matter would stay unread."""
 
 from __future__ import annotations
 
@@ -7,18 +8,20 @@ import re
 import shlex
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from lmray.data.base import DataRow, Mapping
-from lmray.data.guess import guess_mapping, split_words, try_detect
+from lmray.data.column_kinds import ID_VALUE, Column, list_columns
+from lmray.data.column_names import COMPLETION_WORDS, ID_WORDS, PROMPT_WORDS, find_by_name
+from lmray.data.column_roles import PLACEHOLDER
+from lmray.data.guess import guess_mapping, try_detect
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.retrieval import Retrieval, format_mapping
 from lmray.data.mappings.text import Text
 from lmray.data.provenance import COLUMN as PROVENANCE
-from lmray.data.retrieval_cells import is_blank, is_conversation, parse_labels, parse_texts
+from lmray.data.retrieval_cells import is_conversation, parse_labels, parse_texts
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 
@@ -43,28 +46,17 @@ LABEL_FILLER_WORDS = "is has binary gold human true"
 NEGATING_WORDS = f"{ROLE_WORDS['negative']} not non bad"
 CLASS_WORDS = "label category intent class topic sentiment tag target"
 CLASS_FILLER_WORDS = "name text id"
-ID_WORDS = "id ids idx index uuid guid qid pid docid docno"
 LAYOUT_COLUMNS = {"pos": "type", "positive_passages": "answers"}
 """By the column of the positives: one of FlagEmbedding's or Tevatron's layout that their own training does not need."""
 HEADER_NAMES = tuple(" ".join([*ROLE_WORDS.values(), LABEL_WORDS, CLASS_WORDS, "is_duplicate"]).split())
 """Names that tell a table's header from a title above it."""
-PLACEHOLDER = "COLUMN"
 MAX_GRADE = 5
 """The top of the widest scale that is guessed. Wider ones are more often a search engine's scores."""
-_ID_VALUE = re.compile(r"[\w.:/#-]*\d[\w.:/#-]*", re.ASCII)
 _SEPARATOR = re.compile(r"[\n|;]")
 
 
-@dataclass(frozen=True)
-class _Column:
-    """A column with its cells that are not blank. A list in a cell is parsed."""
-
-    name: str
-    cells: Sequence[Any]
-
-    @cached_property
-    def words(self) -> list[str]:
-        return split_words(self.name)
+class _Column(Column):
+    """A column whose lists are parsed, with what it may be in retrieval data."""
 
     @cached_property
     def labels(self) -> set[float]:
@@ -90,11 +82,11 @@ class _Column:
     @cached_property
     def has_id_values(self) -> bool:
         items = (item for cell in self.cells for item in (cell if isinstance(cell, list) else [cell]))
-        return all(isinstance(item, str) and len(item) <= 64 and _ID_VALUE.fullmatch(item) for item in items)
+        return all(isinstance(item, str) and len(item) <= 64 and ID_VALUE.fullmatch(item) for item in items)
 
     @cached_property
     def is_text(self) -> bool:
-        return not self.labels and not self.is_id and any(map(_has_letters, self.cells))
+        return not self.labels and not self.is_id and self.kind != "date" and any(map(_has_letters, self.cells))
 
     @cached_property
     def role(self) -> str | None:
@@ -104,16 +96,8 @@ class _Column:
             return next((role for role, words in ROLE_WORDS.items() if self.rank(words) is not None), None)
         return None
 
-    def rank(self, words: str) -> int | None:
-        """The position of the first of `words` that its name has."""
-        return next((rank for rank, word in enumerate(words.split()) if word in self.words), None)
-
     def is_named(self, words: str, filler: str) -> bool:
         return self.rank(words) is not None and set(self.words) <= {*words.split(), *filler.split()}
-
-    @property
-    def num_distinct(self) -> int:
-        return len(set(map(str, self.cells)))
 
     @property
     def repeats(self) -> bool:
@@ -164,15 +148,13 @@ def list_roles(mapping: Retrieval) -> dict[str, str]:
 
 
 def _list_columns(rows: Sequence[DataRow]) -> list[_Column]:
-    cells = dict[str, list[Any]]()
-    for row in rows:
-        for name, cell in row.value.items():
-            with suppress(DataError):  # reported when the data is read
-                cell = parse_texts(cell, row.where)
-            cells.setdefault(name, [])
-            if not is_blank(cell):
-                cells[name].append(cell)
-    return [_Column(name, own) for name, own in cells.items() if name != PROVENANCE]
+    return [_Column(column.name, list(map(_parse_lists, column.values))) for column in list_columns(rows)]
+
+
+def _parse_lists(cell: Any) -> Any:
+    with suppress(DataError):  # reported when the data is read
+        return parse_texts(cell, "")
+    return cell
 
 
 def _has_letters(cell: Any) -> bool:
@@ -316,8 +298,9 @@ def _order_pair(pair: Sequence[_Column], query: _Column | None, document: _Colum
     if first.words[:1] == second.words[:1]:  # `question1` and `question2`, `text_a` and `text_b`
         return first, second
     if query is None and document is None:
-        guessed = guess_mapping([DataRow("", {first.name: "text", second.name: "text"})])
-        is_swapped = isinstance(guessed, Columns) and guessed.prompt == second.name
+        names = {first.name, second.name}
+        answer = find_by_name(names, COMPLETION_WORDS)
+        is_swapped = answer == first.name or find_by_name(names - {answer}, PROMPT_WORDS) == second.name
     else:
         is_swapped = query is second or document is first
     return (second, first) if is_swapped else (first, second)

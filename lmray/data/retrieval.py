@@ -9,8 +9,11 @@ from itertools import islice
 from pathlib import Path
 
 from lmray.data.base import DataRow, Example
+from lmray.data.cells import find_turns
+from lmray.data.column_kinds import GUESS_ROWS, list_columns
+from lmray.data.column_names import split_words
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.guess import guess_mapping, read_head, split_words, try_detect
+from lmray.data.guess import read_head, try_detect
 from lmray.data.guess_retrieval import HEADER_NAMES, ROLE_WORDS, guess_retrieval_mapping
 from lmray.data.mappings.beir import QRELS_COLUMNS, Beir
 from lmray.data.mappings.retrieval import Retrieval
@@ -20,8 +23,6 @@ from lmray.data.retrieval_cells import TEXT_KEYS, read_document
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.errors import DataError
 
-GUESS_ROWS = 1000
-"""The first rows of a source, from which the roles of its columns are guessed."""
 MIN_RELEVANCE = 0.5
 """The least relevance of a document that counts as relevant."""
 CORPUS_COLUMNS = (*ROLE_WORDS["document"].split(), *TEXT_KEYS, "body")
@@ -100,7 +101,10 @@ def _map_corpus(source: DataSource) -> DataSource:
         return map_source(source)
     rows = read_first_rows(source)[1]
     first = rows[0].value
-    mapping = try_detect(rows[:1]) or guess_mapping(rows)
+    mapping = try_detect(rows[:1])
+    texts = [column for column in list_columns(rows) if column.measure_share(lambda cell: isinstance(cell, str)) == 1]
+    if mapping is None and len(texts) == 1 and not any(map(find_turns, first.values())):
+        mapping = Text(column=texts[0].name)
     words = {word for name in first for word in split_words(name)}
     has_pairs = not words.isdisjoint(f"{ROLE_WORDS['query']} {ROLE_WORDS['positive']}".split())
     if isinstance(mapping, Text) and not has_pairs:

@@ -15,7 +15,7 @@ from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.guess import guess_prompt_source, has_images
 from lmray.data.prompts import read_prompts
 from lmray.data.retrieval import keep_positives, map_source
-from lmray.data.spec import DataSource, DataSpec, DocumentSource, PromptSpec
+from lmray.data.spec import DataSource, DataSpec, DocumentSource, PromptSource, PromptSpec
 from lmray.errors import ArtifactError, DataError
 from lmray.generate.teacher import describe_skipped
 from lmray.job import decode_job
@@ -157,7 +157,7 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     if inputs.documents:
         drafts["questions"] = _draft_questions(inputs.documents, resolved, shared)
     if inputs.unlabeled:
-        drafts["labels"] = _draft_labels(inputs.unlabeled, real, resolved, shared)
+        drafts["labels"] = _draft_labels(inputs, real, resolved, shared)
     if inputs.unlabeled and real:
         tuning = draft_data(inputs.labeled, teacher, **inputs.options).values | BATCH
         tuning |= {"name": f"{name[:56]}-teacher", "packing": False}
@@ -272,10 +272,14 @@ def _draft_questions(sources: Sequence[str], teacher: ResolvedModel, shared: Map
 
 
 def _draft_labels(
-    sources: Sequence[str], real: DataDraft | None, teacher: ResolvedModel, shared: Mapping[str, Any]
+    inputs: PipelineInputs, real: DataDraft | None, teacher: ResolvedModel, shared: Mapping[str, Any]
 ) -> _Synthesis:
-    known = [source.mapping for source in real.sources] if real else []
-    specs = tuple(guess_prompt_source(source, known) for source in sources)
+    sources = inputs.unlabeled
+    if real is None and "mapping" in inputs.options:
+        specs = tuple(PromptSource(source=source, mapping=inputs.options["mapping"]) for source in sources)
+    else:
+        known = [source.mapping for source in real.sources] if real else []
+        specs = tuple(guess_prompt_source(source, known) for source in sources)
     rows = read_prompts(PromptSpec(sources=specs))
     if len(rows) == 1:
         hint = "write one prompt per row of a `.csv` or `.jsonl` file; for running text, use `--documents`"

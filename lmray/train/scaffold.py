@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import unicodedata
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,10 +21,11 @@ from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template, to_inline_yaml
 from lmray.data.base import Example
 from lmray.data.chat.template import add_template_shims
+from lmray.data.column_kinds import list_columns
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.group_ids import hash_prompt
-from lmray.data.guess import guess_source, has_images
-from lmray.data.guess_decisions import guess_decisions
+from lmray.data.guess import GuessedSource, describe_columns, find_roles, has_images, inspect_source, to_fields
+from lmray.data.guess_decisions import apply_labels
 from lmray.data.images.reader import has_image_processor
 from lmray.data.mappings.decision import Decision
 from lmray.data.prompt_completion import apply_plain_template
@@ -32,7 +33,7 @@ from lmray.data.provenance import read_parents
 from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
-from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, EvalData, PromptSource
+from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.task_choice import choose_tasks
@@ -47,8 +48,9 @@ from lmray.models.vision.processor import IMAGE_PROCESSOR_FILE
 from lmray.resources.hardware import Machine, get_local_machine, measure_flops
 from lmray.storage.files import read_json
 from lmray.storage.store import run_folder
-from lmray.train.planning.data_facts import describe_images, describe_unread
+from lmray.train.planning.data_facts import describe_images, describe_unread, make_visible
 from lmray.train.planning.identity import load_stored_plan
+from lmray.train.planning.label_facts import describe_labels
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.preflight import Preflight, preflight
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
@@ -67,6 +69,9 @@ data:
 """
 EVAL_SPLIT = """\
   eval: {split: $split, by_prompt: $by_prompt}  # the validation set: a fraction of the real rows
+"""
+EVAL_SPLIT_BY_LABEL = """\
+  eval: {split: $split, by_prompt: $by_prompt, stratify: true}  # the validation set: a fraction of each label's rows
 """
 EVAL_SOURCES = """\
   eval: {sources: $held_out}  # the validation files of the folder, else its test files
@@ -98,6 +103,9 @@ MAX_SCORED = 100
 """The number of validation examples whose completions are generated; five times as many if those are short."""
 SHORT_TOKENS = 32
 """The length up to which a completion counts as short."""
+MAX_SHOWN_COLUMNS = 40
+MAX_SHOWN_TURNS = 4
+MAX_SHOWN_CHARS = 300
 FILE_SUFFIXES = (*SUFFIXES, ".gz")
 TEMPLATE = "chatml"
 """The chat template of decisions, for a model that has none."""
@@ -128,8 +136,8 @@ def scaffold_train_job(
 ) -> Scaffold:
     """A job file that trains `model` on `sources`, or `vision_model` if they have images. Its artifact is `name`, and
     so is its run, with a number if that is taken. With `generate=False`, a label table becomes decisions. `options`
-    are the sources' reader fields. `machines` are a cluster's nodes with their speed, to plan for instead of this
-    machine. Raises DataError for unusable data and ArtifactError for an unusable model."""
+    are the sources' `mapping` and reader fields. `machines` are a cluster's nodes with their speed, to plan for instead
+    of this machine. Raises DataError for unusable data and ArtifactError for an unusable model."""
     if vision_model is not None and any(has_images(source, **options) for source in sources):
         model = vision_model
     place = "on the cluster" if machines else "here"
@@ -179,67 +187,81 @@ def draft_data(
     decisions. Raises like `scaffold_train_job`."""
     found = find_model(model, weights=False)
     takes_images = has_image_processor(found.folder)
-    guesses = [guess_source(source, takes_images=takes_images, **options) for source in sources]
-    specs = tuple(source for source, _ in guesses)
-    examples = read_examples(DataSpec(train=specs), takes_images=takes_images)
-    descriptions = [description for _, description in guesses]
-    decisions = _draft_decisions(specs, examples) if decides else ()
-    can_generate = examples.has_chats  # else the labels are numbers or booleans, and only the texts were read
-    if decisions:
-        specs = decisions
-        examples = read_examples(DataSpec(train=specs))
-        descriptions = [
-            f"decision: input `{one.mapping.input}`, label `{one.mapping.label}`"
-            for one in specs
-            if isinstance(one.mapping, Decision)
-        ]
+    guesses = [inspect_source(source, takes_images=takes_images, **options) for source in sources]
+    labeled, labels = apply_labels(guesses, decides=decides)
+    data = DataSpec(train=tuple(one.source for one in labeled))
+    examples = read_examples(data, takes_images=takes_images)
+    if data.question is not None and examples.findings.get("generated"):  # a teacher's labels are trained as text
+        labeled, labels = apply_labels(guesses, decides=False)
+        data = DataSpec(train=tuple(one.source for one in labeled))
+        examples = read_examples(data, takes_images=takes_images)
+    specs = data.train
 
-    notes = [
-        f"read       {source}: {num_rows} rows, {description}"
-        for description, (source, num_rows) in zip(descriptions, examples.mixture, strict=True)
-    ]
-    notes += [f"unused     {note}" for note in examples.findings.get("left_out", ())]
-    if decisions:
-        notes += _describe_decisions(specs[0], can_generate=can_generate)
+    notes = [*_describe_sources(labeled, examples), *_describe_example(examples.train[0])]
+    notes += [*_describe_decision(labeled[0]), *labels.notes]
     section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
     notes += [f"template   {reason}" for reason in describe_remedy(section)]
     values: dict[str, Any] = {"model": section, "sources": list(map(format_source, specs))}
     values |= {"method": "sft" if examples.has_chats else "pretrain", **choose_data_settings(examples, resolved)}
-    if decisions:
+    if data.question is not None:
         # Every validation row counts toward the temperature. Unpacked, a step has few rows, and one token of each.
         values |= {"evaluate": {"tasks": ["loss", "decision"]}, "packing": False}
-    values["held_out"] = [format_source(source) for source in specs if _has_splits(source)]
+    values["stratify"] = bool(labels.choices) or data.question is not None
+    held_out = [source for source in specs if _has_splits(source) and source.source not in labels.unlabelled]
+    values["held_out"] = list(map(format_source, held_out))
     if examples.findings.get("generated") and not render_eval(values):
         notes.append("warning    no validation set: the rows are model-generated; name a file of real rows too")
     return DataDraft(specs, examples, values, tuple(notes))
 
 
-def _draft_decisions(sources: Sequence[DataSource], examples: DatasetSplits) -> tuple[DataSource, ...]:
-    """`sources` with the mapping `decision`, if each is a table of texts with a few labels; else none."""
-    if examples.has_images or examples.findings.get("generated"):
-        return ()
-    splits = [source for source in sources if _has_splits(source)]
-    held_out = (
-        read_examples(DataSpec(train=tuple(sources), eval=EvalData(sources=tuple(splits)))).eval if splits else ()
-    )
-    return guess_decisions(sources, examples.train, held_out)
+def _describe_sources(sources: Sequence[GuessedSource], examples: DatasetSplits) -> Iterator[str]:
+    for source, (name, num_rows) in zip(sources, examples.mixture, strict=True):
+        yield f"read       {name}: {num_rows} rows, {describe_columns(source.mapping, source.rows[0])}"
+        roles = find_roles(source.mapping, source.rows)
+        unused = examples.findings.get("unused_columns", {}).get(name, ())
+        columns = list_columns(source.rows)
+        for column in columns[:MAX_SHOWN_COLUMNS]:
+            own = [role for field, role in roles.items() if f"{field}.".startswith(f"{column.name}.")]
+            role = ", ".join(source.mapping.name if role == "column" else role for role in dict.fromkeys(own))
+            if not role:  # a known format may read columns that it does not name
+                role = "not used" if column.name in unused or not column.cells else "read"
+            yield f"column     {role:<12} `{_shorten(column.name)}` ({column.kind})"
+        if len(columns) > MAX_SHOWN_COLUMNS:
+            yield f"           and {len(columns) - MAX_SHOWN_COLUMNS} more columns"
+        if source.warning:
+            yield f"warning    {source.warning}"
+    for note in examples.findings.get("left_out", ()):
+        yield f"unused     {note}"
 
 
-def _describe_decisions(source: DataSource, *, can_generate: bool) -> list[str]:
+def _describe_example(example: Example) -> Iterator[str]:
+    is_cut = len(example.messages) > MAX_SHOWN_TURNS
+    yield f"example    {example.where}{', its last turns' if is_cut else ''}"
+    if example.text is not None:
+        yield f"           {'plain text':<12} {_shorten(example.text)}"
+    if example.question is not None:
+        yield f"           {'question':<12} {_shorten(example.question.instructions)}"
+    for turn in example.messages[-MAX_SHOWN_TURNS:]:
+        calls = [json.dumps(call["function"], ensure_ascii=False) for call in turn.get("tool_calls", ())]
+        yield f"           {turn['role']:<12} {_shorten(' '.join([turn['content'], *calls]).strip())}"
+
+
+def _shorten(text: str) -> str:
+    """`text` on one line. Its middle is left out, since a question may follow a long context."""
+    if len(text) > MAX_SHOWN_CHARS:
+        text = f"{text[: MAX_SHOWN_CHARS // 2]} … {text[-MAX_SHOWN_CHARS // 2 :]}"
+    return make_visible(text).replace("\n", "")
+
+
+def _describe_decision(source: GuessedSource) -> list[str]:
     mapping = source.mapping
-    assert isinstance(mapping, Decision)
-    labels = mapping.question.labels
-    notes = [
-        f"labels     column `{mapping.label}` has {len(labels)}: the model will give a probability for each, "
-        "at /v1/decisions"
+    if not isinstance(mapping, Decision):
+        return []
+    return [
+        f"labels     column `{mapping.label}` has {len(mapping.choices)}: the model will give a probability for each, "
+        "at /v1/decisions",
+        "           with --generate, it writes the label as text instead, in a chat",
     ]
-    if can_generate:
-        notes.append("           with --generate, it writes the label as text instead, in a chat")
-
-    spellings = Counter(label.casefold() for label in labels)
-    if alike := [f"`{label}`" for label in labels if spellings[label.casefold()] > 1]:
-        notes.append(f"warning    labels that differ only in case are different choices: {', '.join(alike)}")
-    return notes
 
 
 def choose_data_settings(
@@ -344,7 +366,8 @@ def _measure_lengths(examples: DatasetSplits, model: ResolvedModel) -> tuple[int
 
 def render_eval(values: Mapping[str, Any]) -> str:
     """The `eval` entry of a `data` section; empty if there is no validation set."""
-    template = EVAL_SOURCES if values["held_out"] else EVAL_SPLIT * (values["split"] is not None)
+    split = EVAL_SPLIT_BY_LABEL if values.get("stratify") else EVAL_SPLIT
+    template = EVAL_SOURCES if values["held_out"] else split * (values["split"] is not None)
     return fill_template(template, **values)
 
 
@@ -380,14 +403,7 @@ def format_source(source: DataSource | PromptSource) -> dict[str, Any]:
     options = source.model_dump(include=READER_FIELDS, exclude_none=True)
     if source.mapping is None:
         return {"source": source.source, **options}
-    fields = source.mapping.model_dump(mode="json", exclude_defaults=True)
-    if isinstance(source.mapping, Decision):  # what a reader may want to change is there, even at its default
-        fields = source.mapping.model_dump(mode="json")
-    if "image" in fields:
-        fields["image"] = fields.pop("image")  # last
-    if source.mapping.name == "columns" and len(fields) > 1:
-        del fields["name"]
-    return {"source": source.source, "mapping": fields, **options}
+    return {"source": source.source, "mapping": to_fields(source.mapping), **options}
 
 
 def _decode(values: Mapping[str, Any], chosen: Hyperparameters | None) -> TrainJob:
@@ -415,6 +431,7 @@ def _summarize(plan: TrainPlan, chosen: Hyperparameters) -> list[str]:
         f"lengths    {data['tokens_median']} (median), {data['tokens_max']} (longest) tokens per example, "
         f"{data['dropped']} longer ones dropped",
         *describe_images(data),
+        *describe_labels(data),
         *describe_unread(data["findings"]),
         f"steps      {plan.steps} in {chosen.num_train_epochs} epoch(s), {data['eval_examples']} examples held out"
         + ", with early stopping" * chosen.load_best_model_at_end,

@@ -49,7 +49,8 @@ class DownloadRoutes:
         roles = {role: column for role in ROLES if (column := http.query_params.get(role))}
         if "prompt" not in roles:
             raise RequestError("prompt", "is missing", allowed="the name of the column with the input")
-        return await self._process(http, id, roles=roles)
+        inputs = http.query_params.getlist("prompt")
+        return await self._process(http, id, roles=roles, inputs=inputs)
 
     async def add_columns(self, http: Request, id: str, format: str = "xlsx") -> Response:
         """The file with the body's columns, `{NAME: [TEXT, ...]}`, beside its own. Nothing is stored."""

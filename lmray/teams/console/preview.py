@@ -10,15 +10,14 @@ import resource
 import sys
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from lmray.data.base import DataRow, Mapping
-from lmray.data.detect import HEAD_ROWS, find_format
-from lmray.data.guess import check_not_batch_file, guess_mapping
+from lmray.data.guess import find_example, find_roles, guess_table, take_sample
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.text import Text
@@ -30,60 +29,74 @@ MAX_COLUMNS = 200
 MAX_CELL_CHARS = 400
 MAX_COUNTED_ROWS = 20_000
 MAX_MEMORY_BYTES = 4 * 2**30
+ROLES = {
+    "prompt": "prompt",
+    "instruction": "prompt",
+    "choices": "prompt",
+    "input": "context",
+    "completion": "completion",
+    "output": "completion",
+    "system": "system",
+}
+"""The console's role for each field of a mapping."""
 
 
 def preview_file(path: Path, name: str, sheet: str | None = None, **options: Any) -> dict[str, Any]:
-    """`columns`, `rows` of text, `num_rows` (a lower bound unless `is_counted`), `sheets`, the detected `format`, and
-    the `guess` of each role's column, and `notes` on what is not read; or `error` and `sheets`. `name` stands for the
-    file in messages; `options` are `encoding` and `header_row`."""
+    """`columns`, `rows` of text, `num_rows` (a lower bound unless `is_counted`), `sheets`, the detected `format`,
+    the `guess` of each role's column, whether a row `has_choices`, a `doubt` about the guess, an `example` as turns,
+    and `notes` on what is not read; or `error` and `sheets`. `name` stands for the file in messages; `options` are
+    `encoding` and `header_row`."""
     errors: list[DataError] = []
     sheets: list[str] = []
     notes: list[str] = []
     options |= {"sheet": sheet, "note": notes.append, "bad_row": lambda error: None if errors else errors.append(error)}
     try:
         rows = read_rows(path, name, **options)
-        head = list(islice(rows, HEAD_ROWS))
+        head = take_sample(rows)
         sheets = _list_sheets(path)  # after the reader has checked the workbook's size
-        num_rows = len(head) + sum(1 for _ in islice(rows, MAX_COUNTED_ROWS + 1 - len(head)))
+        num_rows = len(head) + sum(1 for _ in islice(rows, max(0, MAX_COUNTED_ROWS + 1 - len(head))))
         if not head:
             hint = "it needs a row of column names, and below it one example in each row"
             raise errors[0] if errors else DataError(name, "has no rows", hint=hint)
-        check_not_batch_file(head[0])
+        guess = guess_table(head)
     except DataError as error:
         return {"error": str(error), "sheets": sheets}
     columns = list(dict.fromkeys(column for row in head for column in row.value))
-    detected = _detect(head)
-    guess = _list_roles(detected or guess_mapping(head), head)
-    columns = [column for index, column in enumerate(columns) if index < MAX_COLUMNS or column in guess.values()]
+    mapping = None if isinstance(guess.mapping, Text) else guess.mapping  # plain text has no answer to learn
+    roles = _list_roles(mapping, head)
+    is_known = guess.is_detected or not (roles or guess.doubt)  # or a conversation, under any name
+    example = find_example(mapping, head) if mapping else None
+    turns = example.messages[-NUM_ROWS:] if example else ()
+    columns = [column for index, column in enumerate(columns) if index < MAX_COLUMNS or column in roles]
     return {
         "columns": columns,
         "rows": [[_format_cell(row.value.get(column)) for column in columns] for row in head[:NUM_ROWS]],
         "num_rows": min(num_rows, MAX_COUNTED_ROWS),
         "is_counted": num_rows <= MAX_COUNTED_ROWS,
         "sheets": sheets,
-        "format": detected and detected.name,
-        "guess": guess,
+        "format": mapping.name if mapping and is_known else None,
+        "guess": _fill_form(roles),
+        "has_choices": isinstance(mapping, Columns) and mapping.choices is not None,
+        "doubt": guess.doubt,
+        "example": [[turn["role"], _format_cell(turn["content"] or turn.get("tool_calls"))] for turn in turns],
         "notes": [note.removeprefix(f"{name}: ").rpartition("; ")[0] for note in notes],
     }
 
 
-def _detect(head: Sequence[DataRow]) -> Mapping | None:
-    """The known format of the rows. Plain text does not count: it has no answer to learn."""
-    with suppress(DataError):
-        mapping = find_format(head).mapping
-        return None if isinstance(mapping, Text) else mapping
-    return None
-
-
 def _list_roles(mapping: Mapping | None, head: Sequence[DataRow]) -> dict[str, str]:
-    """Role -> column, as in a job's `lmray.columns`. Empty for conversations and pairs."""
-    roles: dict[str, str | None] = {}
-    if isinstance(mapping, Columns):
-        roles = {"prompt": mapping.prompt, "completion": mapping.completion, "system": mapping.system}
-    elif isinstance(mapping, Alpaca):
-        roles = {"prompt": mapping.instruction, "completion": mapping.output}
-        roles |= {"context": mapping.input, "system": mapping.system}
-    return {role: column for role, column in roles.items() if column and any(column in row.value for row in head)}
+    """The role of each column or nested field that is read. Empty for conversations and pairs."""
+    if not isinstance(mapping, Columns | Alpaca):
+        return {}
+    return {column: ROLES[field] for column, field in find_roles(mapping, head).items() if field in ROLES}
+
+
+def _fill_form(roles: dict[str, str]) -> dict[str, str | list[str]]:
+    """Role -> column, as in a job's `lmray.columns`. Several columns of the prompt are a list."""
+    form: dict[str, str | list[str]] = {role: column for column, role in roles.items()}
+    prompt = [column for column, role in roles.items() if role == "prompt"]
+    if len(prompt) > 1:
+        form["prompt"] = prompt
+    return form
 
 
 def _list_sheets(path: Path) -> list[str]:

@@ -14,6 +14,7 @@ from openpyxl.cell import WriteOnlyCell
 from openpyxl.cell.cell import ILLEGAL_CHARACTERS_RE
 
 from lmray.data.base import DataRow
+from lmray.data.cells import read_input
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
@@ -26,14 +27,16 @@ MAX_CELL_CHARS = 32_767
 MAX_EXACT_INTEGER = 10**15
 
 
-def list_prompts(rows: Sequence[DataRow], roles: Mapping[str, str]) -> list[dict[str, Any]]:
+def list_prompts(rows: Sequence[DataRow], roles: Mapping[str, str], inputs: Sequence[str] = ()) -> list[dict[str, Any]]:
     """For each row its `messages`, as in training, or a `problem`. `roles`: the columns of `prompt`, and optionally of
-    `context` and `system`."""
+    `context` and `system`. `inputs`: all columns of a prompt that has several."""
     others: Any = {"input": roles.get("context"), "system": roles.get("system"), "history": None}
     mapping = Alpaca(instruction=roles["prompt"], **others)
 
     def read(row: DataRow) -> dict[str, Any]:
         try:
+            if len(inputs) > 1:
+                row = DataRow(row.where, row.value | {roles["prompt"]: read_input(row, inputs)})
             messages = mapping.read_prompt(row)
         except DataError as error:
             return {"problem": error.found}
@@ -93,7 +96,7 @@ def process_file(path: Path, name: str, reading: Mapping[str, Any], **task: Any)
         if len(rows) > MAX_ROWS:
             raise DataError(name, f"has more than {MAX_ROWS} rows", hint="split it, or use the batch API")
         if "roles" in task:
-            return {"prompts": list_prompts(rows, task["roles"])}
+            return {"prompts": list_prompts(rows, task["roles"], task.get("inputs", ()))}
         write_table(rows, task["added"], Path(task["target"]))
     except DataError as error:
         return {"error": str(error)}

@@ -16,7 +16,8 @@ from lmray.rewards._grader import check_reads_sample, check_template
 from lmray.teams.request import Metadata, RequestSection
 
 Auto = Literal["auto"]
-Column = Annotated[str, Field(min_length=1, max_length=256)] | None
+ColumnName = Annotated[str, Field(min_length=1, max_length=256)]
+Column = ColumnName | None
 Template = Annotated[str, Field(max_length=4096), AfterValidator(check_template)]
 REFUSED_GRADERS = {
     "python": "a key cannot run code",
@@ -109,7 +110,8 @@ class TuningMethod(RequestSection):
 class DataColumns(RequestSection):
     """The columns of the files, by their roles."""
 
-    prompt: Column = None
+    prompt: Column | Annotated[list[ColumnName], Field(min_length=1, max_length=64)] = None
+    """Of a list of columns, each gives a line `NAME: TEXT`."""
     completion: Column = None
     system: Column = None
     context: Column = None
@@ -121,12 +123,18 @@ class DataColumns(RequestSection):
     image: Column = None
     """Images as `data:` URLs."""
 
+    @model_validator(mode="after")
+    def _check_prompt(self) -> Self:
+        if isinstance(self.prompt, list) and (self.context or self.chosen):
+            raise ValueError("a list as `prompt` cannot go with `context` or `chosen`; hint: name one column")
+        return self
+
 
 class DataOptions(RequestSection):
     """lmray's extension: how the files are read."""
 
     columns: DataColumns | None = None
-    """Default: detected, else guessed from their names."""
+    """Default: detected, else guessed from their cells and names."""
     sheet: Column = None
     header_row: RowNumber | None = None
     encoding: Annotated[Encoding, Field(pattern=r"^[A-Za-z0-9_-]{1,32}$")] | None = None

@@ -26,7 +26,7 @@ from lmray.models.rope import get_max_positions
 from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.preflight import FindMachines, check_training
 from lmray.teams.fine_tuning.record import FineTuningRecord
-from lmray.teams.programs.sources import make_source
+from lmray.teams.programs.sources import make_sources
 from lmray.train.planning.prepare import read_job_examples
 from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy, teaches_answers
 from lmray.train.scaffold import choose_data_settings, choose_schedule
@@ -107,9 +107,13 @@ def _make_first_tree(
     """The template with the names, the files and the method's settings."""
     request = record.request
     requested = record.request.requested
-    data: Tree = {"train": [make_source(sources["training_file"], request, warn)], "eval": {"split": 0.5}}
-    if "validation_file" in sources:
-        data["eval"] = {"sources": [make_source(sources["validation_file"], request, warn)]}
+    files = [sources[name] for name in ("training_file", "validation_file") if name in sources]
+    (training, *validation), has_labels = make_sources(files, request, warn)
+    data: Tree = {"train": [training], "eval": {"split": 0.5}}
+    if validation:
+        data["eval"] = {"sources": validation}
+    elif has_labels:
+        data["eval"]["stratify"] = True
     data |= {"bad_rows": request.lmray.bad_rows} if request.lmray.bad_rows else {}
     method: Tree = {"beta": requested["beta"]} if requested.get("beta", "auto") != "auto" else {}
     if (settings := request.method.reinforcement) is not None:
@@ -138,7 +142,8 @@ def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
     data = dict(tree["data"])
     defaults: Tree = {"data": {"max_length": settings["max_length"]}}
     if has_split:
-        data["eval"] = settings["split"] and {"split": settings["split"], "by_prompt": settings["by_prompt"]}
+        split = data["eval"] | {"split": settings["split"], "by_prompt": settings["by_prompt"]}
+        data["eval"] = split if settings["split"] else None
     if "batch_size" in requested:  # it counts examples
         data["packing"] = False
     if job.method.name == "sft":

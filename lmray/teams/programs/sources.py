@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 from lmray.config import dump
 from lmray.data.base import ChatMapping, DataRow, Mapping
-from lmray.data.detect import find_format
-from lmray.data.guess import COMPLETION_WORDS, check_not_batch_file, describe_columns, guess_mapping, read_head
+from lmray.data.cells import list_names
+from lmray.data.detect import HEAD_ROWS, find_format
+from lmray.data.guess import (
+    GuessedSource,
+    describe_columns,
+    describe_doubt,
+    find_example,
+    guess_table,
+    read_head,
+    take_sample,
+)
+from lmray.data.guess_decisions import apply_labels
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.text import Text
-from lmray.data.spec import READER_FIELDS
+from lmray.data.spec import READER_FIELDS, DataSource
 from lmray.errors import DataError
 from lmray.teams.fine_tuning.request import DataColumns, FineTuningRequest
 
@@ -25,13 +37,48 @@ COLUMNS_HINT = 'name them: `"lmray": {"columns": {"prompt": "COLUMN", "completio
 def make_source(
     location: str, request: FineTuningRequest, warn: Callable[[str], None] = lambda text: None
 ) -> dict[str, Any]:
-    """An entry of `data.train`, whose rows may embed images but not name files. `warn` is told of guessed columns.
-    Raises DataError."""
+    """The entry of `make_sources` for one file."""
+    return make_sources([location], request, warn)[0][0]
+
+
+def make_sources(
+    locations: Sequence[str], request: FineTuningRequest, warn: Callable[[str], None]
+) -> tuple[list[dict[str, Any]], bool]:
+    """The entries of `data` for the training file and a validation file, and whether their answers are labels. Rows may
+    embed images but not name files. `warn` is told of guessed columns. Raises DataError."""
+    named = _map_columns(request.lmray.columns or DataColumns())
+    reading = request.lmray.model_dump(include=READER_FIELDS)
+    sources = list[GuessedSource]()
+    for location in locations:
+        opened, head = read_head(location, named, **reading)
+        rows = take_sample(chain(head, opened.rows))
+        mapping = named
+        if mapping is None and sources and _is_like(sources[0], rows):
+            mapping = sources[0].mapping
+        if mapping is None:
+            mapping = _guess(rows, warn, has_completions=request.method.type != "reinforcement")
+        sources.append(GuessedSource(DataSource(source=location, mapping=mapping, **reading), mapping, rows))
+
+    has_labels = False
+    if request.method.type == "supervised":
+        sources, labels = apply_labels(sources, decides=False)
+        has_labels = bool(labels.choices)
+        for note in labels.notes:
+            if note.startswith("warning"):
+                warn(note.removeprefix("warning").strip())
+    return [_make_entry(one.source.source, one.mapping, request, warn) for one in sources], has_labels
+
+
+def _is_like(training: GuessedSource, rows: Sequence[DataRow]) -> bool:
+    """Whether `rows` have the columns of the training file. A guess from their fewer cells might differ."""
+    return rows[0].value.keys() == training.rows[0].value.keys() and find_example(training.mapping, rows) is not None
+
+
+def _make_entry(
+    location: str, mapping: Mapping, request: FineTuningRequest, warn: Callable[[str], None]
+) -> dict[str, Any]:
     columns = request.lmray.columns or DataColumns()
     reading = request.lmray.model_dump(include=READER_FIELDS)
-    if (mapping := _map_columns(columns)) is None:
-        head = read_head(location, **reading)[1]
-        mapping = _guess(head, warn, has_completions=request.method.type != "reinforcement")
     if isinstance(mapping, Preference) and request.method.type == "supervised":
         mapping = mapping.model_copy(update={"use": "chosen"})
         warn('only the chosen answers are trained on; `"method": {"type": "dpo"}` learns from the rejected ones too')
@@ -46,6 +93,8 @@ def _map_columns(columns: DataColumns) -> Mapping | None:
     system = columns.system
     if columns.messages:
         return Messages(column=columns.messages)
+    if isinstance(prompt, list):
+        return Columns(prompt=tuple(prompt), completion=completion, system=system)
     if columns.chosen and columns.rejected:
         names: Any = {"chosen": columns.chosen, "rejected": columns.rejected}
         return Preference(prompt=prompt, input=columns.context, system=system, **names)
@@ -54,30 +103,43 @@ def _map_columns(columns: DataColumns) -> Mapping | None:
     return Columns(prompt=prompt, completion=completion, system=system) if columns.prompt else None
 
 
-def _guess(head: Sequence[DataRow], warn: Callable[[str], None], *, has_completions: bool) -> Mapping:
+def _guess(rows: Sequence[DataRow], warn: Callable[[str], None], *, has_completions: bool) -> Mapping:
     """The detected format, else the likeliest columns, as `lmray new train` reads a file."""
-    check_not_batch_file(head[0])
-    guessed = guess_mapping(head)
-    with suppress(DataError):
-        detected = find_format(head, require_completion=has_completions).mapping
-        if not isinstance(detected, Text) or (has_completions and not _has_named_completion(guessed)):
-            return detected
-    if isinstance(guessed, Text) and not has_completions:
-        guessed = Columns(prompt=guessed.column)
-    if guessed is None:
-        raise _make_columns_error(head)
-    warn(f"the format is a guess, {describe_columns(guessed, head[0])}; if it is wrong, {COLUMNS_HINT}")
-    return guessed
+    guess = guess_table(rows)
+    mapping = guess.mapping
+    if not has_completions:
+        with suppress(DataError):
+            detected = find_format(rows[:HEAD_ROWS], require_completion=False).mapping
+            if not isinstance(detected, Text):
+                return detected
+        if isinstance(mapping, Text):
+            mapping = Columns(prompt=mapping.column)
+        elif isinstance(mapping, Columns) and guess.doubt:  # the grader names the column with the answer
+            mapping = mapping.model_copy(update={"completion": "completion"})
+    if mapping is None:
+        raise _make_columns_error(rows)
+    has_one_input = isinstance(mapping, Columns) and len(mapping.input_columns) == 1
+    if guess.doubt and (has_completions or not has_one_input):
+        raise DataError(rows[0].where, describe_doubt(guess), hint=_suggest_columns(guess.mapping))
+    if mapping is not guess.mapping or not guess.is_detected:
+        warn(f"the format is a guess, {describe_columns(mapping, rows[0])}; if it is wrong, {COLUMNS_HINT}")
+    return mapping
 
 
-def _has_named_completion(mapping: Mapping | None) -> bool:
+def _suggest_columns(mapping: Mapping | None) -> str:
+    """A request cannot name choices, so they become part of its prompt, and their index is trained as it is."""
     if isinstance(mapping, Columns):
-        column = mapping.completion
+        inputs = [*mapping.input_columns, *list_names(mapping.choices or ())]
+        prompt = inputs if len(inputs) > 1 else inputs[0]
+        columns = {"prompt": prompt, "completion": mapping.completion, "system": mapping.system}
     elif isinstance(mapping, Alpaca):
-        column = mapping.output
+        columns = {"prompt": mapping.instruction, "context": mapping.input, "completion": mapping.output}
+    elif isinstance(mapping, Messages):
+        columns = {"messages": mapping.column}
     else:
-        return False
-    return column.casefold() in COMPLETION_WORDS.split()
+        return COLUMNS_HINT
+    named = {role: column for role, column in columns.items() if column}
+    return f'check and send `"lmray": {json.dumps({"columns": named}, ensure_ascii=False)}`'
 
 
 def _make_columns_error(head: Sequence[DataRow]) -> DataError:

@@ -116,14 +116,28 @@ def test_a_column_of_labels_becomes_decisions_unless_they_are_to_be_generated(cl
     [
         ([None, 0, 1], ("0", "1"), "6 rows have an empty completion"),
         ([None, 0.0, 1.0], ("0.0", "1.0"), "6 rows have an empty completion"),  # as pandas writes such a column
-        (["Spam", "ham", "spam"], ("Spam", "ham", "spam"), "different choices: `Spam`, `spam`"),
+        (["Spam", "ham", "spam"], ("ham", "spam"), "`Spam`"),
     ],
 )
 def test_missing_labels_and_those_that_differ_in_case_are_named(cli, tiny_model, labels, choices, note):
     write_jsonl(Path("a.jsonl"), [{"text": f"mail {index}", "label": labels[index % 3]} for index in range(18)])
     result = cli("new", "train", "a.jsonl", "--model", tiny_model)
     assert load(written(result)).data.question.choices == choices and note in result.err
-    assert ("--generate" in result.err) == isinstance(labels[0], str)  # it would read numbers as an unused column
+
+
+def test_an_uncertain_table_stops_with_a_mapping_that_gives_its_job(cli, tiny_model):
+    rows = [{"text": f"Mail {n}.", "team's queue": "ab"[n % 2], "priority": "xyz"[n % 3]} for n in range(12)]
+    command = ("new", "train", write_jsonl(Path("a.jsonl"), rows), "--model", tiny_model)
+    refused = cli(*command)
+    assert (refused.code, refused.out) == (2, "")
+    result = cli(*command, *shlex.split(re.search(r"`(--mapping .*?)`", refused.err)[1]))
+    data = load(written(result)).data
+    assert data.question.choices == ("x", "y", "z") and data.eval.stratify
+    assert re.search(r"not used +`team's queue` \(label\)", result.err) and re.search(r"user +Mail 0", result.err)
+
+    named = cli(*command, "--mapping", """{name: decision, input: [text, priority], label: "team's queue"}""")
+    assert load(written(named)).data.question.choices == ("a", "b")
+    assert "--embed" in cli(*command, "--mapping", "{name: retrieval, query: text}").err
 
 
 def test_several_sources_make_one_named_job(cli, tiny_model):

@@ -2,7 +2,7 @@
 
 import { toMessages } from "./answers.js";
 import { complete, download, get, load, save, upload } from "./api.js";
-import { readerFields } from "./columns.js";
+import { readerFields, toOption } from "./columns.js";
 import { actionButton, announce, failure, field, fill, h, select, table, waiting } from "./dom.js";
 import { count } from "./format.js";
 import { SUFFIXES } from "./upload.js";
@@ -10,7 +10,15 @@ import { SUFFIXES } from "./upload.js";
 const CONCURRENCY = 8, MAX_TOKENS = 1024, NUM_SHOWN = 5, RETRY_MS = 2000;
 const ROLES = { prompt: "Input", context: "Extra input", system: "System prompt" };
 
-const toQuery = (values) => new URLSearchParams(Object.entries(values).filter(([, value]) => value));
+const toQuery = (values) => new URLSearchParams(
+  Object.entries(values).flatMap(([name, value]) => [value].flat().filter(Boolean).map((one) => [name, one])));
+
+/** The input's column. A model that was trained on several names them in its sample `input`, as lines `NAME: TEXT`. */
+function guessInput({ columns, guess }, input) {
+  const find = (name) => `\n${input}`.indexOf(`\n${name}: `);
+  const named = columns.filter((name) => find(name) >= 0).sort((first, second) => find(first) - find(second));
+  return named.length > 1 ? named : [guess.prompt].flat().find((name) => columns.includes(name)) ?? columns[0];
+}
 
 /** `{text, note}`. A row that the model refuses gets a note; any other failure stops the work, which can go on. */
 async function answerRow(model, { messages, problem }, system, signal) {
@@ -46,7 +54,7 @@ function results({ file, reading, answers }, prompts, errors, signal) {
 }
 
 /** The answers so far stay in the tab, so that a reload or a failure loses none. */
-export function answerFilePanel({ name: model, number }, system, signal) {
+export function answerFilePanel({ name: model, number }, { system, input }, signal) {
   const key = `apply.${model}`, choices = h("div.stack"), output = h("div.stack"), errors = h("div");
   let state = load(key);
   function change(changes) {
@@ -81,11 +89,14 @@ export function answerFilePanel({ name: model, number }, system, signal) {
       showChoices().catch(showError);
     });
     if (preview.error) return fill(choices, h("div.fields", fields), failure("It cannot be read", preview.error));
-    state.columns ??= { prompt: preview.guess.prompt ?? preview.columns[0] };
+    const guessed = guessInput(preview, input);
+    state.columns ??= { prompt: guessed };
     const roleField = ([role, label]) => {
-      const options = [...(role === "prompt" ? [] : [["", "None"]]), ...preview.columns.map((name) => [name, name])];
-      const onchange = ({ target }) => change({ columns: { ...state.columns, [role]: target.value } });
-      return field(label, select(options, state.columns[role] ?? "", { onchange }));
+      const names = new Set(role === "prompt" ? [...preview.columns, toOption(guessed)] : ["", ...preview.columns]);
+      const toColumns = (option) => option === toOption(guessed) ? guessed : option;
+      const onchange = ({ target }) => change({ columns: { ...state.columns, [role]: toColumns(target.value) } });
+      const options = [...names].map((name) => [name, name || "None"]);
+      return field(label, select(options, toOption(state.columns[role]), { onchange }));
     };
     fill(choices, h("p", { dir: "auto" }, [state.file.filename, ...preview.notes].join(" · ")),
       h("div.fields", Object.entries(ROLES).map(roleField), fields),

@@ -21,13 +21,24 @@ const ENCODINGS = [
 const METHODS = [["dpo", "Chosen and rejected answers (DPO)"], ["supervised", "Chosen answers only"]];
 
 function findProblem(columns) {
-  const used = Object.values(columns);
+  const used = Object.values(columns).flat();
   if (!columns.prompt || !columns.completion) return "Choose a column for the input and one for the answer.";
+  if (Array.isArray(columns.prompt) && columns.context) return "An input of several columns takes no extra input.";
   return new Set(used).size < used.length ? "A column can have only one role." : null;
 }
 
+/** Whether `chosen`, which is a column, a nested field or a list of them, reads the column `name`. */
+const reads = (chosen, name) => [chosen].flat().some((one) => `${one}.`.startsWith(`${name}.`));
+/** The value of an option in the form. A list of columns is one option. */
+export const toOption = (chosen) => [chosen ?? ""].flat().join(" + ");
+
+function exampleNotice(turns) {
+  return h("div.notice", h("strong", "An example, as it will be trained"),
+    h("ul", turns.map(([role, text]) => h("li.text", { dir: "auto" }, `${role}: ${text}`))));
+}
+
 function rowsTable(preview, columns) {
-  const roles = preview.columns.map((name) => Object.keys(columns).find((role) => columns[role] === name));
+  const roles = preview.columns.map((name) => Object.keys(columns).find((role) => reads(columns[role], name)));
   const style = (index) => roles[index] === "completion" ? ".learned" : roles[index] || !columns.prompt ? "" : ".quiet";
   const head = preview.columns.map((name, index) => h("th", h("span", { dir: "auto" }, name), " ",
     roles[index] ? badge(ROLES[roles[index]][0], roles[index] === "completion" ? "good" : "busy")
@@ -37,23 +48,29 @@ function rowsTable(preview, columns) {
 }
 
 function columnsForm(file, preview, fields) {
-  const draft = loadDraft(file.id), rows = h("div"), errors = h("div");
+  const draft = loadDraft(file.id), rows = h("div"), errors = h("div"), example = h("div");
   const isFixed = preview.format !== null && !preview.guess.prompt;  // conversations or pairs
   const columns = { ...(draft.columns ?? preview.guess) };
   let method = preview.format === "preference" ? draft.method ?? "dpo" : "supervised";
   // A known format has more than these four roles, such as earlier turns; it is left to the server unless changed.
-  const isKnown = () => preview.format && Object.keys(ROLES).every((role) => columns[role] === preview.guess[role]);
+  // So is a question with choices.
+  const isGuess = () => Object.keys(ROLES).every((role) => toOption(columns[role]) === toOption(preview.guess[role]));
+  const isKnown = () => (preview.format || preview.has_choices) && !preview.doubt && isGuess();
+  const hasExample = () => isGuess() && preview.example.length > 0 && !(preview.has_choices && preview.doubt);
+  const showExample = () => fill(example, hasExample() && exampleNotice(preview.example));
   const store = () => updateDraft(file.id, { columns: isKnown() ? null : columns, method });
   const roleField = ([role, [label, help]]) => {
+    const guessed = toOption(preview.guess[role]);
     function onchange({ target }) {
-      if (target.value) columns[role] = target.value;
+      if (target.value) columns[role] = target.value === guessed ? preview.guess[role] : target.value;
       else delete columns[role];
       store();
       fill(errors);
+      showExample();
       fill(rows, rowsTable(preview, columns));
     }
-    const options = [["", "None"], ...preview.columns.map((name) => [name, name])];
-    return field(label, select(options, columns[role] ?? "", { onchange }), help);
+    const options = [...new Set(["", ...preview.columns, guessed])].map((name) => [name, name || "None"]);
+    return field(label, select(options, toOption(columns[role]), { onchange }), help);
   };
   function onsubmit(event) {
     event.preventDefault();
@@ -71,6 +88,9 @@ function columnsForm(file, preview, fields) {
         preview.format === "preference" && field("Learn from", methods), fields),
       preview.notes.length > 0 && h("div.notice.warn", h("strong", "Not everything in the file is read"),
         h("ul", preview.notes.map((note) => h("li.text", { dir: "auto" }, note)))),
+      preview.doubt && h("div.notice.warn", h("strong", "Check these columns"),
+        h("p.text", { dir: "auto" }, preview.doubt)),
+      showExample(),
       errors,
       h("div.actions", h("button.primary", "Confirm the columns"))),
     h("h2", preview.rows.length < preview.num_rows ? `The first ${preview.rows.length} of ${total}` : `All ${total}`),

@@ -97,7 +97,7 @@ export async function modelPanel(id, { session, signal }, shown) {
     const version = findVersion(model, shown ?? model.production) ?? model.versions.at(-1);
     return fill(node, status(model, change, errors), errors, versionsTable(model, shown, change, errors),
       askForm(name, sample, signal), snippet(name, messages, session.key !== null),
-      answerFilePanel(version, sample.system, signal),
+      answerFilePanel(version, sample, signal),
       exportPanel(version, modelName(model), { session, signal }));
   }
   return show(first);

@@ -8,8 +8,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from lmray.data.base import DataRow
 from lmray.teams.console import preview, team_routes
 from lmray.teams.console.preview import preview_file
+from lmray.teams.console.sheet import list_prompts
 from tests.unit.teams.console.endpoints import HOSTILE, make_tickets, make_workbook
 
 TURNS = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "ho"}]
@@ -79,3 +81,14 @@ def test_a_reader_that_hangs_or_dies_gives_an_error(tmp_path, monkeypatch):
     monkeypatch.setattr(team_routes, "PREVIEW_PROGRAM", "hangs")
     monkeypatch.setattr(team_routes, "PREVIEW_TIMEOUT_S", 0.01)
     assert "within 0.01 s" in team_routes._run_child(team_routes.PREVIEW_PROGRAM, tmp_path, "mine", {})["error"]
+
+
+def test_several_inputs_are_shown_and_answered_as_they_are_trained(tmp_path):
+    rows = [
+        {"title": f"Box {n}", "body": f"It is {n} days late.", "team": "ab"[n % 2], "type": n % 3} for n in range(9)
+    ]
+    (path := tmp_path / "a.json").write_text(json.dumps(rows))
+    found = preview_file(path, "a.json")
+    assert found["guess"] == {"prompt": ["title", "body"], "completion": "team"} and "`type`" in found["doubt"]
+    (prompt,) = list_prompts([DataRow("", rows[0])], {"prompt": "body"}, ["title", "body"])
+    assert found["example"] == [["user", prompt["messages"][0]["content"]], ["assistant", "a"]]

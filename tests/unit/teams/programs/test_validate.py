@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import io
+import json
 
 import openpyxl
 import pytest
@@ -166,6 +167,16 @@ def test_a_file_of_batch_requests_is_refused(endpoint):
     rows = [{"custom_id": f"r{n}", "method": "POST", "url": "/v1/x", "body": {"messages": []}} for n in range(12)]
     error = check(endpoint, to_jsonl(rows)).error
     assert error is not None and "train.jsonl:1: is from a batch job" in error.message
+
+
+def test_an_uncertain_table_fails_with_columns_that_can_be_sent(endpoint):
+    rows = [
+        {"title": f"Box {n}", "body": f"It is {n} days late.", "team": "ab"[n % 2], "type": n % 3} for n in range(12)
+    ]
+    message = check(endpoint, to_jsonl(rows)).error.message
+    options = json.loads(message.partition('`"lmray": ')[2].partition("`")[0])
+    data = get_job(check(endpoint, to_jsonl(rows), lmray=options)).data
+    assert data.train[0].mapping.prompt == ("title", "body") and data.eval.stratify
 
 
 def test_labels_are_scored_and_guessed_columns_are_a_warning(endpoint):

@@ -1,0 +1,182 @@
+"""Tells from its cells what a column is: an id, a date, a number, a label, a text, JSON or messages."""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Literal
+
+from lmray.data.base import DataRow
+from lmray.data.cells import find_turns
+from lmray.data.column_names import ID_WORDS, Meaning, find_meaning, to_singular, translate_words
+from lmray.data.fields import get_field, parse_cell
+from lmray.data.provenance import COLUMN as PROVENANCE
+from lmray.data.retrieval_cells import is_blank
+
+Kind = Literal["empty", "id", "date", "number", "label", "text", "JSON", "messages"]
+GUESS_ROWS = 1000
+"""The first rows of a source, from which the roles of its columns are guessed."""
+MIN_SHARE = 0.9
+"""The share of its cells that decides what a column is. Real tables have typos, and totals at the end."""
+MAX_LABEL_WIDTH = 64
+MAX_NUMBER_LABELS = 20
+"""More distinct numbers are amounts, unless the column's name says otherwise."""
+MIN_PROSE_WIDTH = 30
+ID_VALUE = re.compile(r"[\w.:/#-]*\d[\w.:/#-]*", re.ASCII)
+_ADDRESS = re.compile(r"\w+://\S+|[\w.+-]{1,64}@[\w-]+\.[\w.-]+|<urn:\S+>", re.ASCII)
+_NUMBER = re.compile(r"[-+]?[$€£¥￥]?(\d[\d,]*(\.\d*)?|\.\d+)(e[-+]?\d+)?[%円]?")
+_MONTH = r"(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"
+_DATE = re.compile(
+    rf"(\d{{1,4}}[-/.]\d\d?[-/.]\d{{1,4}}|(令和|平成)?\d{{1,4}}年\d\d?月(\d\d?日)?|\d\d?月\d\d?日|\d\d?:\d\d"
+    rf"|(\w{{3}},? )?(\d\d?[-/ ]{_MONTH}[-/ ]\d|{_MONTH} \d))([-\d\s:.,+TZ時分秒]|[AP]M|UTC|GMT|[A-Z][SD]T)*",
+    re.IGNORECASE,
+)
+_WIDE = re.compile(r"[\u3000-\ud7af]")
+_SENTENCE_ENDS = (".", "?", "!", "。", "？", "！")
+
+
+@dataclass(frozen=True, eq=False)
+class Column:
+    """A column, or a field nested in one, in the first rows of a table."""
+
+    name: str
+    values: Sequence[Any]
+    """One for each row."""
+    key: str | None = None
+    """For a nested field: the part of `name` that says what it is, if not all of it."""
+
+    @cached_property
+    def cells(self) -> list[Any]:
+        """The values that are not blank."""
+        return [value for value in self.values if not is_blank(value)]
+
+    @cached_property
+    def texts(self) -> list[str]:
+        """Each row's value as text."""
+        return ["" if is_blank(value) else str(value).strip() for value in self.values]
+
+    @cached_property
+    def words(self) -> list[str]:
+        return translate_words(self.key or self.name)
+
+    @cached_property
+    def meaning(self) -> Meaning | None:
+        return find_meaning(self.words)
+
+    @cached_property
+    def kind(self) -> Kind:
+        if not self.cells:
+            return "empty"
+        if self.measure_share(find_turns) >= 0.5:  # a log has other calls too
+            return "messages"
+        if self.measure_share(lambda cell: isinstance(parse_cell(cell), dict | list)) >= 0.5:
+            return "JSON"
+        if self.measure_share(_is_date) >= MIN_SHARE:
+            return "date"
+        if self.has_id_name:
+            return "id"
+
+        repeats = 2 * self.num_distinct <= len(self.cells)
+        if self.is_numeric:
+            if self._counts_rows():
+                return "id"
+            return "label" if repeats and self.num_distinct <= MAX_NUMBER_LABELS else "number"
+        if self.measure_share(lambda cell: isinstance(cell, bytes) or _ADDRESS.fullmatch(str(cell))) >= MIN_SHARE:
+            return "id"
+        if self.measure_share(lambda cell: isinstance(cell, bool)) >= MIN_SHARE:
+            return "label"
+        if repeats and self.width <= MAX_LABEL_WIDTH and not self.has_sentences:
+            return "label"
+        return "id" if self.measure_share(_is_code) >= MIN_SHARE else "text"
+
+    @cached_property
+    def has_id_name(self) -> bool:
+        """Whether it is called an id. A `label_id` whose values repeat holds labels."""
+        if not self.words or self.words[-1] not in (*ID_WORDS.split(), "no", "nr", "uid"):
+            return False
+        if self.meaning in ("class", "attribute") and 2 * self.num_distinct <= len(self.cells):
+            return False
+        return self.measure_share(lambda cell: len(str(cell).split()) > 2) < 0.5  # `id` is Indonesian too
+
+    @cached_property
+    def is_numeric(self) -> bool:
+        return self.measure_share(is_number) >= MIN_SHARE
+
+    @cached_property
+    def num_distinct(self) -> int:
+        return len(set(map(str, self.cells)))
+
+    @cached_property
+    def width(self) -> float:
+        """The mean length of its cells."""
+        return sum(map(measure_width, self.texts)) / max(1, len(self.cells))
+
+    @cached_property
+    def has_sentences(self) -> bool:
+        return self.measure_share(lambda cell: str(cell).rstrip().endswith(_SENTENCE_ENDS)) > 0.5
+
+    @property
+    def is_prose(self) -> bool:
+        """Whether it holds more than names or keywords."""
+        return self.kind == "text" and (self.has_sentences or self.width >= MIN_PROSE_WIDTH)
+
+    def measure_share(self, holds: Callable[[Any], object]) -> float:
+        """The share of its cells of which `holds` is true."""
+        return sum(bool(holds(cell)) for cell in self.cells) / max(1, len(self.cells))
+
+    def rank(self, words: str) -> int | None:
+        """The position of the first of `words` that its name has."""
+        return next((rank for rank, word in enumerate(words.split()) if word in self.words), None)
+
+    def has_word(self, words: str) -> bool:
+        """Whether its name has one of `words`, or the plural of one."""
+        return not set(words.split()).isdisjoint(map(to_singular, self.words))
+
+    def is_part_of(self, other: Column) -> bool:
+        """Whether `other` repeats its text, row by row."""
+        found = sum(own in text for own, text in zip(self.texts, other.texts, strict=True) if own)
+        return found >= MIN_SHARE * len(self.cells)
+
+    def is_renaming_of(self, other: Column) -> bool:
+        """Whether it has the labels of `other` in other words, as `label_text` has those of `label`."""
+        pairs = set(zip(self.texts, other.texts, strict=True))
+        return len(pairs) == len(set(self.texts)) == len(set(other.texts)) <= len(self.texts) / 2
+
+    def select(self, path: str) -> Column:
+        """The nested field at `path`."""
+        return Column(f"{self.name}.{path}", [get_field({"cell": value}, f"cell.{path}") for value in self.values])
+
+    def _counts_rows(self) -> bool:
+        if self.num_distinct < len(self.cells):
+            return False
+        if self.words[:1] in ([], ["unnamed"]) or self.name.casefold().endswith("id") or self.has_word("number index"):
+            return True
+        numbers = [int(text) for text in self.texts if text.isdecimal() and len(text) <= MAX_LABEL_WIDTH]
+        return len(numbers) > 2 and numbers == list(range(numbers[0], numbers[0] + len(numbers)))
+
+
+def list_columns(rows: Sequence[DataRow]) -> list[Column]:
+    names = dict.fromkeys(name for row in rows for name in row.value if name != PROVENANCE)
+    return [Column(name, [row.value.get(name) for row in rows]) for name in names]
+
+
+def measure_width(text: str) -> int:
+    """The length of `text`, in which a Japanese character counts twice, as it says about twice as much."""
+    return len(text) if text.isascii() else len(text) + len(_WIDE.findall(text[:1000]))
+
+
+def is_number(cell: Any) -> bool:
+    return _NUMBER.fullmatch(str(cell).strip()) is not None
+
+
+def _is_date(cell: Any) -> bool:
+    if isinstance(cell, str):
+        return len(cell) <= MAX_LABEL_WIDTH and _DATE.fullmatch(cell.strip()) is not None
+    return isinstance(cell, datetime.date | datetime.time)
+
+
+def _is_code(cell: Any) -> bool:
+    return isinstance(cell, str) and len(cell) <= MAX_LABEL_WIDTH and ID_VALUE.fullmatch(cell) is not None

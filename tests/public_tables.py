@@ -1,0 +1,288 @@
+"""The headers and cell types of public datasets and exports, with made-up rows, and what a job should learn from each.
+
+A source is a GitHub repository and a path in it. `hub:NAME` stands for `datasets/NAME/dataset_infos.json` of
+huggingface/datasets at d7dfbc83. Where a source gives only names or `string`, the cells follow what the column is for.
+The expected roles are model-labelled, and the guess was written with these headers at hand.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Any
+
+NUM_ROWS = 30
+ENGLISH = "river lamp garden ticket window orange train paper cloud market bridge letter stone engine winter coat"
+JAPANESE = "川辺 電灯 庭園 切符 窓際 蜜柑 列車 用紙 雨雲 市場 鉄橋 手紙 小石 機械 真冬 上着"
+
+
+@dataclass(frozen=True)
+class Table:
+    source: str
+    header: str
+    """`NAME=CELLS, ...`. A name after `<` belongs in the prompt, after `>` it is the answer, after `~` plain text."""
+    suffix: str = ".jsonl"
+    is_japanese: bool = False
+    stops: bool = False
+    """Whether the guess asks for a mapping."""
+
+    def list_marked(self, mark: str) -> list[str]:
+        return [part[1:].partition("=")[0] for part in self.header.split(", ") if part.startswith(mark)]
+
+    def make_rows(self) -> list[dict[str, Any]]:
+        rows: list[dict[str, Any]] = [{} for _ in range(NUM_ROWS)]
+        for part in self.header.split(", "):
+            name, _, cells = part.lstrip("<>~").partition("=")
+            random = Random(name)
+            for index, row in enumerate(rows):
+                row[name] = _make_cell(cells, index, row, random, is_japanese=self.is_japanese)
+        return rows
+
+    def write(self, folder: Path) -> Path:
+        rows = self.make_rows()
+        path = folder / f"table{self.suffix}"
+        with path.open("w", encoding="utf-8", newline="") as file:
+            if self.suffix == ".jsonl":
+                file.writelines(json.dumps(row) + "\n" for row in rows)
+            else:
+                writer = csv.writer(file, delimiter="\t" if self.suffix == ".tsv" else ",")
+                writer.writerows([list(rows[0]), *(row.values() for row in rows)])
+        return path
+
+
+def _make_cell(cells: str, index: int, row: dict[str, Any], random: Random, *, is_japanese: bool) -> Any:
+    """`cells` is a kind, labels like `a|b`, a number of classes, or `@` with the columns that are repeated."""
+    if "|" in cells:
+        return random.choice(cells.strip("|").split("|"))
+    if cells.isdigit():
+        return random.randrange(int(cells))
+    if cells.startswith("@"):
+        return " ".join(row[name] for name in cells[1:].split("+"))
+
+    def phrase(count: int = 2) -> str:
+        words = random.choices((JAPANESE if is_japanese else ENGLISH).split(), k=count)
+        return ("の" if is_japanese else " ").join(words)
+
+    def sentence(count: int = 9) -> str:
+        return phrase(count) + ("です。" if is_japanese else ".")
+
+    kinds: dict[str, Callable[[], Any]] = {
+        "row": lambda: index,
+        "int": lambda: random.randrange(10**6),
+        "float": lambda: round(5 * random.random(), 2),
+        "bool": lambda: random.random() < 0.5,
+        "id": lambda: f"{random.getrandbits(48):x}-{index}",
+        "url": lambda: f"https://example.org/{index}",
+        "date": lambda: f"2024-03-{1 + index % 28:02} 09:30:00",
+        "empty": lambda: "",
+        "name": phrase,
+        "title": lambda: phrase(5),
+        "text": sentence,
+        "long": lambda: sentence(120),
+        "sql": lambda: f"SELECT count(*) FROM shop WHERE size > {index}",
+        "one": lambda: [phrase()],
+        "list": lambda: [phrase(3) for _ in range(4)],
+        "ints": lambda: random.choices(range(9), k=4),
+        "letter": lambda: [random.choice("abcd")],
+        "spans": lambda: {"text": [phrase()], "answer_start": [index]},
+        "lettered": lambda: {"text": [phrase(3) for _ in range(4)], "label": list("ABCD")},
+        "entities": lambda: [{"name": phrase(), "span": [0, 4], "type": "place"}],
+        "object": lambda: {"city": phrase(), "count": index},
+        "pair": lambda: {"en": f"This is box {index}.", "ja": sentence()},
+        "ask": lambda: [{"role": "user", "content": sentence()}],
+        "reply": lambda: {"role": "assistant", "content": sentence()},
+        "chat": lambda: [*kinds["ask"](), kinds["reply"]()],
+        "completions": lambda: [{"index": 0, "message": kinds["reply"]()}],
+    }
+    return kinds[cells]()
+
+
+TABLES = [
+    Table("hub:squad", "id=id, title=Rome|Jazz, <context=long, <question=text, >answers=spans"),
+    Table("hub:gsm8k", "<question=text, >answer=text"),
+    Table("hub:imdb", "<text=long, >label=2"),
+    Table("hub:dbpedia_14", ">label=5, <title=name, <content=text"),
+    Table(
+        "hub:yahoo_answers_topics",
+        "id=row, >topic=5, <question_title=text, <question_content=text, <best_answer=long",
+        stops=True,
+    ),
+    Table("hub:snli", "<premise=text, <hypothesis=text, >label=3"),
+    Table(
+        "hub:multi_nli",
+        "promptID=int, pairID=id, <premise=text, premise_binary_parse=text, premise_parse=text, "
+        "<hypothesis=text, hypothesis_binary_parse=text, hypothesis_parse=text, genre=travel|fiction, "
+        ">label=3",
+    ),
+    Table("hub:glue (qqp)", "<question1=text, <question2=text, >label=2, idx=row"),
+    Table("hub:glue (sst2)", "<sentence=title, >label=2, idx=row"),
+    Table("hub:glue (qnli)", "<question=text, <sentence=text, >label=2, idx=row"),
+    Table("hub:boolq", "<question=title, >answer=bool, <passage=long"),
+    Table("hub:cnn_dailymail", "<article=long, >highlights=text, id=id"),
+    Table("hub:xsum", "<document=long, >summary=text, id=int"),
+    Table("hub:samsum", "id=int, <dialogue=long, >summary=text"),
+    Table("hub:billsum", "<text=long, >summary=text, title=text"),
+    Table("hub:scientific_papers", "<article=long, >abstract=text, section_names=title"),
+    Table("hub:aeslc", "<email_body=long, >subject_line=title", stops=True),
+    Table("hub:ai2_arc", "id=id, <question=text, <choices=lettered, >answerKey=A|B|C|D"),
+    Table("hub:commonsense_qa", "id=id, <question=text, question_concept=name, <choices=lettered, >answerKey=A|B|C|D"),
+    Table(
+        "hub:hellaswag",
+        "ind=int, activity_label=Baking|Rowing, ctx_a=text, ctx_b=name, <ctx=@ctx_a+ctx_b, <endings=list,"
+        " source_id=id, split=train|, split_type=indomain|, >label=0|1|2|3",
+    ),
+    Table("hub:piqa", "<goal=text, <sol1=text, <sol2=text, >label=2"),
+    Table("hub:winogrande", "<sentence=text, <option1=name, <option2=name, >answer=1|2"),
+    Table(
+        "hub:sciq",
+        "<question=text, distractor3=name, distractor1=name, distractor2=name, >correct_answer=name, support=long",
+    ),
+    Table("hub:race", "example_id=id, <article=long, >answer=A|B|C|D, <question=text, <options=list"),
+    Table("hub:hendrycks_test", "<question=text, <choices=list, >answer=4"),
+    Table(
+        "hub:medmcqa",
+        "id=id, <question=text, <opa=name, <opb=name, <opc=name, <opd=name, >cop=4, "
+        "choice_type=single|multi, exp=long, subject_name=Anatomy|Surgery, topic_name=name",
+    ),
+    Table(
+        "hub:social_i_qa", "<context=text, <question=text, <answerA=name, <answerB=name, <answerC=name, >label=1|2|3"
+    ),
+    Table("hub:aqua_rat", "<question=text, <options=list, rationale=text, >correct=A|B|C|D"),
+    Table(
+        "hub:pubmed_qa",
+        "pubid=int, <question=text, <context=object, long_answer=text, >final_decision=yes|no|maybe",
+        stops=True,
+    ),
+    Table("hub:wiki_qa", "question_id=id, <question=text, document_title=name, <answer=text, >label=2", stops=True),
+    Table("hub:nq_open", "<question=title, >answer=list", stops=True),
+    Table("hub:conll2003", "id=row, <tokens=list, pos_tags=ints, chunk_tags=ints, >ner_tags=ints", stops=True),
+    Table("hub:sms_spam", "<sms=text, >label=2"),
+    Table("hub:trec", "<text=text, >coarse_label=3, fine_label=8", stops=True),
+    Table("hub:clinc_oos", "<text=title, >intent=8"),
+    Table("hub:app_reviews", "package_name=org.maps|org.notes, <review=text, date=date, >star=5"),
+    Table(
+        "hub:hate_speech_offensive",
+        "count=4, hate_speech_count=3, offensive_language_count=3, neither_count=3, >class=3, <tweet=text",
+    ),
+    Table(
+        "hub:spider",
+        "db_id=shop|farm, >query=sql, <question=text, query_toks=list, query_toks_no_value=list, question_toks=list",
+    ),
+    Table(
+        "hub:mbpp",
+        "task_id=row, <text=text, >code=title, test_list=list, test_setup_code=empty, challenge_test_list=empty",
+    ),
+    Table("hub:competition_math", "<problem=text, level=Level 1|Level 2, type=Algebra|Geometry, >solution=long"),
+    Table("hub:e2e_nlg", "<meaning_representation=title, >human_reference=text"),
+    Table("hub:common_gen", "concept_set_idx=row, <concepts=list, >target=text"),
+    Table("hub:wikipedia", "id=int, url=url, title=name, ~text=long"),
+    Table("hub:c4", "~text=long, timestamp=date, url=url"),
+    Table(
+        "hub:cc_news",
+        "title=title, ~text=long, domain=a.example|b.example, date=date, description=text, url=url, image_url=url",
+    ),
+    Table(
+        "openai/openai-cookbook examples/data/labelled_transactions.csv",
+        "Date=date, <Supplier=name, <Description=Roof repair|Old maps|Water, Transaction value (£)=int, "
+        ">Classification=Building|Archive|Other",
+        ".csv",
+    ),
+    Table(
+        "bitext/customer-support-llm-chatbot-training-dataset README.md",
+        "<context=shop|, role=helper|, <instruction=text, intent=cancel|track, entity_type=order|city, "
+        "entity_value=id, start_offset=9, end_offset=9, category=ORDER|REFUND, tags=B|BL|BQ, "
+        ">response=text",
+        ".csv",
+    ),
+    Table(
+        "Czesare/Thesis-Repo-ChaosToClarity Data/README.md",
+        "task_number=id, task_id=int, title=name, description=text, <combined_text=@title+description, "
+        ">Issue Type=Network|Printer",
+        ".csv",
+    ),
+    Table(
+        "Siddhantthakur132/AI-Enhanced-Customer-Support-System README.md",
+        "ID=int, <Subject=title, <Body=long, >Answer=long, Type=Issue|Inquiry, Queue=Web|Billing, "
+        "Priority=High|Low, Language=en|de, Business Type=Retail|Bank, tag_1=Login|Outage",
+        ".csv",
+    ),
+    Table(
+        "yahoojapan/JGLUE datasets/jcommonsenseqa-v1.3",
+        "q_id=row, <question=text, <choice0=name, <choice1=name, <choice2=name, <choice3=name, <choice4=name, >label=5",
+        is_japanese=True,
+    ),
+    Table(
+        "yahoojapan/JGLUE datasets/jnli-v1.3",
+        "sentence_pair_id=row, yjcaptions_id=id, <sentence1=text, <sentence2=text, "
+        ">label=neutral|entailment|contradiction",
+        is_japanese=True,
+    ),
+    Table(
+        "yahoojapan/JGLUE datasets/jsts-v1.3",
+        "sentence_pair_id=row, yjcaptions_id=id, <sentence1=text, <sentence2=text, >label=float",
+        is_japanese=True,
+    ),
+    Table(
+        "stockmarkteam/ner-wikipedia-dataset README.md", "curid=int, <text=text, >entities=entities", is_japanese=True
+    ),
+    Table(
+        "Language-Media-Lab/commonsense-moral-ja data/data_test.csv",
+        "=row, <sent=title, >label=2",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "osekilab/JCoLA data/jcola-v1.0/in_domain_train-v1.0.tsv",
+        "uid=int, source=Abe_2001|Ito_1990, >label=2, diacritic=g|*, <sentence=text, original=@sentence",
+        ".tsv",
+        is_japanese=True,
+    ),
+    Table(
+        "nlp-waseda/JMMLU JMMLU/abstract_algebra.csv (no header)",
+        "箱はいくつあるか。=text, 三つ=name, 四つ=name, 五つ=name, 六つ=name, C=A|B|C|D",
+        ".csv",
+        is_japanese=True,
+        stops=True,
+    ),
+    Table(
+        "jungokasai/IgakuQA data/2018/112-A.jsonl",
+        "problem_id=id, <problem_text=text, <choices=list, text_only=bool, >answer=letter, points=1|",
+        is_japanese=True,
+    ),
+    Table(
+        "ghmagazine/llm-book chapter07 (news)",
+        "url=url, date=date, <title=title, <content=long, >category=sports|movies|it",
+        is_japanese=True,
+    ),
+    Table(
+        "ghmagazine/llm-book chapter08 (paragraphs)",
+        "id=id, pageid=int, revid=int, paragraph_index=5, title=name, section=歴史|地理, ~text=text, html_tag=p|li",
+        is_japanese=True,
+    ),
+    Table("ghmagazine/llm-book chapter11 (conversations)", ">conversation=chat", is_japanese=True),
+    Table(
+        "ghmagazine/llm-book chapter12 (preferences)",
+        "id=row, category=旅行|料理, <prompt=text, >chosen=text, rejected=text",
+        is_japanese=True,
+    ),
+    Table("wasabi1018/hitorigoto src/types/FAQData.ts", "id=row, <question=text, >answer=text", is_japanese=True),
+    Table("hub:opus100 (en-ja)", ">translation=pair", is_japanese=True),
+    Table("hub:paws-x (ja)", "id=row, <sentence1=text, <sentence2=text, >label=2", is_japanese=True),
+    Table(
+        "hub:snow_simplified_japanese_corpus",
+        "ID=row, <original_ja=text, >simplified_ja=text, original_en=text",
+        is_japanese=True,
+        stops=True,
+    ),
+    Table(
+        "hub:amazon_reviews_multi (ja)",
+        "review_id=id, product_id=id, reviewer_id=id, >stars=5, <review_body=text, <review_title=name, "
+        "language=ja|, product_category=book|toy",
+        is_japanese=True,
+        stops=True,
+    ),
+]

@@ -1,0 +1,142 @@
+"""The roles of columns: right, or a stop with a mapping that can be pasted."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+
+import pytest
+
+from lmray.config import Document, decode
+from lmray.config.reader import parse_value
+from lmray.data.base import DataRow
+from lmray.data.column_kinds import GUESS_ROWS
+from lmray.data.guess import find_roles, guess_table, inspect_source
+from lmray.data.spec import DataSource
+from lmray.errors import DataError
+from lmray.evaluate.task_choice import choose_tasks
+from tests.public_tables import TABLES, Table
+
+CERTAIN = [
+    "Q&A ID=row, カテゴリ名=経理|総務, <質問内容=text, >回答=text, 公開状況=公開|",
+    "No.=row, <質問=text, >回答=text, 画像URL=url, 機種=甲|乙, 機械番号=id, 作成日時=date",
+    "受付日=date, 回答者=name, <お問い合わせ内容=text, >対応内容=text, 備考=text",
+    ">ラベル=良い|悪い, <本文=text",
+    "<件名=title, <本文=text, >担当部署=経理|総務, 担当者=佐藤|鈴木",
+    "<Ｑ=text, >Ａ=text",
+    "question_id=id, <question_text=text, answer_id=id, >answer_text=text",
+    "<text=text, >team=network|billing",
+    "<text=text, >spam=spam|ham",
+    ">v1=ham|spam, <v2=text",
+    "<question=text, >answer=row",
+    "<question=text, >answer=date",
+    "<input=text, >output=object",
+    "id=id, level=DEFAULT|, <input=ask, >output=reply, input_tokens=int, output_tokens=int, metadata=object",
+    "id=id, request_id=id, <messages=ask, >choices=completions",
+    "<instruction=text, <context=text, >output=text",
+    "<instruction=text, <context=text, >response=text, category=open|closed",
+    "id=id, <system_prompt=text, <question=text, >response=text",
+    "<question=text, >answer=text, text=@question+answer",
+    "<question=text, >answer=text, source=title, agent=name, response_time=int",
+    "<question=text, <A=name, <B=name, <C=name, >answer=A|B|C",
+    "<question=text, <A=name, <B=name, >answer=@B",
+    "Issue key=id, <Summary=title, <Description=text, >Priority=High|Low",
+    "<Context=text, >Response=text",
+    "<user=text, >assistant=text",
+    "<source=text, >target=text",
+    "<func=long, >target=2, project=a|b",
+    "<title=title, <abstract=long, >category=math|physics",
+    "<product_name=title, price=int, >category=toys|books",
+    "<note=text, >label=a|b",
+    "<sentence=text, <aspect=food|service, >polarity=good|bad",
+    "<text=text, >label=a|b, annotator=x|y, comment=text",
+    "<Question=text, Complex_CoT=long, >Response=text",
+    "<質問=text, >回答=text, 類似質問=text",
+    "<Frage=text, >Lösung=text, Kategorie=a|b",
+    "func_name=name, <code=long, >docstring=text",
+    "<prompt=text, >story=long",
+    "~text=long, source=web|books, meta=object",
+]
+UNCERTAIN = [
+    "text=text, team=a|b, priority=high|low",
+    "text=text, toxic=2, insult=2",
+    "text=text, toxicity=float",
+    "text=text, language=en|de",
+    "text=text, summary=text, category=a|b",
+    "text=text, target=climate|taxes, stance=for|against",
+    "problem=text, solution=long, answer=int",
+    "input=text, output=text, expected_output=text",
+    "prompt=text, response_a=text, response_b=text, winner=a|b",
+    "question=text, answer=empty, category=a|b",
+    "text=empty, owner=name, label=a|b",
+    "question=text, table=long, answer=name",
+    "question=text, choices=list, answer=1|2|3",
+    "question=text, context=long",
+    "query=text, positive=text, negative=text",
+    "question=text",
+    "id=id, request_id=id, choices=completions",
+    "history=chat, question=text, answer=text",
+    "role=user|assistant, content=text, conversation_id=5",
+    "tweet_id=row, author_id=id, inbound=bool, created_at=date, text=text",
+    "age=int, sex=m|f, income=int, label=2",
+    "question=text, topic=a|b, explanation=long",
+    "text=text, category=a|b, sarcastic=2",
+    "17=int, The parcel came late.=text, 1=2",
+]
+OWN_TABLES = [
+    Table(header, header, is_japanese=not header.isascii(), stops=header in UNCERTAIN)
+    for header in (*CERTAIN, *UNCERTAIN)
+]
+
+
+def guess_rows(rows):
+    return guess_table([DataRow(f"a:{number}", row) for number, row in enumerate(rows)])
+
+
+@pytest.mark.parametrize("table", [*TABLES, *OWN_TABLES], ids=lambda table: table.source)
+def test_a_table_is_read_rightly_or_stops_with_a_mapping_that_works(tmp_path, table):
+    path = str(table.write(tmp_path))
+    if table.stops:
+        with pytest.raises(DataError) as stop:
+            inspect_source(path)
+        _, text = shlex.split(re.findall(r"`(--mapping .*?)`", stop.value.hint)[0])
+        mapping = decode(DataSource, Document("hint", {"source": path, "mapping": parse_value(text, "hint")})).mapping
+        pasted = inspect_source(path, mapping=mapping)
+        assert "COLUMN" in text or pasted.mapping.to_example(pasted.rows[0])
+        return
+
+    guessed = inspect_source(path)
+    examples = [guessed.mapping.to_example(row) for row in guessed.rows]
+    roles = {name.partition(".")[0]: role for name, role in find_roles(guessed.mapping, guessed.rows).items()}
+    learned = [name for name, role in roles.items() if role in ("completion", "output", "chosen", "column")]
+    assert learned == table.list_marked(">") + table.list_marked("~")
+    assert roles.keys() - {*learned, "rejected"} == set(table.list_marked("<"))
+    assert (examples[0].text is not None) == bool(table.list_marked("~"))
+    if examples[0].text is None:
+        is_json = table.header.endswith((">output=object", ">entities=entities"))
+        assert (choose_tasks(examples) == ["json_match"]) == is_json
+
+
+@pytest.mark.parametrize("keys", [(0, 1, 2), (1, 2, 3), ("1.0", "2.0", "3.0"), "ABC", ("7", "1", "2")])
+def test_the_right_choice_is_trained_however_it_is_named(keys):
+    rows = [{"question": f"Which is {key}?", "options": ["7", "1", "2"], "answer": key} for key in keys]
+    guess = guess_rows(rows)
+    assert guess.doubt is None
+    assert [guess.mapping.to_example(DataRow("", row)).completion for row in rows] == ["7", "1", "2"]
+
+
+@pytest.mark.parametrize("label", ["team", "outcome"])
+def test_a_table_that_is_sorted_by_its_label_is_no_plain_text(label):
+    guess = guess_rows([{"text": f"Parcel {number} is late.", label: "a"} for number in range(GUESS_ROWS)])
+    assert guess.mapping.completion == label
+
+
+def test_the_name_of_a_label_is_trained_rather_than_its_number():
+    guess = guess_rows([{"text": f"Mail {n}.", "label": n % 2, "label_text": ("ham", "spam")[n % 2]} for n in range(8)])
+    assert (guess.mapping.completion, guess.doubt) == ("label_text", None)
+
+
+def test_a_logged_call_of_an_unknown_shape_is_not_trained_as_json():
+    output = json.dumps({"generations": [[{"text": "Hello."}]]})
+    assert "`output`" in guess_rows([{"input": "Say hello.", "output": output}]).doubt
