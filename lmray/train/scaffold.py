@@ -35,6 +35,7 @@ from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.data.tokenization.tokenize import tokenize_all
+from lmray.engines._native.slot_core import check_layer_types
 from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.task_choice import choose_tasks
 from lmray.job import TrainJob, decode_job
@@ -206,6 +207,8 @@ def draft_data(
     if data.question is not None:
         # Every validation row counts toward the temperature. Unpacked, a step has few rows, and one token of each.
         values |= {"evaluate": {"tasks": ["loss", "decision"]}, "packing": False}
+    elif examples.has_chats and not _can_generate(resolved):
+        notes.append("evaluate   only the loss: for this model, tasks that generate need `evaluate.engine: vllm`")
     values["stratify"] = bool(labels.choices) or data.question is not None
     held_out = [source for source in specs if _has_splits(source) and source.source not in labels.unlabelled]
     values["held_out"] = list(map(format_source, held_out))
@@ -272,7 +275,7 @@ def choose_data_settings(
     max_length, max_new_tokens = _measure_lengths(
         examples if measured is None else replace(examples, train=measured), model
     )
-    tasks = choose_tasks(examples.train) if examples.has_chats else []
+    tasks = choose_tasks(examples.train) if examples.has_chats and _can_generate(model) else []
     limits = {
         "max_examples": MAX_SCORED if max_new_tokens > SHORT_TOKENS else 5 * MAX_SCORED,
         "max_new_tokens": max_new_tokens,
@@ -285,6 +288,15 @@ def choose_data_settings(
         "split": choose_eval_split(len(examples.train) - examples.findings.get("generated", 0)),
         "by_prompt": len({hash_prompt(example, None) for example in islice(real, SAMPLE_SIZE)}) > 1,
     }
+
+
+def _can_generate(model: ResolvedModel) -> bool:
+    """Whether the built-in engine runs the model. A draft cannot count on vLLM where it will run."""
+    try:
+        check_layer_types(load_config(model.folder), "the model", "evaluate.engine")
+    except ConfigError:
+        return False
+    return True
 
 
 def _can_pack(model: ResolvedModel) -> bool:
