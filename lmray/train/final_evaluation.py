@@ -21,7 +21,7 @@ from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.engine import generate_on_engine, run_workload_on_engine
 from lmray.evaluate.episodes import EpisodeTarget
-from lmray.evaluate.evaluator import LOSSES, EvalData, TargetResult, evaluate_model
+from lmray.evaluate.evaluator import LAST_LOSSES, LOSSES, EvalData, TargetResult, evaluate_model
 from lmray.evaluate.judging import judge_targets
 from lmray.evaluate.result_cache import ResultCache, make_processor_key, result_cache_path
 from lmray.evaluate.scores import save_scores
@@ -47,6 +47,7 @@ from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.quantization import QuantizedResult
 from lmray.train.record import EXAMPLE_LOSSES
 from lmray.train.result_validation import as_saved, drops_quantization, validate_model
+from lmray.train.stop_probability import report_stop_probability
 from lmray.train.trained import TrainedModel, must_reload_base
 from lmray.train.trainer import Trainer
 
@@ -67,7 +68,9 @@ def cache_final_losses(trainer: Trainer) -> None:
         and trainer.final_losses
         and not (job.method.prunes or job.quantize or drops_quantization(job))
     ):
-        open_result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
+        cache = open_result_cache(trainer, "tuned")
+        cache.values[LAST_LOSSES] = trainer.last_token_losses
+        cache.get_or_compute(LOSSES, lambda: trainer.final_losses)
 
 
 def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:
@@ -148,6 +151,7 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
         _write(ctx, partial(question.save, ctx.folder / job.result_folder))
     if job.quantize:  # it has the losses of the unquantized model, which a sweep would prefer to these scores
         (ctx.folder / EXAMPLE_LOSSES).unlink(missing_ok=True)
+    own_metrics |= report_stop_probability(trainer, open_result_cache(trainer, "tuned"))
     results["tuned"] = replace(results["tuned"], metrics=own_metrics | results["tuned"].metrics)
     return results
 
