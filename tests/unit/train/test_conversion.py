@@ -56,7 +56,8 @@ def score(job) -> torch.Tensor:
 
 def list_warnings(result) -> list[str]:
     assert result.status == "succeeded"
-    return result.details.get("warnings", [])
+    # A tiny model is also warned of because it hardly ends its turn.
+    return [warning for warning in result.details.get("warnings", []) if "chatml_eos" not in warning]
 
 
 def list_saved_dtypes(job) -> set[torch.dtype]:
