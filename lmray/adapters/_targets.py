@@ -66,7 +66,7 @@ class TargetResolver:
         linear layers. `all-linear` leaves routers out. `has_parameters`: the job sets `target_parameters`, so that PEFT
         must not take a name such as `up_proj` for the experts."""
         is_all_linear = config.target_modules == ALL_LINEAR
-        # The rules must differ only for experts and towers: the plan of any other model records no rule for its run.
+        # Earlier plans of Mamba models name no rule, so their runs resume by `peft`, and without `out_proj`.
         has_forbidden = is_all_linear and self._is_forbidden(config, "out_proj")
         if self.rule == "peft" and not (has_parameters or has_forbidden):
             return

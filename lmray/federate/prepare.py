@@ -19,11 +19,10 @@ from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.source import ResolvedModel, find_job_model
 from lmray.models.lora_delta import PREFIX
 from lmray.models.precision import choose_common_dtype
-from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.planning.shape import resolve_adapter
+from lmray.train.planning.shape import read_job_shape, resolve_adapter
 from lmray.train.program import BASE_MODEL_FIELDS
 
 
@@ -113,11 +112,9 @@ def make_adapter_config(job: FederateJob, base: ResolvedModel) -> dict[str, Any]
 def read_adapted_shapes(job: TrainJob, base: ResolvedModel, *, steps: int) -> dict[str, tuple[int, int]]:
     """Output and input features of the adapted layers, by PEFT's names. Reads no weights. Raises ConfigError if
     the adapter also updates other matrices."""
-
-    def attach(model: Any) -> Any:
-        return resolve_adapter(without_experts(job), steps).attach(model, seed=0)
-
-    shape = read_shape(base.folder, attach, trust_remote_code=job.model.trust_remote_code)
+    # Each site chooses its own quantization, which changes no layer's features.
+    unquantized = job.model_copy(update={"model": job.model.model_copy(update={"quantization": None})})
+    shape = read_job_shape(without_experts(unquantized), base, steps=steps)
     if shape.adapted_parameters:
         name = shape.adapted_parameters[0].removeprefix(PREFIX)
         found = f"adapts `{name}`, but sites aggregate the updates of linear layers only"

@@ -189,6 +189,11 @@ class TrainJob(Job):
         return self.kept == "model" and self.adapter.artifact_kind == "adapter"
 
     @property
+    def trains_new_head(self) -> bool:
+        """Whether its method replaces the output head of a language model, as a reward model's does."""
+        return not (self.method.is_generative or self.method.pooling)
+
+    @property
     def quantize(self) -> str | None:
         return self.output and self.output.quantize
 
@@ -219,7 +224,7 @@ class TrainJob(Job):
         is_plain_lora = adapter.name == "lora" and not (
             adapter.init_reads_base or adapter.init_reads_quantization_error
         )
-        is_nf4_adapter = self.model.quantization == "nf4" and self.kept == "adapter"
+        is_nf4_adapter = self.model.quantization == "nf4" and not self.merges_adapter
         return self.sharding.name in ("auto", "fsdp2") and is_nf4_adapter and is_plain_lora
 
     @property
@@ -443,7 +448,7 @@ class TrainJob(Job):
             raise ValueError(f"the task `retrieval` needs `method: embed` or `rerank`, not `{self.method.name}`")
         if self.evaluate.tasks and self.method.pooling and not self.evaluate.is_pooling:
             raise ValueError(f"`{self.method.name}` has one task; hint: `evaluate: {{tasks: [retrieval]}}`")
-        if self.evaluate.tasks and not (self.method.is_generative or self.method.pooling):
+        if self.evaluate.tasks and self.trains_new_head:
             raise ValueError(
                 f"`{self.method.name}` trains a model that does not generate text; hint: `evaluate: {{tasks: []}}`"
             )

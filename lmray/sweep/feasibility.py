@@ -16,11 +16,10 @@ from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.sweep import QUANTIZE_KEY
 from lmray.models.loading.source import find_job_model
-from lmray.models.shape import read_shape
 from lmray.sweep.probes import list_probes, make_probe_job, make_space_error, spread_values
 from lmray.train.planning.quantization import check_scheme
 from lmray.train.planning.schedule import count_steps
-from lmray.train.planning.shape import resolve_adapter
+from lmray.train.planning.shape import read_job_shape
 from lmray.train.planning.steps import check_layers, check_pruning, check_reference, check_virtual_tokens
 
 MODEL_KEYS = ("model*", "method*", "adapter*", "train.gradient_checkpointing", "train.torch_compile", QUANTIZE_KEY)
@@ -68,8 +67,7 @@ def _check_on_one_model(trials: Sequence[TrainJob]) -> dict[int, ConfigError]:
     steps = count_steps(job)
     errors = dict[int, ConfigError]()
 
-    def attach(base: Any) -> Any:
-        adapted = resolve_adapter(job, steps).with_tokens(model.token_ids).attach(base, seed=0)
+    def check(adapted: Any) -> None:
         for index, trial in enumerate(trials):
             try:
                 check_virtual_tokens(trial)
@@ -78,17 +76,9 @@ def _check_on_one_model(trials: Sequence[TrainJob]) -> dict[int, ConfigError]:
                 trial.method.check(adapted, steps=steps)
             except ConfigError as error:
                 errors[index] = error
-        return adapted
 
     try:
-        shape = read_shape(
-            model.folder,
-            attach,
-            with_head=job.method.with_head,
-            trust_remote_code=job.model.trust_remote_code,
-            rope_scaling=job.model.rope_scaling,
-            pooling=job.method.pooling,
-        )
+        shape = read_job_shape(job, model, steps=steps, check=check)
     except ConfigError as error:
         return dict.fromkeys(range(len(trials)), error)
 

@@ -35,9 +35,10 @@ from lmray.sharding.base import Fill, ParallelModel
 from lmray.train import shared
 from lmray.train.initial_adapter import load_initial_adapter
 from lmray.train.planning.kernels import folds_lora
+from lmray.train.planning.parts import get_target_rule
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.planning.shape import resolve_adapter
+from lmray.train.planning.shape import adapt_model, make_config_options
 from lmray.train.policy import LossContext, Policy
 from lmray.train.teacher import Teacher
 
@@ -231,11 +232,10 @@ def configure_model(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> N
 
 def attach_adapter(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> torch.nn.Module:
     """Attaches the job's freshly initialized adapter to `model`."""
-    adapter = resolve_adapter(job, plan.steps).with_tokens(plan.model.get("token_ids", ()))
-    adapter = adapter.with_target_rule(plan.model.get("target_rule", "peft"))
-
     model.requires_grad_(False)  # the adapter then marks what is trained
-    return adapter.attach(job.method.with_head(model), seed=job.train.seed)
+    model = job.method.with_head(model)
+    token_ids = plan.model.get("token_ids", ())
+    return adapt_model(job, model, steps=plan.steps, token_ids=token_ids, rule=get_target_rule(plan.model))
 
 
 def make_load_options(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
@@ -243,12 +243,8 @@ def make_load_options(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
     # `transformers` chooses the attention, unless it is FlashAttention or the job has named it. Packed attention is set
     # after loading, in `configure_model`.
     is_explicit = job.model.attn_implementation == plan.attention and not plan.packed_attention
-    return {
-        "attn_implementation": plan.attention if is_explicit or plan.attention == FLASH else None,
-        "trust_remote_code": job.model.trust_remote_code,
-        "rope_scaling": job.model.rope_scaling,
-        "pooling": job.method.pooling,
-    }
+    attention = plan.attention if is_explicit or plan.attention == FLASH else None
+    return make_config_options(job) | {"attn_implementation": attention}
 
 
 def free_memory() -> None:

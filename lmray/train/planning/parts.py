@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from lmray.adapters.base import Adapter
+from lmray.adapters.base import Adapter, TargetRule
 from lmray.data.batching.batch import PackedDataset
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -45,20 +45,31 @@ def count_images(prepared: PreparedTraining) -> ImageLoad:
 def describe_parts(
     job: TrainJob, prepared: PreparedTraining, shape: ModelShape, previous: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """The plan's `model.parts` (lines of text), `active_parameters` and `router_aux_loss_coef`; empty for a dense text
-    model. `previous`: the run's first plan. Raises ConfigError for settings that the model or the data rule out."""
+    """The plan's `model.target_rule` and, unless it is a dense text model, `parts` (lines of text), `active_parameters`
+    and `router_aux_loss_coef`. `previous`: the run's first plan. Raises ConfigError for settings that the model or the
+    data rule out."""
     if job.adapter.virtual_tokens and count_images(prepared).per_epoch:
         found = f"the virtual tokens of `{job.adapter.name}` cannot be combined with images"
         raise ConfigError("adapter.name", found, hint="`adapter: lora`")
     coefficient = _choose_aux_loss_coef(job, shape, previous)
     lines = [*_describe_experts(job, shape, coefficient), *_describe_vision(shape)]
-    active = {"active_parameters": shape.active, "router_aux_loss_coef": coefficient} if shape.experts else {}
-    return {"parts": lines, "target_rule": job.adapter.target_rule, **active} if lines else {}
+
+    facts: dict[str, Any] = {"target_rule": job.adapter.target_rule}
+    if lines:
+        facts["parts"] = lines
+    if shape.experts:
+        facts |= {"active_parameters": shape.active, "router_aux_loss_coef": coefficient}
+    return facts
+
+
+def get_target_rule(model_facts: Mapping[str, Any]) -> TargetRule:
+    """The rule by which a plan's run chooses its adapter's targets. Plans of earlier versions may name none."""
+    return model_facts.get("target_rule", "peft")
 
 
 def resume_targets(adapter: Adapter, previous: Mapping[str, Any] | None) -> Adapter:
     """`adapter` with the target rule of the run's first plan, so that it matches the run's checkpoints."""
-    return adapter if previous is None else adapter.with_target_rule(previous["model"].get("target_rule", "peft"))
+    return adapter if previous is None else adapter.with_target_rule(get_target_rule(previous["model"]))
 
 
 def _choose_aux_loss_coef(job: TrainJob, shape: ModelShape, previous: Mapping[str, Any] | None) -> float:

@@ -158,7 +158,7 @@ def _check_rollouts(job: TrainJob, sharding: Sharding) -> None:
 def _check_head(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if a fully fine-tuned model with a new head, such as a reward model's, would have to be loaded
     again: no `transformers` class can load it. Sharded weights and `load_best_model_at_end` both need that."""
-    if job.method.is_generative or job.method.pooling or job.adapter.artifact_kind == "adapter":
+    if not job.trains_new_head or job.merges_adapter:
         return
 
     unsupported = f"does not support full fine-tuning with the new head of `{job.method.name}`"

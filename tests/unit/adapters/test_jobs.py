@@ -80,6 +80,20 @@ def test_quantized_models_get_lora_on_their_unquantized_experts(job, tmp_path):
     assert saved["base_model.model.model.layers.0.mlp.experts.lora_B.weight"].abs().max() > 0
 
 
+def test_the_check_and_the_run_attach_the_same_adapter_to_a_dense_model(job, tmp_path, monkeypatch):
+    attached = {}
+    attach = Lora.attach
+
+    def record(adapter, model, *, seed):
+        attached[model.device.type] = (adapter, adapter.target_rule, seed)
+        return attach(adapter, model, seed=seed)
+
+    monkeypatch.setattr(Lora, "attach", record)
+    monkeypatch.setattr("lmray.train.planning.shape._SHAPES", {})
+    run_here(job("llama", train__seed=3), tmp_path / "scratch", stop_at=1)
+    assert attached["meta"] == attached["cpu"]
+
+
 @pytest.mark.parametrize(("name", "expected"), [("gemma3", "vision_tower"), ("qwen3_moe", "mlp.gate.")])
 def test_a_run_that_started_with_pefts_own_targets_resumes_with_them(job, name, expected, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:  # as in earlier versions
