@@ -81,7 +81,7 @@ class DatasetSplits:
     findings: Mapping[str, Any] = field(default_factory=dict)
     """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source,
     `overlap`: the number of validation rows whose prompt also occurs in training, and that of `generated` rows;
-    warnings of `unseen_images`, and of the rows of logs that are `left_out`."""
+    warnings of `unseen_images`, and of the rows of logs that are `left_out`; the first rows `without_input`."""
     samples: Sequence[Mapping[str, Any]] = ()
     """Empty unless the rows are a sample. For each `source`: its `rows`, those `sampled`, and its `files`."""
 
@@ -355,6 +355,8 @@ class _DatasetReader:
                 note = f"{name}: {stats.left_out.total()} rows are left out ({describe_counts(stats.left_out)})"
                 findings.setdefault("left_out", []).append(note)
         findings |= {"generated": len(self.mapper.parents)} if self.mapper.parents else {}
+        if self.mapper.without_input:
+            findings["without_input"] = self.mapper.without_input
         return {"read": read, "dropped": dropped, "findings": findings}
 
     def _split(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections.abc import Sequence
 from dataclasses import dataclass
 from string import ascii_uppercase
 from typing import Any
@@ -65,7 +66,7 @@ def _fold_key(key: str) -> str:
     return match[1] if (match := _INDEX.fullmatch(key)) else key
 
 
-def read_choices(row: DataRow, columns: tuple[str, ...]) -> RowChoices:
+def read_choices(row: DataRow, columns: Sequence[str]) -> RowChoices:
     """The choices in one column each, or all in a single one. Raises DataError if there are fewer than two."""
     cells = [read_column(row, column) for column in columns]
     keys, items = (list(columns), cells) if len(columns) > 1 else _unpack(parse_cell(cells[0]))

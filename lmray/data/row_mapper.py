@@ -78,6 +78,8 @@ class RowMapper:
         self.has_chats = False
         self.features = set[str]()
         self.empty_rows = list[str]()
+        self.without_input = list[str]()
+        """The first rows that have a completion and an empty prompt."""
         self.parents = dict[int, tuple[int, ...]]()
         """The parents of each model-generated example, by its index."""
         self.conversations = ConversationIndex()
@@ -153,6 +155,8 @@ class RowMapper:
             stats.empty += 1
             self.empty.append(index)
             self.empty_rows += [example.where][: MAX_LISTED - len(self.empty_rows)]
+        elif len(example.messages) == 2 and not example.messages[0]["content"].strip():
+            self.without_input += [example.where][: MAX_LISTED - len(self.without_input)]
 
     def export(self, state: SourceState) -> Arrays:
         """All that was found in one shard, for `merge`."""
@@ -164,6 +168,7 @@ class RowMapper:
             "has_chats": self.has_chats,
             "features": sorted(self.features),
             "empty_rows": self.empty_rows,
+            "without_input": self.without_input,
             "parents": list(self.parents.items()),
             "bad_rows": self.bad_rows.export(),
             "columns": state.columns.names,
@@ -193,6 +198,7 @@ class RowMapper:
         self.has_chats = self.has_chats or facts["has_chats"]
         self.features.update(facts["features"])
         self.empty_rows += facts["empty_rows"][: MAX_LISTED - len(self.empty_rows)]
+        self.without_input += facts["without_input"][: MAX_LISTED - len(self.without_input)]
         self.parents |= {first + index: tuple(parents) for index, parents in facts["parents"]}
         self.bad_rows.merge(facts["bad_rows"])
         self.groups.extend(shard["groups"].tolist())

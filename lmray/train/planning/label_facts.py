@@ -64,6 +64,8 @@ def find_label_warnings(job: TrainJob, data: Mapping[str, Any]) -> Iterator[str]
     counts: list[LabelFacts] = data.get("labels", [])
     for gap in _find_gaps(job, counts):
         yield f"in the sample, {gap}" if "sample" in data else gap
+    if counts and (rows := data["findings"].get("without_input")):
+        yield f"remove the rows that have a label and no input, such as {', '.join(rows)}"
 
     labels = [facts["label"] for facts in counts]
     for group in find_alike(labels):

@@ -20,7 +20,7 @@ MAPPINGS = {
 def job(request, tiny_model, tmp_path):
     labels = ["fine"] * 20 + ["fraud"] * 2 + ["odd"]
     path = write_jsonl(
-        tmp_path / "rows.jsonl", [{"text": str(index), "label": one} for index, one in enumerate(labels)]
+        tmp_path / "rows.jsonl", [{"text": "x" * index, "label": one} for index, one in enumerate(labels)]
     )
     data = {
         "train": [{"source": str(path), "mapping": MAPPINGS[request.param], "weight": 2}],
@@ -49,14 +49,15 @@ def test_the_plan_counts_labels_and_names_the_gaps(job):
     counts = {facts["label"]: (facts["train"], facts["eval"]) for facts in plan.data["labels"]}
     assert counts == {"fine": (18, 2), "fraud": (1, 1), "odd": (1, 0)}
     assert "`odd`" in str(plan.warnings) and "`fraud`" not in str(plan.warnings)
+    assert "rows.jsonl:1" in str(plan.warnings)  # it has no input
     assert "`fraud`" in str(make_plan(job.changed({"evaluate.max_examples": 1})).warnings)
 
 
 @pytest.mark.slow
-def test_scores_name_the_labels_that_they_never_met(job, monkeypatch):
+def test_scores_name_the_labels_that_they_never_met(job, tmp_path, monkeypatch):
     warnings = []
     monkeypatch.setattr(evaluator.logger, "warning", warnings.append)
-    run_here(job)
+    run_here(job, tmp_path / "scratch")
     (warning,) = warnings
     assert "`odd`" in warning and "`fraud`" not in warning
     assert "has the label" in (run_folder(job) / "report.html").read_text(encoding="utf-8")
