@@ -21,7 +21,7 @@ from lmray.federate.setup import FederationSetup
 from lmray.job import FederateJob
 from lmray.models.loading.load import save_tokenizer
 from lmray.models.lora_delta import CONFIG, WEIGHTS
-from lmray.models.registration import Candidate, register_model, verify_model
+from lmray.models.registration import NOT_COMPARED, Candidate, register_model, verify_model
 from lmray.storage.files import replace_folder, sha256_json, write_json
 from lmray.storage.store import open_store
 
@@ -87,7 +87,9 @@ def finalize_federation(
         # No site has trained the aggregate, and none may send its rows, so there is no probe.
         storage = get_storage(job)
         candidate = replace(Candidate.from_details(details), base=job.job.output.extend_base(setup.base))
-        verification = verify_model(candidate, storage=storage, trust_remote_code=job.job.model.trust_remote_code)
+        verification = NOT_COMPARED
+        if "digest" in setup.base:  # sites of the caller's own may train a model that lmray has never resolved
+            verification = verify_model(candidate, storage=storage, trust_remote_code=job.job.model.trust_remote_code)
         artifacts = Artifacts(open_store(storage))
         name = job.job.output.artifact
         artifact = register_model(artifacts, name, candidate, verification, metrics=metrics, link=False).ref

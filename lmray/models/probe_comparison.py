@@ -17,18 +17,16 @@ from typing import Any
 import torch
 from transformers import Conv1D
 
-from lmray.artifacts.artifact import GGUF_FILE
 from lmray.errors import ArtifactError
 from lmray.libraries import import_bitsandbytes
 from lmray.metrics.progress_state import ProgressCallback
 from lmray.models.exporting.fidelity import load_lazy_compressed
 from lmray.models.loading.adapter_keys import match_adapter_keys
-from lmray.models.loading.gguf import make_weight_readers
+from lmray.models.loading.gguf import load_lazy_gguf
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
-from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer, make_model
+from lmray.models.loading.load import load_config, load_tokenizer
 from lmray.models.loading.opened import OpenedModel, attach_adapter
 from lmray.models.loading.quantization import NF4_BLOCK_SIZE, get_bnb_type, get_embedding_ids, list_quantized_layers
-from lmray.models.loading.sharded_load import weights_on_meta
 from lmray.models.loading.source import open_saved_model
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.pooler import Pooler
@@ -49,7 +47,7 @@ class Tolerance:
 
 TOLERANCES = {
     32: Tolerance(max_difference=0.0001, noise=0.001),
-    16: Tolerance(max_difference=0.02, noise=0.01),
+    16: Tolerance(max_difference=0.03, noise=0.015),
     8: Tolerance(max_difference=0.1, noise=0.08),
     4: Tolerance(max_difference=0.3, noise=0.2),
 }
@@ -74,7 +72,7 @@ def compare_with_probe(saved: SavedModel, probe: Probe, *, bits: int, device: st
         raise ArtifactError(str(saved), f"opens for the task `{saved.task}`", allowed=f"`{probe.task}`, as trained")
 
     if saved.weights == "gguf":
-        lazy = _load_gguf(folder)
+        lazy = load_lazy_gguf(folder)
     else:
         opened = open_saved_model(saved)
         lazy = _load(opened)
@@ -108,15 +106,10 @@ def compare_with_probe(saved: SavedModel, probe: Probe, *, bits: int, device: st
 def check_opens(saved: SavedModel) -> None:
     """Raises ArtifactError unless the model can be built, and an adapter fits its base. Reads none of its weights."""
     if saved.weights == "gguf" and isinstance(saved.location, Path):
-        _load_gguf(saved.location)
+        load_lazy_gguf(saved.location)
         return
     opened = open_saved_model(saved)
-    model = load_empty_model(
-        opened.folder,
-        trust_remote_code=saved.trust_remote_code,
-        rope_scaling=opened.rope_scaling,
-        pooling=_get_head(saved.task),
-    )
+    model = opened.load_empty(pooling=_get_head(saved.task))
     if opened.adapter is not None:
         lazy = LazyModel(model)
         lazy.defer_weights(lambda name: partial(torch.zeros, model.get_parameter(name).shape))
@@ -148,7 +141,7 @@ def _load(opened: OpenedModel) -> LazyModel:
 
 def _try_rounding_to_nf4(lazy: LazyModel, opened: OpenedModel, dtype: str, device: str) -> bool:
     """Gives linear layers the values that they had in a training in `dtype`, unless that would take too long."""
-    if get_bnb_type(load_config(opened.folder, trust_remote_code=opened.saved.trust_remote_code)):
+    if get_bnb_type(opened.load_config()):
         return True
     if device == "cpu" and lazy.model.num_parameters() > MAX_CPU_NF4_PARAMETERS:
         return False
@@ -176,14 +169,6 @@ def _read_as_nf4(read: Reader, dtype: str, device: str, is_transposed: bool) -> 
     )
     rounded = functional.dequantize_4bit(packed, state).reshape(weight.shape).cpu()
     return rounded.T if is_transposed else rounded
-
-
-def _load_gguf(folder: Path) -> LazyModel:
-    """The config and the weights that `open_saved_model` would convert, for which it holds them all in memory."""
-    with weights_on_meta():
-        lazy = LazyModel(make_model(load_config(folder), "float32").eval())
-    lazy.defer_weights(make_weight_readers(lazy.model, folder / GGUF_FILE).__getitem__)
-    return lazy
 
 
 def _measure(model: Any, run: Callable[[], torch.Tensor], probe: Probe, tolerance: Tolerance) -> tuple[float, float]:

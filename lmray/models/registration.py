@@ -72,8 +72,11 @@ class Candidate:
         """The model in the local folder, as its artifact will describe it."""
         assert isinstance(self.folder, Path)
         saved = SavedModel.from_folder(self.folder, storage=storage, trust_remote_code=trust_remote_code)
-        record = Artifact("", "", self.kind, self.base, {}, (), "", {}, 0.0, self.origin)
-        return replace(saved, base=SavedBase.from_artifact(record))
+        return replace(saved, base=SavedBase.from_artifact(self.to_artifact()))
+
+    def to_artifact(self) -> Artifact:
+        """Its record, as yet without a name, a version and files."""
+        return Artifact("", "", self.kind, self.base, {}, self.parents, self.run_key, {}, 0.0, self.origin)
 
 
 @dataclass(frozen=True)
@@ -123,16 +126,18 @@ def verify_model(
         problem = ArtifactError(str(candidate.folder), f"does not run: {error!r:.200}")
 
     if problem is not None and not is_advisory:
-        raise ArtifactError(problem.where, problem.found, allowed=problem.allowed, hint=_make_hint(candidate))
+        raise ArtifactError(problem.where, problem.found, allowed=problem.allowed, hint=_make_hint(candidate, storage))
     if problem is not None:
         logger.warning("the saved model is not verified: %s: %s", problem.where, problem.found)
     return Verification(difference, round(time.perf_counter() - started, 3))
 
 
-def _make_hint(candidate: Candidate) -> str:
+def _make_hint(candidate: Candidate, storage: str | None) -> str:
     command = ["lmray", "artifacts", "add", str(candidate.folder), "--name", "unverified"]
-    if candidate.kind == "adapter":
-        command += ["--base", candidate.base.get("source", "MODEL")]
+    if base := SavedBase.needed_by(candidate.to_artifact()):
+        command += ["--base", base.source or "MODEL"]
+    if storage is not None:
+        command += ["--store", storage]
     kept = "it is not registered, its files are kept, and the same command checks it again without training"
     if candidate.bits < 32:
         return f"{kept}; try another `output.quantize`"

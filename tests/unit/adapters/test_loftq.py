@@ -165,8 +165,10 @@ def test_run_learns_resumes_exactly_and_exports(job, tmp_path, wide_model, dtype
     assert curve(broken) == curve(straight) and curve(straight)[-1] < curve(straight)[0] - 0.1
     one, two = (load_file(run_folder(run) / "adapter" / WEIGHTS) for run in (straight, broken))
     assert all(torch.equal(one[name], two[name]) for name in one)
-    plain = run_here(job("plain", **changes, adapter={"name": "lora", "r": 8}), tmp_path / "scratch")
-    assert result.metrics["base.loss"] == plain.metrics["base.loss"], "the quantized base, in both"
+    plain = run_here(
+        job("plain", **changes, adapter={"name": "lora", "r": 8}, model__quantization=None), tmp_path / "scratch"
+    )
+    assert result.metrics["base.loss"] == plain.metrics["base.loss"], "the base that the adapter is saved for"
     kept = Artifacts(open_store(straight.storage))
     export(kept, kept.find("q"), tmp_path / "merged")
     base = AutoModelForCausalLM.from_pretrained(wide_model)

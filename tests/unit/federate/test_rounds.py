@@ -58,6 +58,14 @@ def test_a_gate_can_measure_the_score_on_shared_rows_again(make, run, tiny_data)
     assert comparable["eval.loss"] == pytest.approx(result.metrics["eval.loss"], rel=1e-5)
 
 
+@pytest.mark.slow
+def test_a_qlora_artifact_records_its_quantization(make, run):
+    pytest.importorskip("bitsandbytes")
+    job = make(count=2, rounds=1, job={"output": {"artifact": "shared"}, "model__quantization": "int8"})
+    result, _ = run(job)
+    assert Artifacts(open_store(job.storage)).find(result.artifact).origin["quantization"] == "int8"
+
+
 def test_replanned_site_retains_optimizer_state(make, run):
     def slow(site, request, reply):
         times = {"seconds": 1.0, "step_seconds": 1.0, "cpu_seconds": 3.0 if site == "site1" else 1.0}

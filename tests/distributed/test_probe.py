@@ -1,0 +1,31 @@
+"""Sharded ranks record the outputs of the weights that are saved, which need not be those of the last step."""
+
+from __future__ import annotations
+
+import pytest
+
+from lmray.artifacts.artifact import Artifacts
+from lmray.storage.store import open_store
+from lmray.testing.jobs import tiny_job
+from tests.support.ranks import train_ranks
+
+GETS_WORSE = {"train__load_best_model_at_end": True, "train__eval_steps": 1, "train__learning_rate": 3.0}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"sharding": "fsdp2", "train__weight_averaging": {"last_fraction": 1.0}, **GETS_WORSE},
+        {"sharding": {"name": "fsdp2", "context_parallel": 2}, "adapter": "full"},
+    ],
+    ids=["best", "context_parallel"],
+)
+def test_a_resumed_sharded_run_is_compared(tiny_model, tiny_data, tmp_path, changes):
+    usual = {"resources": {"workers": 2}, "output": {"artifact": "tuned"}, "train__max_steps": 3}
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store", **usual | changes)
+    assert train_ranks(job, stop_at=2).status == "stopped"
+    result = train_ranks(job)
+    if job.train.load_best_model_at_end:
+        assert result.metrics["train.best_step"] < 3
+    assert Artifacts(open_store(job.storage)).find("tuned").origin["probe_difference"] < 1e-5
