@@ -54,14 +54,30 @@ def held_out_batches(
     one_row = is_padding_free(model)
     padded = make_length_bucketer(model, device)
     by_length = uses_dynamic_rope(model.config)
-    for first in range(0, len(rows), batch_size):
-        batch_rows = rows[first : first + batch_size]
-        HEARTBEAT.beat(f"held-out row {first + 1} of {len(rows)}")
+    for num_done, batch_rows in _group_rows(model, rows, batch_size):
         inputs = flatten_sequences(batch_rows) if one_row else batch_rows
         batch = collate(
             inputs, pad_token_id=pad_token_id, pad_length=padded, isolate_padding=by_length, return_cu_seqlens=one_row
         )
-        yield first + len(batch_rows), batch.to(device)
+        yield num_done, batch.to(device)
+
+
+def _group_rows(
+    model: torch.nn.Module, rows: Sequence[PackedSequence], batch_size: int
+) -> Iterator[tuple[int, Sequence[PackedSequence]]]:
+    """The sequences of each batch, with the number of `rows` finished after it."""
+    num_virtual_tokens = getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)
+    for first in range(0, len(rows), batch_size):
+        HEARTBEAT.beat(f"held-out row {first + 1} of {len(rows)}")
+        group = rows[first : first + batch_size]
+        num_done = first + len(group)
+        if num_virtual_tokens:
+            # Virtual tokens would precede only the first example of a packed row. PEFT also drops the position ids,
+            # which keep its examples apart.
+            group = [(example,) for row in group for example in row]
+        for start in range(0, len(group), batch_size):
+            end = start + batch_size
+            yield (num_done if end >= len(group) else first), group[start:end]
 
 
 def distributed_example_losses(

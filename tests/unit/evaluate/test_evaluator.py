@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+from copy import deepcopy
 from dataclasses import replace
 
 import pytest
 import torch
 
+from lmray.adapters.prefix_tuning import PrefixTuning
+from lmray.adapters.prompt_tuning import PromptTuning
 from lmray.data.base import Example
 from lmray.data.batching.batch import pack
 from lmray.data.tokenization.tokenize import IGNORED, encode, encode_prompt, tokenize_example
@@ -55,6 +58,20 @@ def test_packing_does_not_change_per_example_losses(loaded, examples, max_length
         assert (loss, count) == (pytest.approx(expected, abs=1e-3), len(tokens) - start)
     mean = sum(loss for loss, _ in found) / sum(count for _, count in found)
     assert held_out_loss(loaded.model, rows, batch_size=3, pad_token_id=0, device="cpu") == pytest.approx(mean)
+
+
+@pytest.mark.parametrize("adapter", [PromptTuning(), PrefixTuning()], ids=lambda adapter: adapter.name)
+def test_virtual_tokens_precede_every_example_of_a_packed_row(adapter, loaded, examples):
+    model = adapter.attach(deepcopy(loaded.model), seed=0).eval()
+    rows = pack([tokenize_example(loaded.tokenizer, example) for example in examples], max_length=512)
+    assert any(len(row) > 2 for row in rows)
+    done: list[int] = []
+    found = example_losses(model, rows, batch_size=2, pad_token_id=0, device="cpu", progress=done.append)
+
+    assert done == sorted(done) and done[-1] == len(rows)
+    for (loss, count), tokens in zip(found, [example for row in rows for example in row], strict=True):
+        expected = -naive_log_likelihood(model, tokens.input_ids[:-count], tokens.input_ids[-count:])
+        assert loss == pytest.approx(expected, abs=1e-3)
 
 
 def test_every_kind_of_task_runs_on_one_model(loaded, examples, args, tmp_path):
