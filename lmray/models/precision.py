@@ -113,15 +113,27 @@ def upcast_to_float32(parameters: Iterable[torch.nn.Parameter]) -> None:
 
 
 def allow_mixed_norms(model: torch.nn.Module) -> None:
-    """Lets a LayerNorm run of whose weight and bias only one is a float32 master weight. On a GPU, autocast casts both
-    to float32; on a CPU it casts neither."""
+    """Lets a LayerNorm run that has a 16-bit parameter beside a float32 master weight, or beside a float32 input. On a
+    GPU, autocast casts them all to float32; on a CPU it casts none."""
+    # Trained embeddings and virtual tokens make the residual stream float32.
+    embeddings = [module for module in model.modules() if isinstance(module, torch.nn.Embedding)]
+    has_float32_inputs = any(embedding.weight.dtype == torch.float32 for embedding in embeddings)
+
     for module in model.modules():
-        if type(module) is torch.nn.LayerNorm and len({weight.dtype for weight in module.parameters()}) > 1:
+        if type(module) is not torch.nn.LayerNorm:
+            continue
+        dtypes = {weight.dtype for weight in module.parameters()}
+        if has_float32_inputs:
+            dtypes.add(torch.float32)
+        if len(dtypes) > 1:
             module.forward = partial(_run_mixed_norm, module)
 
 
 def _run_mixed_norm(norm: torch.nn.LayerNorm, input: torch.Tensor) -> torch.Tensor:
-    dtype = torch.promote_types(norm.weight.dtype, norm.bias.dtype)
+    dtype = torch.promote_types(input.dtype, norm.weight.dtype)
+    bias = None
+    if norm.bias is not None:
+        dtype = torch.promote_types(dtype, norm.bias.dtype)
+        bias = norm.bias.to(dtype)
     weight = norm.weight.to(dtype)
-    bias = norm.bias.to(dtype)
     return torch.nn.functional.layer_norm(input, norm.normalized_shape, weight, bias, norm.eps)
