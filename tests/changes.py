@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 ROOT = Path(__file__).resolve().parents[1]
 DAY_S = 24 * 60 * 60
 
-TRAINING = ("numerics/*", "distributed/*", "dry_run/*", "gpu/*")
+TRAINING = ("numerics/*", "distributed/*", "drawn/*", "dry_run/*", "gpu/*")
 SERVING = ("on_ray/serve/*", "vllm/*", "e2e/test_client_libraries.py", "e2e/test_month.py")
 CHAOS = ("on_ray/train/*", "e2e/*chaos.py")
 
@@ -28,7 +28,7 @@ RELATED = {
     ("lmray/train/", "lmray/methods/"): ("contracts/test_method*.py", "unit/methods/*"),
     ("lmray/models/",): ("unit/adapters/*",),
     ("lmray/config/", "lmray/job/"): ("unit/config/*", "unit/job/*", "plugins/*"),
-    ("lmray/tasks/", "lmray/evaluate/"): ("unit/tasks/*", "unit/evaluate/*"),
+    ("lmray/tasks/", "lmray/evaluate/"): ("unit/tasks/*", "unit/evaluate/*", "drawn/*"),
     ("lmray/optim/",): ("*/test_optimizers.py",),
     ("lmray/pruning/",): ("distributed/test_prune.py", "distributed/test_atp.py"),
     ("lmray/data/",): ("contracts/test_templates.py", "numerics/test_packing.py"),

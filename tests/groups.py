@@ -29,7 +29,7 @@ GROUPS = {
     "jobs": ("on_ray/jobs/",),
     "train": ("on_ray/train/", "on_ray/test_federate.py", "e2e/test_chaos.py", "e2e/test_cluster_chaos.py"),
     "e2e": ("e2e/", "on_ray/"),
-    "distributed": ("distributed/",),
+    "distributed": ("distributed/", "drawn/"),
     "unit": ("",),
 }
 """Group -> prefixes of paths below `tests/`. The first match counts, so every slow test is in exactly one group."""

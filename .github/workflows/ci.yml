@@ -42,6 +42,17 @@ jobs:
           name: site
           path: build/site
 
+  drawn:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/set-up
+      - run: make venv
+      # Every night has a new seed, and a re-run keeps it. The last lines are the commands that repeat the failed jobs.
+      - run: .venv/bin/python -m tests.drawn --seed "$GITHUB_RUN_ID" --jobs 100
+
   slow:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04

@@ -1,0 +1,67 @@
+"""What `lmray check` accepts holds for a model's whole life."""
+
+from __future__ import annotations
+
+import json
+from io import StringIO
+
+import pytest
+from safetensors.torch import load_file, save_file
+
+from tests.drawn import stages
+from tests.drawn.__main__ import walk_all
+from tests.drawn.draw import Draw, read_fixed_draws
+from tests.drawn.stages import PREREQUISITES, walk
+
+ON_EVERY_PUSH = {
+    "images": "method=sft images=trained model=llava adapter=dropout result=averaged",
+    "decisions": "method=decide model=llama_tied tokens=added tasks=decision output=merged",
+    "reward": "method=reward_nf4 model=llama rope=yarn result=best",
+}
+"""None has two ranks, whose start takes as long as these together."""
+CASES = [pytest.param(Draw.parse(text), id=name) for name, text in ON_EVERY_PUSH.items()]
+CASES += [
+    pytest.param(draw, id=f"{number}-{draw.names['method']}", marks=pytest.mark.slow)
+    for number, draw in enumerate(read_fixed_draws())
+]
+
+
+@pytest.mark.parametrize("draw", CASES)
+def test_every_stage_holds(draw, tmp_path):
+    """These jobs are known to work, so a refusal fails too."""
+    outcome = walk(draw, tmp_path)
+    assert outcome.verdict == "passed", f"{outcome.problems}\nrepeat it with: {draw.command}"
+
+
+def test_a_refusal_by_the_check_is_no_failure(tmp_path):
+    outcome = walk(Draw.parse("method=reward output=merged"), tmp_path)
+    assert (outcome.verdict, list(outcome.problems)) == ("refused", ["check"])
+
+
+@pytest.mark.slow
+def test_an_export_that_weakens_the_adapter_by_a_hundredth_is_caught(tmp_path, monkeypatch):
+    export = stages.export
+
+    def export_weakened(artifacts, artifact, target, format="hf"):
+        export(artifacts, artifact, target, format)
+        for path in target.glob("adapter_model.safetensors"):
+            weights = load_file(path)
+            save_file({name: weight * (0.99 if "lora_B" in name else 1) for name, weight in weights.items()}, path)
+
+    monkeypatch.setattr(stages, "export", export_weakened)
+    outcome = walk(Draw.parse("method=sft"), tmp_path, PREREQUISITES)
+    assert list(outcome.problems) == ["export"]
+    assert outcome.differences["adapter"] > stages.EXACT
+
+
+@pytest.mark.slow
+def test_a_lost_random_state_is_caught_and_the_command_that_repeats_it_is_printed(monkeypatch, capsys):
+    monkeypatch.setattr("lmray.train.checkpoint.set_rng_state", lambda state, step: None)
+    draw = Draw.parse("method=sft adapter=dropout")
+    lines = StringIO()
+
+    assert walk_all([draw], lines) == 1
+    line = json.loads(lines.getvalue())
+    assert (line["verdict"], list(line["problems"])) == ("failed", ["resume"])
+    assert line["differences"]["resumed"] > stages.EXACT
+    assert capsys.readouterr().err.rstrip().endswith(draw.command)
