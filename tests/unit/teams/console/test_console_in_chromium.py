@@ -262,6 +262,21 @@ def test_the_encoding_and_the_header_row_can_be_picked(browser, tiny_model, tmp_
         expect(page.locator("pre mark").last).to_contain_text("Rückgabe")
 
 
+def test_an_uncertain_guess_with_several_inputs_can_be_corrected(browser, tiny_model, tmp_path):  # noqa: F811
+    check_in_this_process(app := build_console_app(tiny_model, tmp_path / "store", InlineQueue()))
+    rows = "".join(f"Box {n},It is {n} days late.,desk {n % 2},level {n % 3}\n" for n in range(12))
+    content = f"title,body,team,priority\n{rows}".encode()
+    with serving(app, "/team-a") as url, visiting(browser, f"{url}/console", **LAPTOP) as page:
+        page.locator("input[type=file]").set_input_files({"name": "a.csv", "mimeType": "text/csv", "buffer": content})
+        see(page, "Check these columns")
+        see(page, "assistant: desk 0")
+        check_view(page, "uncertain-columns")
+        page.get_by_label("Answer").select_option("priority")
+        press(page, "button", "Confirm the columns")
+        expect(page.locator("pre mark").last).to_contain_text("level")
+        see(page, "body: It is")
+
+
 def sign_in(page, key: str) -> None:
     expect(page.get_by_label("API key")).to_be_focused()
     page.keyboard.type(key)
