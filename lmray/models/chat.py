@@ -91,9 +91,9 @@ def set_eos_template(section: Mapping[str, Any]) -> dict[str, Any]:
     return {**section, "chat_template": EOS_TEMPLATE, "chat_template_kwargs": {}}
 
 
-def match_eos_template(section: Mapping[str, Any], base: Mapping[str, Any]) -> dict[str, Any]:
-    """A job's `model` section, with `chatml_eos` if the adapter with the base model record `base` was trained on it."""
-    return set_eos_template(section) if base.get("chat_template") == EOS_TEMPLATE else dict(section)
+def match_eos_template(section: Mapping[str, Any], trained: ChatSettings) -> dict[str, Any]:
+    """A job's `model` section, with `chatml_eos` if an adapter was `trained` with that template."""
+    return set_eos_template(section) if trained.template == EOS_TEMPLATE else dict(section)
 
 
 def is_template_name(template: str) -> bool:

@@ -31,10 +31,11 @@ from lmray.models.exporting.compressed_tensors import (
     write_compressed,
 )
 from lmray.models.exporting.export import FIDELITY_FILE, REFUSED_HINT, check_new_folder, export
-from lmray.models.exporting.fidelity import MAX_SEQUENCES, Fidelity, check_fidelity, load_dequantized
+from lmray.models.exporting.fidelity import MAX_SEQUENCES, Fidelity, check_fidelity
 from lmray.models.exporting.gguf_writer import write_gguf
-from lmray.models.loading.load import get_pad_token_id, load_config, load_empty_model, load_model, load_tokenizer
+from lmray.models.loading.load import get_pad_token_id, load_config, load_empty_model, load_tokenizer
 from lmray.models.loading.merge_to_disk import write_merged
+from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.quantization import check_compressed_tensors, is_compressed
 from lmray.models.loading.source import find_model
 from lmray.models.saved import SavedModel
@@ -202,12 +203,8 @@ class QuantizedResult:
     def load(self) -> torch.nn.Module:
         """The model with the weights as saved, dequantized. It rounds activations as the scheme does, but for GGUF."""
         job = self.job
-        trust_remote_code = job.model.trust_remote_code
-        if not (self.folder / GGUF_FILE).is_file():
-            return load_model(self.folder, self.dtype, device=self.ctx.device, trust_remote_code=trust_remote_code)
-        model: Any = load_model(self._unquantized, self.dtype, trust_remote_code=trust_remote_code)
-        load_dequantized(model, self.folder / GGUF_FILE)
-        return model.to(self.ctx.device)
+        opened = OpenedModel.from_folder(self.folder, trust_remote_code=job.model.trust_remote_code)
+        return opened.load(self.dtype, device=self.ctx.device)
 
 
 def export_quantized(
@@ -286,7 +283,9 @@ def _measure_losses(
     """The validation loss of both models, one after the other; nothing if one does not fit on `device`."""
 
     def measure(folder: Path) -> float:
-        model = load_model(folder, "float32" if device == "cpu" else "bfloat16", device=device)
+        model = OpenedModel.from_folder(folder).load_weights(
+            "float32" if device == "cpu" else "bfloat16", device=device
+        )
         return held_out_loss(
             model,
             prepared.reference_sequences,

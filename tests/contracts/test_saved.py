@@ -30,6 +30,7 @@ from lmray.models.importing.add import import_artifact
 from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.adapters import find_adapter
 from lmray.models.loading.load import read_stop_token_ids
+from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.source import find_model, open_saved_model
 from lmray.models.saved import ModelTask, SavedModel, WeightForm
 from lmray.protocol.sampling_defaults import read_sampling_defaults
@@ -195,6 +196,17 @@ def test_gguf_has_the_digest_of_the_file_alone(type, dtype, is_tied, tmp_path):
     alone = find_model(str(folder / GGUF_FILE))
     assert alone.folder != described.folder
     assert alone.digest == described.digest
+
+
+@pytest.mark.parametrize(("dtype", "is_tied"), [("float32", False), ("bfloat16", True)])
+def test_run_scores_the_gguf_model_that_its_users_open(dtype, is_tied, tmp_path):
+    model = AutoModelForCausalLM.from_config(tiny_config(tie_word_embeddings=is_tied), dtype=dtype)
+    model.generation_config.eos_token_id = [2, 0]
+    folder = save_gguf(save(model, tmp_path / "model"), tmp_path / "gguf", "q8_0")
+    scored = OpenedModel.from_folder(folder).load("float32")
+    converted = open_saved_model(SavedModel.from_folder(folder)).load("float32")
+    torch.testing.assert_close(compute_outputs(scored), compute_outputs(converted))
+    assert scored.generation_config.eos_token_id == [2, 0]
 
 
 LINEAR_ROPE = {"rope_type": "linear", "factor": 2.0, "rope_theta": 10000.0}

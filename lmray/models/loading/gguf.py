@@ -21,16 +21,18 @@ import numpy as np
 import torch
 from gguf import GGUFReader, ReaderTensor, dequantize
 from huggingface_hub.errors import StrictDataclassError
-from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM, AutoTokenizer
+from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
+from lmray.artifacts.artifact import GGUF_FILE
 from lmray.errors import ArtifactError
 from lmray.heartbeat import HEARTBEAT
 from lmray.logs import get_logger
 from lmray.models.architectures import get_architecture
 from lmray.models.chat import DECISION_FILE
 from lmray.models.gguf_layout import make_name_map, reorder_rows
-from lmray.models.loading.lazy_model import Reader
-from lmray.models.loading.load import load_empty_model
+from lmray.models.loading.lazy_model import LazyModel, Reader
+from lmray.models.loading.load import load_config, load_empty_model, make_model
+from lmray.models.loading.sharded_load import weights_on_meta
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.quiet import quiet
 from lmray.models.saved import BFLOAT16_DIGESTS, CONFIG, GGUF_CONFIGS
@@ -63,6 +65,25 @@ def convert_gguf(gguf: Path, folder: Path) -> None:
             shutil.copyfile(gguf.parent / DECISION_FILE, target / DECISION_FILE)
         replace_folder(target, folder)
         shutil.rmtree(target)
+
+
+def load_lazy_gguf(folder: Path, dtype: str = "float32") -> LazyModel:
+    """The model of the GGUF file and the configs that a run wrote to `folder`, with lazy weights."""
+    with quiet(), weights_on_meta():
+        lazy = LazyModel(make_model(load_config(folder), dtype).eval())
+    lazy.defer_weights(make_weight_readers(lazy.model, folder / GGUF_FILE).__getitem__)
+    if (folder / "generation_config.json").is_file():
+        lazy.model.generation_config = GenerationConfig.from_pretrained(folder, local_files_only=True)
+    return lazy
+
+
+def load_gguf(folder: Path, dtype: str, *, device: str) -> Any:
+    """The model that `convert_gguf` would write for a run's `folder`, without taking disk space for it."""
+    lazy = load_lazy_gguf(folder, dtype)
+    stored_dtype = load_config(folder).dtype or torch.float32
+    for weight in lazy.model.parameters():
+        weight.data = lazy.read(weight).to(stored_dtype).to(weight.dtype)
+    return lazy.model.to(device)
 
 
 def make_weight_readers(model: Any, file: Path) -> dict[str, Reader]:

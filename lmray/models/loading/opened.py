@@ -38,8 +38,8 @@ class OpenedModel:
     def from_folder(
         cls, folder: Path, digest: str = "", *, trust_remote_code: bool = False, rope_scaling: RopeScaling | None = None
     ) -> OpenedModel:
-        """The full model in safetensors in `folder`, whose weights are not hashed. Raises ArtifactError for a missing
-        or corrupt config."""
+        """The full model in `folder`, whose weights are neither hashed nor converted, so only `load` reads a GGUF file.
+        Raises ArtifactError for a missing or corrupt config."""
         saved = SavedModel.from_folder(folder, trust_remote_code=trust_remote_code)
         return cls(saved, folder, digest, job_rope_scaling=rope_scaling)
 
@@ -61,6 +61,10 @@ class OpenedModel:
             return load_classifier(folder, device=device, dtype=dtype, trust_remote_code=trust_remote_code)
 
         dtype, _ = resolve_dtype(dtype, device)
+        if self.saved.weights == "gguf" and self.folder == self.saved.location:  # `from_folder` converts nothing
+            from lmray.models.loading.gguf import load_gguf
+
+            return load_gguf(self.folder, dtype, device=device)
         if self.adapter is None:
             return self.load_weights(dtype, device=device, pooling=self.saved.pooling)
         base = self.load_weights(dtype, device=device, quantization=self.saved.base.quantization)

@@ -17,6 +17,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import ArtifactError, CheckpointError, RemoteError, did_you_mean
 from lmray.models.chat import match_eos_template
+from lmray.models.saved import SavedBase
 from lmray.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.storage.files import sha256_json
@@ -66,7 +67,7 @@ class FineTuningJobs:
         if parent is not None:
             version = Artifacts(self._teams.store).find(f"{parent.model_ref.artifact}@{parent.version}")
             template["adapter"] = parent.template["adapter"] | {"init_from": version.ref}
-            template["model"] = match_eos_template(template["model"], version.base)
+            template["model"] = match_eos_template(template["model"], SavedBase.from_artifact(version).chat)
         return FineTuningRecord(
             id=FineTuningRecord.make_id(),
             team=team,

@@ -13,6 +13,7 @@ from lmray.config import dump
 from lmray.errors import ArtifactError, DataError
 from lmray.generate.batch_lines import find_model_name
 from lmray.models.chat import match_eos_template
+from lmray.models.saved import SavedBase
 from lmray.protocol.failures import RequestError
 from lmray.protocol.pooling import ROUTES
 from lmray.serve.http.audit import audit, get_actor
@@ -181,7 +182,7 @@ def make_batch_job(route: Route, plan: ServePlan, endpoint: str) -> dict[str, An
         job["adapter"] = route.adapter if route.team else _find_version(route, route.adapter)
         if route.team:
             version = Artifacts(open_store(plan.store)).find(route.adapter)
-            job["model"] = match_eos_template(job["model"], version.base)
+            job["model"] = match_eos_template(job["model"], SavedBase.from_artifact(version).chat)
     requests = {"endpoint": endpoint, "separate_reasoning": plan.separate_reasoning, "limits": dump(plan.limits)}
     requests["generation_config"] = plan.generation_config
     requests["filters"] = [dump(text_filter) for text_filter in plan.filters]
