@@ -48,8 +48,8 @@ class Tolerance:
 TOLERANCES = {
     32: Tolerance(max_difference=0.0001, noise=0.001),
     16: Tolerance(max_difference=0.03, noise=0.015),
-    8: Tolerance(max_difference=0.1, noise=0.08),
-    4: Tolerance(max_difference=0.3, noise=0.2),
+    8: Tolerance(max_difference=0.1, noise=0.06),
+    4: Tolerance(max_difference=0.3, noise=0.13),
 }
 """By the bits of the coarsest rounding between the trainer and the saved model. The manual states them."""
 NUM_NOISY_PASSES = 3

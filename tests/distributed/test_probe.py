@@ -9,15 +9,21 @@ from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 from tests.support.ranks import train_ranks
 
-GETS_WORSE = {"train__load_best_model_at_end": True, "train__eval_steps": 1, "train__learning_rate": 3.0}
+GETS_WORSE = {
+    "train__load_best_model_at_end": True,
+    "train__eval_steps": 1,
+    "train__learning_rate": 0.3,
+    "train__lr_scheduler_type": "constant",
+    "train__divergence_factor": 1e9,
+}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
-        {"sharding": "fsdp2", "train__weight_averaging": {"last_fraction": 1.0}, **GETS_WORSE},
-        {"sharding": {"name": "fsdp2", "context_parallel": 2}, "adapter": "full"},
+        {"sharding": "fsdp2", "adapter": "full", "train__weight_averaging": {"last_fraction": 1.0}, **GETS_WORSE},
+        {"sharding": {"name": "fsdp2", "context_parallel": 2}},
     ],
     ids=["best", "context_parallel"],
 )
