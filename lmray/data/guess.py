@@ -210,6 +210,8 @@ def inspect_source(
 
     if image is not None and mapping is None and isinstance(chosen, Text):  # captions
         chosen = Columns(completion=chosen.column)
+    if isinstance(chosen, Text) and not (opened.mapping or guess.is_detected or guess.doubt):
+        guess = replace(guess, doubt=_doubt_plain_text(chosen, guess.columns, opened, num_rows=len(rows)))
     if guess.doubt is not None:
         hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess.columns)])
         allowed = "a `prompt`, which may be a list of columns, and a `completion`; `COLUMN.FIELD` is a nested field"
@@ -223,6 +225,15 @@ def inspect_source(
     warning = guess.warning and f"{guess.warning}; to change that, edit and add `{format_option(chosen)}`"
     data_source = DataSource(source=source, mapping=None if is_detected else chosen, **options)
     return GuessedSource(data_source, chosen, rows, warning)
+
+
+def _doubt_plain_text(mapping: Text, columns: Sequence[Column], opened: OpenedSource, *, num_rows: int) -> str | None:
+    """Why a column that was taken for plain text, for want of others, may not be the data that the user meant."""
+    if num_rows < HEAD_ROWS and any("`sheet: NAME`" in note for note in opened.notes):
+        return f"this sheet has {num_rows} row(s) without answers, and may be the workbook's cover"
+    if any(column.name == mapping.column and column.kind == "label" for column in columns):
+        return f"`{mapping.column}` holds labels, and no column holds their inputs"
+    return None
 
 
 def _suggest_mappings(mapping: Mapping, columns: Sequence[Column]) -> str:

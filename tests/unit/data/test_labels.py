@@ -3,9 +3,11 @@
 import json
 
 import datasets
+import openpyxl
 import pytest
 
 from lmray.data.examples import read_examples
+from lmray.data.guess import inspect_source
 from lmray.data.labels import find_labels, read_labels
 from lmray.data.mappings.columns import Columns
 from lmray.data.spec import DataSource, DataSpec
@@ -110,3 +112,18 @@ def test_a_list_of_class_labels_has_their_names(tmp_path):
     make_dataset([[0, 1]], [datasets.ClassLabel(names=["joy", "fear"])]).to_parquet(source)
     rename = read_labels([DataSource(source=source)], ["label"]).rename
     assert read_completions(source, Columns(prompt="text", completion="label", rename=rename)) == ['["joy", "fear"]']
+
+
+def test_a_cover_sheet_or_labels_alone_are_no_plain_text(tmp_path):
+    book = openpyxl.Workbook()
+    book.active.append(["Quarterly report"])
+    book.active.append(["Made by the help desk in spring"])
+    sheet = book.create_sheet("Tickets")
+    for cell in ["label", *["lost my card", "wrong amount paid"] * 15]:
+        sheet.append([cell])
+    book.save(tmp_path / "book.xlsx")
+
+    with pytest.raises(DataError, match="Tickets"):
+        inspect_source(str(tmp_path / "book.xlsx"))
+    with pytest.raises(DataError, match="`label`"):
+        inspect_source(str(tmp_path / "book.xlsx"), sheet="Tickets")
