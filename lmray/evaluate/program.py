@@ -71,7 +71,12 @@ from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import get_stop_token_ids, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.opened import OpenedModel, attach_adapter
-from lmray.models.loading.quantization import check_compressed_tensors, check_not_prequantized, is_compressed
+from lmray.models.loading.quantization import (
+    check_compressed_tensors,
+    check_not_prequantized,
+    check_quantizable,
+    is_compressed,
+)
 from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.pooler import Pooler
@@ -214,7 +219,11 @@ def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
             hint = "name a tuned embedder or reranker as `model: artifact:NAME`"
             raise ConfigError(f"target `{target.label}`", "has an adapter or few-shot examples", hint=hint)
         model = models[target.label]
-        read_pooling_spec(model.folder, require_pooling_task(model.folder, model.source, task), job.model)
+        require_pooling_task(model.folder, model.source, task)
+        read_pooling_spec(model.folder, task, job.model, may_quantize=True)
+        if job.model.quantization:
+            empty = model.open(trust_remote_code=job.model.trust_remote_code).load_empty(pooling=task)
+            check_quantizable(empty, job.model.quantization)
     resolve_versions(job)
     if not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
@@ -513,9 +522,9 @@ def _evaluate_retrieval(
 ) -> TargetResult:
     folder = resolved.folder
     opened = resolved.open(trust_remote_code=job.model.trust_remote_code)
-    spec = read_pooling_spec(folder, require_pooling_task(folder, resolved.source), job.model)
+    spec = read_pooling_spec(folder, require_pooling_task(folder, resolved.source), job.model, may_quantize=True)
     tokenizer = opened.load_tokenizer(chat=False)
-    model = opened.load_weights(dtype, device=ctx.device, pooling=spec.task)
+    model = opened.load_weights(dtype, device=ctx.device, quantization=job.model.quantization, pooling=spec.task)
     held_out = replace(held_out, pooler=Pooler(folder, TextEncoder(spec, tokenizer)))
     progress = with_label(label, ctx.report_progress)
     return evaluate_model(model, tokenizer, held_out, job.evaluate, adapter=None, device=ctx.device, progress=progress)

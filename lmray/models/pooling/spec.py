@@ -112,12 +112,15 @@ def require_pooling_task(folder: Path, source: str, wanted: PoolingTask | None =
     raise ArtifactError(f"model `{source}`", found, allowed=allowed, hint=hint)
 
 
-def read_pooling_spec(folder: Path, task: PoolingTask, model: ModelSpec | None = None) -> PoolingSpec:
+def read_pooling_spec(
+    folder: Path, task: PoolingTask, model: ModelSpec | None = None, *, may_quantize: bool = False
+) -> PoolingSpec:
     """`model`: the job's section, whose prompts replace the folder's. Raises ArtifactError for a model that needs more
-    of sentence-transformers than lmray runs, and ConfigError for a setting that does not apply."""
+    of sentence-transformers than lmray runs, and ConfigError for a setting that does not apply. `may_quantize`: the
+    caller applies `model.quantization`, which no engine does."""
     where = f"model `{model.source if model else folder}`"
     if model is not None:
-        _check_model_spec(model, task)
+        _check_model_spec(model, task, may_quantize=may_quantize)
     check_merged(folder, where)
     config = read_file(folder, "config.json")
     layout = read_embedder_layout(folder, where) if task == "embed" else read_reranker_layout(folder, where)
@@ -246,9 +249,11 @@ def check_merged(folder: Path, where: str) -> None:
         raise ArtifactError(where, "is a PEFT adapter of an embedder or a reranker", allowed="a full model", hint=hint)
 
 
-def _check_model_spec(model: ModelSpec, task: PoolingTask) -> None:
-    names = ("quantization", "rope_scaling", "chat_template", "add_tokens", "chat_template_kwargs", "vocabulary")
+def _check_model_spec(model: ModelSpec, task: PoolingTask, *, may_quantize: bool) -> None:
+    names = ("rope_scaling", "chat_template", "add_tokens", "chat_template_kwargs", "vocabulary")
     unused = [name for name in names if getattr(model, name)]
+    if model.quantization and not may_quantize:
+        unused.append("quantization")
     if model.prompts and task == "rerank":
         unused.append("prompts")
     if not model.split_special_tokens:

@@ -30,9 +30,7 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
     task = require_pooling_task(model.folder, job.model.source, job.method.pooling)
     check_sentence_transformers(task)
     tokenizer = load_tokenizer(model.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
-    # Only training can quantize such a model, and its adapter is merged into the original weights.
-    unquantized = job.model.model_copy(update={"quantization": None})
-    encoder = TextEncoder(read_pooling_spec(model.folder, task, unquantized), tokenizer)
+    encoder = TextEncoder(read_pooling_spec(model.folder, task, job.model, may_quantize=True), tokenizer)
     examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
     check_tasks(job.evaluate.tasks, examples.eval)
     max_length = min(job.data.max_length, encoder.spec.max_length)

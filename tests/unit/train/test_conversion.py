@@ -18,7 +18,7 @@ from lmray.models.loading.load import load_model
 from lmray.storage.files import folder_digests, make_temporary_path
 from lmray.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
-from lmray.testing.jobs import run_here, tiny_job, write_jsonl
+from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.conversion import Converter
 from lmray.train.trainer import Trainer
@@ -173,6 +173,16 @@ def test_pooling_model_is_its_adapter_on_the_original_weights(tmp_path, monkeypa
     assert not torch.allclose(saved(IDS)[0], original(IDS)[0], atol=1e-3)
     expected = PeftModel.from_pretrained(original, tmp_path / "lora").merge_and_unload()
     torch.testing.assert_close(saved.state_dict(), expected.state_dict())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recovery", ["sliced", "masked"])
+def test_layers_of_different_widths_keep_their_trained_loss(tiny_model, tiny_data, tmp_path, recovery):
+    method = MASKED | {"recovery": recovery, "shape": "hetero"}
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store", method=method, evaluate={"tasks": ["loss"]})
+    result = run_here(job, tmp_path / "scratch")
+    assert result.metrics["eval.loss"] == pytest.approx(curve(job, "eval.loss")[-1], abs=1e-5)
+    assert result.metrics["model.parameters"] == load_model(run_folder(job) / "model", "float32").num_parameters()
 
 
 @pytest.mark.slow
