@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import nullcontext
 from gc import collect
-from importlib import import_module
 from typing import Any
 
 import torch
@@ -252,10 +251,3 @@ def free_memory() -> None:
     collect()
     release_heap()
     torch.cuda.empty_cache()  # for other processes, such as vLLM
-
-
-def __getattr__(name: str) -> Any:
-    """Serves the modules that do not import from `trained` yet."""
-    if name in ("RecoveryFinalizer", "TrainedModel", "must_reload_base"):
-        return getattr(import_module("lmray.train.trained"), name)
-    raise AttributeError(name)
