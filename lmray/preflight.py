@@ -55,9 +55,11 @@ def find_local_machines(*, on_gpu: bool, speed_in: str | None, resources: Resour
     return (machine,)
 
 
-def check_training(job: TrainJob, *, cluster: FindMachines | None, examples: int, trial: bool = False) -> CheckReport:
+def check_training(
+    job: TrainJob, *, cluster: FindMachines | None, examples: int, trial: bool = False, rehearses: bool = False
+) -> CheckReport:
     """The plan, the preflight report and examples with their loss mask: for the nodes that `cluster` finds, else for
-    this machine. A sweep's `trial` has no run folder yet."""
+    this machine. A sweep's `trial` has no run folder yet. `rehearses`: also rehearses a long run that has not begun."""
     from lmray.resources.capacity import find_eligible_nodes
     from lmray.resources.cuda import check_cuda
     from lmray.resources.hardware import get_local_machine
@@ -66,6 +68,7 @@ def check_training(job: TrainJob, *, cluster: FindMachines | None, examples: int
     from lmray.train.planning.plan import make_plan
     from lmray.train.planning.preflight import check_resources, check_sections, preflight
     from lmray.train.planning.prepare import prepare_training
+    from lmray.train.rehearsal.launch import rehearse
 
     if job.resources.num_gpus and not cluster:
         check_cuda()
@@ -94,7 +97,10 @@ def check_training(job: TrainJob, *, cluster: FindMachines | None, examples: int
     report = preflight(job, plan, machines, flops_per_s=_get_min_flops(plan.dtype, eligible))
     previews = preview(prepared, examples)
     value = report.to_json() | {"examples": [[asdict(span) for span in spans] for spans in previews]}
-    return CheckReport(value, plan.lines() + report.lines(), previews)
+    lines = plan.lines() + report.lines()
+    if rehearses and stored is None and (line := rehearse(job, prepared)):
+        lines.append(line)
+    return CheckReport(value, lines, previews)
 
 
 def _get_min_flops(dtype: str, machines: Sequence[Machine]) -> float:

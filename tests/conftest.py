@@ -138,6 +138,7 @@ def _skip_slow_side_work(tmp_path_factory):
         for module in (precision, scaffold):
             patch.setattr(module, "measure_flops", partial(measure_flops, seconds=0.01, size=256))
         patch.setattr(interrupts, "FIRST_POLL_S", interrupts.NEVER_S)
+        patch.setenv("LMRAY_REHEARSAL", "0")  # some tests plan for large models, or stop a run of endless steps
         for name, value in NO_CLOUD.items():  # no test asks a cloud, nor one's machines for credentials
             patch.setenv(name, value)
         for name in ("LMRAY_STORE", "LMRAY_CACHE"):

@@ -83,7 +83,7 @@ def find_machines(
 def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = False) -> CheckReport:
     """`check_training` for this machine, or for the Ray cluster."""
     find = find_cluster_machines if cluster else None
-    return check_training(job, cluster=find, examples=examples, trial=trial)
+    return check_training(job, cluster=find, examples=examples, trial=trial, rehearses=not trial)
 
 
 def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:

@@ -32,14 +32,20 @@ class TrainPreamble:
         from lmray.train.planning.identity import load_stored_plan
         from lmray.train.planning.prepare import prepare_training
         from lmray.train.program import read_finished_result
+        from lmray.train.rehearsal.launch import rehearse
 
         self.storage = open_run_storage(job, place)
         self.storage.pull()
         self.prepared = prepare_training(job)
         self._earlier_plan = load_stored_plan(job, self.prepared, self.storage.folder)
         self.result = read_finished_result(self.storage.folder, job)
-        if self.result is None:
-            check_writable(self.storage.folder)
+        if self.result is not None:
+            return
+
+        check_writable(self.storage.folder)
+        is_trial = place is not None
+        if self._earlier_plan is None and not is_trial and (line := rehearse(job, self.prepared)):
+            logger.info(line)
 
     def make_plan(self, job: TrainJob, machines: Sequence[Any] = ()) -> Any:
         """Plans for `machines`, by default this one. A step of its own: on a cluster, the nodes may come later."""

@@ -17,6 +17,7 @@ SOURCE = Path(__file__).with_name("fake_cuda.cpp")
 def set_environment(folder: str) -> None:
     """Points the caches into `folder`. Libraries read these variables when they are imported."""
     os.environ |= {"HF_HUB_CACHE": f"{folder}/hub", "HF_HUB_OFFLINE": "1", "LMRAY_CACHE": f"{folder}/cache"}
+    os.environ["LMRAY_REHEARSAL"] = "0"
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # the meter sees its own thread, and those of autograd
 
 
