@@ -120,7 +120,7 @@ def choose_chat(model: ResolvedModel, examples: DatasetSplits, *, trust_remote_c
     """The chat settings with which a generated job teaches `model` the answers of `examples`, with an adapter."""
     if not has_template(model.folder, trust_remote_code=trust_remote_code):
         vocabulary = load_tokenizer(model.folder, chat=False, trust_remote_code=trust_remote_code).get_vocab()
-        # A token that ChatML would add is untrained too, and a short run moves its embedding too little.
+        # A token that ChatML would add is untrained too, and with its embedding the adapter must be merged.
         template = "chatml" if vocabulary.keys() >= set(Chatml.tokens) else EOS_TEMPLATE
         chat = replace(model.chat, template=template)
         model = model.without_chat().with_chat(chat, trust_remote_code=trust_remote_code)

@@ -1,0 +1,104 @@
+"""Generated jobs avoid or train the tokens that a base model never learned, and other jobs are told how to."""
+
+from __future__ import annotations
+
+import json
+import shlex
+
+import pytest
+
+from lmray.config import dump
+from lmray.job import load
+from lmray.teams.batch_record import PROGRAM, BatchRecord
+from lmray.teams.programs.batch import run_batch
+from lmray.testing.jobs import tiny_job, write_jsonl
+from lmray.testing.tiny import CHATML
+from lmray.train.planning.plan import make_plan
+from lmray.train.scaffold import draft_data
+from tests.support.base_model import untrained_model_folder
+from tests.unit.teams.batches.conftest import InlineBatchAttempt
+from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl
+from tests.unit.teams.queues import InlineQueue
+
+pytestmark = pytest.mark.integration
+
+END = "<|im_end|>"
+WITH_EOS = {"chat_template": "chatml_eos"}
+CALL = {"role": "assistant", "tool_calls": [{"type": "function", "function": {"name": "look", "arguments": "{}"}}]}
+CALLS = [{"messages": [row["messages"][0], CALL]} for row in chat_rows()]
+DRAFTS = {
+    "no template": ({}, chat_rows(), WITH_EOS),
+    "learned tokens": ({"noise": 0.3}, chat_rows(), {"chat_template": "chatml"}),
+    "base model with a template": ({"template": CHATML, "noise": 0.02, "is_tied": False}, chat_rows(), WITH_EOS),
+    "gently tuned chat model": ({"template": CHATML, "noise": 0.02, "eos": END}, chat_rows(), {}),
+    "untrained EOS": ({"template": CHATML, "eos": END}, chat_rows(), {"add_tokens": [END]}),
+    "tool calls": ({}, CALLS, WITH_EOS | {"add_tokens": ["<tool_call>"]}),
+}
+
+
+def list_warnings(job):
+    return [warning for warning in make_plan(job).warnings if END in warning]
+
+
+@pytest.mark.parametrize("case", DRAFTS)
+def test_draft_has_the_remedy(tmp_path, case):
+    options, rows, expected = DRAFTS[case]
+    model = str(untrained_model_folder(tmp_path / "model", **options))
+    draft = draft_data([str(write_jsonl(tmp_path / "rows.jsonl", rows))], model)
+    assert draft.values["model"] == {"source": model, **expected}
+
+
+def test_draft_adds_no_token_to_a_vocabulary(base_model, tmp_path):
+    draft = draft_data([str(write_jsonl(tmp_path / "rows.jsonl", chat_rows()))], str(base_model))
+    assert draft.values["model"] == {"source": str(base_model), **WITH_EOS}
+
+
+@pytest.mark.parametrize("eos", ["<|endoftext|>", END])
+def test_pasted_hint_ends_the_warning(tiny_data, tmp_path, eos):
+    model = untrained_model_folder(tmp_path / "model", eos=eos)
+    chat = {"model__chat_template": "chatml"}
+    job = tiny_job(model, tiny_data, tmp_path, **chat)
+    (warning,) = list_warnings(job)
+    path = tmp_path / "job.yaml"
+    path.write_text(json.dumps(dump(job)))
+    assert not list_warnings(load(path, *shlex.split(warning.split("`")[-2])))
+    assert not list_warnings(tiny_job(model, tiny_data, tmp_path, adapter={"name": "full"}, **chat))
+
+
+@pytest.mark.slow
+def test_teams_model_stops_on_an_endpoint_with_chatml(tmp_path):
+    model = untrained_model_folder(tmp_path / "model")
+    (model / "generation_config.json").unlink()
+    job = make_job(model, tmp_path, job={"train": {"learning_rate": 0.02, "per_device_train_batch_size": 8}})
+    question = [{"role": "user", "content": "say red 0"}]
+    rows = [{"messages": [row["messages"][0], {"role": "assistant", "content": "ok"}]} for row in chat_rows()]
+    queue = InlineQueue()
+    queue.programs[PROGRAM] = (BatchRecord, InlineBatchAttempt, run_batch)
+    with serve_here(job.changed({"models.0.model.chat_template": "chatml"}), queue) as endpoint:
+        client = endpoint.client()
+
+        def run_queue():
+            endpoint.poll()
+            queue.run_pending()
+            endpoint.poll()
+
+        name = "tiny"
+        for epochs in (15, 1):  # the second job continues the first one's model
+            settings = {"n_epochs": epochs, "learning_rate_multiplier": epochs / 15}
+            file = endpoint.upload(to_jsonl(rows))
+            created = client.fine_tuning.jobs.create(model=name, training_file=file, hyperparameters=settings)
+            run_queue()
+            finished = client.fine_tuning.jobs.retrieve(created.id)
+            assert finished.status == "succeeded", finished.error
+            name = finished.fine_tuned_model
+
+        body = {"model": name, "messages": question, "max_tokens": 8, "temperature": 0}
+        (choice,) = client.chat.completions.create(**body).choices
+        assert (choice.message.content, choice.finish_reason) == ("ok", "stop")
+
+        line = {"custom_id": "one", "method": "POST", "url": "/v1/chat/completions", "body": body}
+        file = endpoint.upload(to_jsonl([line]), purpose="batch")
+        batch = client.batches.create(input_file_id=file, endpoint=line["url"], completion_window="24h")
+        run_queue()
+        output = client.files.content(client.batches.retrieve(batch.id).output_file_id).json()
+        assert output["response"]["body"]["choices"][0]["message"]["content"] == "ok"
