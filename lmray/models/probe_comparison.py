@@ -20,10 +20,9 @@ from transformers import Conv1D
 from lmray.errors import ArtifactError
 from lmray.libraries import import_bitsandbytes
 from lmray.metrics.progress_state import ProgressCallback
-from lmray.models.exporting.fidelity import load_lazy_compressed
 from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.gguf import load_lazy_gguf
-from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
+from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_compressed, load_lazy_model
 from lmray.models.loading.load import load_config, load_tokenizer
 from lmray.models.loading.opened import OpenedModel, attach_adapter
 from lmray.models.loading.quantization import NF4_BLOCK_SIZE, get_bnb_type, get_embedding_ids, list_quantized_layers

@@ -13,7 +13,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +21,8 @@ import torch
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.gguf import make_weight_readers
-from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_model
-from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_compressed, load_lazy_model
+from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.quantization import get_embedding_ids, list_quantized_layers
 from lmray.models.quiet import quiet
 
@@ -197,26 +196,6 @@ def _select_batch(sequences: Sequences) -> Sequences:
 def _read_with_noise(read: Reader, noise: float, seed: int) -> torch.Tensor:
     weight = read().float()
     return weight * torch.normal(1.0, noise, weight.shape, generator=torch.Generator().manual_seed(seed))
-
-
-def load_lazy_compressed(folder: Path) -> LazyModel:
-    """The model as `transformers` loads it, rounding of activations included. Its matrices stay compressed, and each is
-    decompressed when it is used."""
-    compressors = import_module("compressed_tensors.compressors")
-    lazy = LazyModel(load_model(folder, "float32", keep_compressed=True))
-    for layer in lazy.model.modules():
-        scheme = getattr(layer, "quantization_scheme", None)
-        if scheme is None:
-            continue
-        compressor = compressors.BaseCompressor.get_value_from_registry(scheme.format)
-        stored = dict(layer.named_parameters(recurse=False))
-        like = torch.empty(layer.out_features, layer.in_features, device="meta")
-        layer.weight = lazy.make_weight(like, partial(_read_decompressed, compressor, stored, scheme))
-    return lazy
-
-
-def _read_decompressed(compressor: Any, stored: dict[str, torch.Tensor], scheme: Any) -> torch.Tensor:
-    return compressor.decompress(stored, scheme)["weight"]
 
 
 @torch.no_grad()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -216,3 +217,23 @@ def _read_stored(deferred: DeferredModel, name: str) -> torch.Tensor:
         return deferred.stored.read(name)
     except (SafetensorError, OSError) as error:
         raise make_load_error(deferred.folder, error) from None
+
+
+def load_lazy_compressed(folder: Path) -> LazyModel:
+    """The model as `transformers` loads it, rounding of activations included. Its matrices stay compressed, and each is
+    decompressed when it is used."""
+    compressors = import_module("compressed_tensors.compressors")
+    lazy = LazyModel(load_model(folder, "float32", keep_compressed=True))
+    for layer in lazy.model.modules():
+        scheme = getattr(layer, "quantization_scheme", None)
+        if scheme is None:
+            continue
+        compressor = compressors.BaseCompressor.get_value_from_registry(scheme.format)
+        stored = dict(layer.named_parameters(recurse=False))
+        like = torch.empty(layer.out_features, layer.in_features, device="meta")
+        layer.weight = lazy.make_weight(like, partial(_read_decompressed, compressor, stored, scheme))
+    return lazy
+
+
+def _read_decompressed(compressor: Any, stored: dict[str, torch.Tensor], scheme: Any) -> torch.Tensor:
+    return compressor.decompress(stored, scheme)["weight"]
