@@ -73,7 +73,7 @@ METRICS = {
     "prune.search_loss": Metric("nats/token", "Mean loss on the search data: soft masks, at first none.", "min"),
     "eval.loss": Metric("nats/token", "Validation loss: the mean over supervised held-out tokens.", "min"),
     "eval.perplexity": Metric("", "exp(eval.loss).", "min"),
-    "eval.stop_probability": Metric("fraction", "Mean probability of ending the turn where an answer ends.", "max"),
+    "eval.eos_probability": Metric("fraction", "Mean probability of ending the turn where an answer ends.", "max"),
     "eval.preference_loss": Metric("nats", "Mean loss of the preference method on held-out data.", "min"),
     "eval.preference_accuracy": Metric("fraction", "Held-out preferences that the model agrees with.", "max"),
     "eval.preference_confidence": Metric(
