@@ -55,7 +55,8 @@ def walk_all(draws: Sequence[Draw], lines: TextIO) -> int:
         faulthandler.dump_traceback_later(TIMEOUT_S, exit=True, file=2)
         gc.collect()
         gc.freeze()  # every run collects garbage, and would traverse all that was imported
-        with tempfile.TemporaryDirectory(prefix="lmray-drawn-") as folder:
+        # A thread of the gateway may still write into the store.
+        with tempfile.TemporaryDirectory(prefix="lmray-drawn-", ignore_cleanup_errors=True) as folder:
             outcome = walk(draw, Path(folder))
         faulthandler.cancel_dump_traceback_later()
 

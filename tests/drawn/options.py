@@ -38,14 +38,14 @@ ONLINE = (*SAMPLE, f"method.rewards=[{REWARD_LETTERS}]")
 PRUNE = ("method.remaining=0.75", "method.multiple_of=32", "method.calibration_rows=4")
 
 NOT_PRUNED = "unprunable quantized float16 virtual continued deepspeed"
-NOT_MASKED = f"{NOT_PRUNED} not_lora changes_base averaged schedule_free_adamw"
+NOT_MASKED = f"{NOT_PRUNED} not_lora dora on_head changes_base averaged schedule_free_adamw"
 NOT_REWARD = "tasks output ia3 adalora lisa pissa olora loftq virtual gemma2 gemma4 qwen3_vl idefics3 llava"
 NOT_POOLING = "model output packing neftune start tokens template rope text_only nf4"
 
 METHODS = {
     "sft": Option("method=sft", has="answers sees"),
     "sft_kl": Option("method=sft", "method.kl_to_base=0.3", has="answers sees", avoids="changes_base virtual"),
-    "decide": Option("method=sft", has="labels", avoids="virtual"),
+    "decide": Option("method=sft", has="labels"),
     "pretrain": Option("method=pretrain", has="texts"),
     "distill": Option("method=distill", "method.teacher.source=./teacher", has="answers", avoids="new_ids virtual"),
     "dpo": Option("method=dpo", has="pairs sees", avoids="changes_base virtual"),
@@ -117,7 +117,7 @@ ADAPTERS = {
     "dora": Option("adapter.use_dora=true", avoids="continued int8"),
     "rslora": Option("adapter.use_rslora=true", avoids="continued"),
     "dropout": Option("adapter.lora_dropout=0.2"),
-    "bias": Option("adapter.bias=all", has="changes_base", avoids="quantized"),
+    "bias": Option("adapter.bias=all", has="changes_base", avoids="quantized images"),
     "pissa": Option("adapter.init_lora_weights=pissa", has="changes_base", avoids="quantized new_tokens continued"),
     "olora": Option("adapter.init_lora_weights=olora", has="changes_base", avoids="quantized new_tokens continued"),
     "loftq": Option(

@@ -173,6 +173,8 @@ class DrawnJob:
                 self._compare(name, scores[name], self.result.metrics[name])
 
     def serve(self) -> None:
+        if self.draw.has("virtual", "scores"):  # no endpoint takes these
+            return
         if self.draw.has("rerank"):
             reply = asyncio.run(post(NAME, "rerank", {"query": "fee", "documents": [PROMPT]}))
             expected = load_theirs(EXPORTED.absolute()).float().predict([("fee", PROMPT)])
@@ -183,7 +185,7 @@ class DrawnJob:
             self._compare("served", reply["data"][0]["embedding"], expected)
         elif self.draw.has("labels"):
             self._serve_decision()
-        elif not self.draw.has("virtual", "scores"):
+        else:
             self._serve_chat()
 
     def train_further(self) -> None:
