@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.storage.store import open_store
-from lmray.testing.jobs import tiny_job, write_jsonl
-from tests.support.ranks import train_ranks
+from lmray.testing.jobs import tiny_job
+from lmray.train.trainer import Trainer
+from tests.support.ranks import _train, run_ranks
 
 BEST = {"train__load_best_model_at_end": True, "train__eval_steps": 1}
+
+
+def train_worsening(rank, job, stop_at):
+    """The second step has the best validation loss."""
+    with mock.patch.object(Trainer, "_evaluate_loss", lambda trainer: 1.0 + abs(trainer.state.step - 2)):
+        return _train(rank, job, stop_at)
 
 
 @pytest.mark.slow
@@ -21,17 +30,11 @@ BEST = {"train__load_best_model_at_end": True, "train__eval_steps": 1}
     ],
     ids=["best", "context_parallel"],
 )
-def test_a_resumed_sharded_run_is_compared(tiny_model, tmp_path, changes):
-    # The validation rows contradict the training rows, so the first step is the best.
-    data = write_jsonl(
-        tmp_path / "a.jsonl", [{"prompt": f"say {index}", "completion": "a" * 60} for index in range(24)]
-    )
-    held_out = write_jsonl(tmp_path / "b.jsonl", [{"prompt": "say", "completion": "BCDEFGHIJKLMNOPQRSTUVWXYZ" * 3}])
+def test_a_resumed_sharded_run_is_compared(tiny_model, tiny_data, tmp_path, changes):
     usual = {"resources": {"workers": 2}, "output": {"artifact": "tuned"}, "train__max_steps": 3}
-    usual["data__eval"] = {"split": None, "by": None, "sources": [{"source": str(held_out)}]}
-    job = tiny_job(tiny_model, data, tmp_path / "store", **usual | changes)
-    assert train_ranks(job, stop_at=2).status == "stopped"
-    result = train_ranks(job)
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store", **usual | changes)
+    assert run_ranks(2, train_worsening, job, 2)[0].status == "stopped"
+    result = run_ranks(2, train_worsening, job, None)[0]
     if job.train.load_best_model_at_end:
-        assert result.metrics["train.best_step"] < 3
+        assert result.metrics["train.best_step"] == 2
     assert Artifacts(open_store(job.storage)).find("tuned").origin["probe_difference"] < 1e-5

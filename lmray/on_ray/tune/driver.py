@@ -209,7 +209,7 @@ class TuneEngine:
         if largest["NodeID"] == own_id:
             return verify_trial(job, run_id)
 
-        strategy = NodeAffinitySchedulingStrategy(largest["NodeID"], soft=True)
+        strategy: Any = NodeAffinitySchedulingStrategy(largest["NodeID"], soft=True)
         task: Any = ray.remote(num_cpus=0, max_calls=1, scheduling_strategy=strategy)(call_in_workdir)
         try:
             return ray.get(task.remote(os.getcwd(), _verify_here, job, run_id, self._cpus))
