@@ -49,7 +49,7 @@ def evaluate(
         bool, typer.Option("--by-prompt", help="With --split: keep rows with the same prompt together.")
     ] = False,
     stratify: Annotated[
-        bool, typer.Option("--stratify", help="With --split: hold out that fraction of each label's rows.")
+        bool, typer.Option("--stratify", help="With --split: split by label. Default: if a target's training did.")
     ] = False,
     max_examples: MaxExamples = None,
     max_new_tokens: Annotated[int | None, typer.Option(min=1, help="Maximum completion length, in tokens.")] = None,

@@ -66,6 +66,7 @@ class EvaluateCommand:
     """Default: with an engine that splits the model, all of this machine's; otherwise none."""
     trust_remote_code: bool = False
     stratify: bool = False
+    """Whether `split` goes by label even if no target was trained with such a split."""
 
 
 def make_job(args: EvaluateCommand) -> EvaluateJob:
@@ -84,7 +85,8 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         sources = [_read_as_trained(source, targets) for source in args.data]
     held_out: dict[str, Any] = {"split": args.split, "by": args.by} if args.split is not None else {"sources": sources}
     held_out |= {"by_prompt": True} if args.by_prompt else {}
-    held_out |= {"stratify": True} if args.stratify else {}
+    if args.stratify or (args.split is not None and _splits_by_label(targets)):
+        held_out["stratify"] = True
     limits = {"max_examples": args.max_examples, "max_new_tokens": args.max_new_tokens}
     limits |= {"engine": args.engine and _parse_component("--engine", args.engine)}
     tasks = [_parse_component("--tasks", text) for text in re.split(r",(?![^\[]*\])", args.tasks) if text.strip()]
@@ -107,6 +109,20 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     if args.gpus is None and job.engine is not None and job.engine.spans_gpus:
         return job.changed({"resources.gpus_per_worker": torch.cuda.device_count()})
     return job
+
+
+def _splits_by_label(targets: Sequence[str]) -> bool:
+    """Whether a target was trained with a stratified split. A plain split would hold some of its training rows."""
+    trained = sorted(set(targets) - {BASE})
+    stratified = [target for target in trained if any(origin.get("stratify") for origin in _list_origins(target))]
+    if not stratified:
+        return False
+
+    logger.info(f"--split: by label, as in the training of {', '.join(stratified)}")
+    if others := [target for target in trained if target not in stratified]:
+        found = f"{', '.join(others)} had no split by label, and may have been trained on some of these rows"
+        logger.warning(f"{found}; compare the targets on a test file")
+    return True
 
 
 def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:
@@ -184,15 +200,20 @@ def _can_read(mapping: Mapping, row: DataRow) -> bool:
 
 
 def _list_mappings(target: str) -> list[Any]:
-    """The mappings of the data that `target` was trained on; for a merged or exported model, those of its parents."""
+    return [mapping for origin in _list_origins(target) for mapping in origin.get("mappings", [])]
+
+
+def _list_origins(target: str) -> list[dict[str, Any]]:
+    """What `target` records of its training data; for a merged or exported model, what its parents record."""
     folder = Path(target).expanduser()
     if is_saved_folder(folder):
         path = folder.resolve().with_name("result.json")
         result = read_json(path, hint="add `--mapping`") if folder.name in KINDS and path.is_file() else {}
-        return result.get("details", {}).get("origin", {}).get("mappings", [])
+        return [result.get("details", {}).get("origin", {})]
     with suppress(ArtifactError):  # a parent may have been removed
         artifact = Artifacts(open_store()).find(target)
-        return artifact.origin.get("mappings") or [*chain.from_iterable(map(_list_mappings, artifact.parents))]
+        parents = () if artifact.origin.get("mappings") else artifact.parents
+        return [dict(artifact.origin), *chain.from_iterable(map(_list_origins, parents))]
     return []
 
 

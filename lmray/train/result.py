@@ -314,6 +314,7 @@ def _collect_details(
     origin = {
         "datasets": trainer.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
+        "stratify": job.data.eval is not None and job.data.eval.stratify,
     }
     if job.kept == "adapter" and not drops_quantization(job):
         origin["quantization"] = job.model.quantization

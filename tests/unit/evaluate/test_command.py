@@ -228,3 +228,21 @@ def test_mappings_that_read_every_row_alike_are_not_refused(adapter, tmp_path):
     file.write_text(file.read_text() + "where is it,the key,here\n")
     with pytest.raises(ConfigError, match="different mappings"):
         build(command("one", "two", data=[str(file)]))
+
+
+def test_a_split_goes_by_label_if_that_of_the_training_did(adapter, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("lmray.evaluate.command.logger.warning", warnings.append)
+    artifacts = Artifacts(open_store())
+    trained = artifacts.register("router", adapter, base={"source": "m"}, origin={"stratify": True})
+    artifacts.register("derived", adapter, base={"source": "m"}, parents=(trained.ref,))
+    artifacts.register("earlier", adapter, base={"source": "m"})
+
+    for target in ("router", "derived"):
+        assert build(command("base", target, split=0.2)).data.eval.stratify
+    assert not build(command("router")).data.eval.stratify
+    assert not build(command("earlier", split=0.2)).data.eval.stratify
+    assert not warnings
+
+    build(command("earlier", "router", split=0.2))
+    assert "earlier" in warnings[0]

@@ -3,9 +3,11 @@
 import numpy as np
 import pytest
 
+from lmray.data.examples import read_examples
 from lmray.data.spec import EvalData
 from lmray.data.split import select_validation
 from lmray.evaluate import evaluator
+from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
@@ -61,3 +63,10 @@ def test_scores_name_the_labels_that_they_never_met(job, tmp_path, monkeypatch):
     (warning,) = warnings
     assert "`odd`" in warning and "`fraud`" not in warning
     assert "has the label" in (run_folder(job) / "report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_a_later_evaluation_gets_the_validation_rows_of_the_training(job, tmp_path):
+    run_here(job, tmp_path / "scratch")
+    command = EvaluateCommand([str(run_folder(job) / "adapter")], "loss", [job.data.train[0].source], split=0.1)
+    assert list(read_examples(make_job(command).data).eval) == list(read_examples(job.data).eval)
