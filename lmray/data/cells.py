@@ -20,7 +20,8 @@ from lmray.errors import DataError
 
 _SPEAKERS = {**SHAREGPT.roles, "ai": "assistant", "model": "assistant"}
 """The roles by which an object is known to be a message."""
-_CONTENT_KEYS = frozenset(("content", "value", "parts", "tool_calls", "function_call"))
+_CONTENT_KEYS = frozenset(("content", "parts", "tool_calls", "function_call"))
+_REQUEST_KEYS = frozenset(("system", "tools", "tool_choice", "stop", "user", "reasoning_effort", "anthropic_version"))
 _LANGCHAIN_TYPES = ("system", "human", "ai", "tool")
 
 
@@ -148,7 +149,10 @@ def _convert_langchain(turn: Any) -> Any:
 
 def get_speaker(turn: Any) -> str | None:
     """The role of a message. None for another object, even if it has a `role`, as an extracted person may."""
-    if not isinstance(turn, dict) or _CONTENT_KEYS.isdisjoint(turn):
+    if not isinstance(turn, dict):
+        return None
+    is_sharegpt = "from" in turn and isinstance(turn.get("value"), str | list | dict)
+    if _CONTENT_KEYS.isdisjoint(turn) and not is_sharegpt:
         return None
     return _SPEAKERS.get(str(turn.get("role", turn.get("from"))).strip().casefold())
 
@@ -157,7 +161,17 @@ def is_turn_list(cell: Any) -> bool:
     """Whether `cell` has the shape of a list of turns. A misspelled role is then reported, not trained as JSON."""
     if not isinstance(cell, list) or not cell or not isinstance(cell[0], dict):
         return False
-    return cell[0].keys() >= {"role", "content"} or cell[0].keys() >= {"from", "value"}
+    keys = cell[0].keys()
+    return keys == {"role"} or keys >= {"role", "content"} or keys >= {"from", "value"}  # Parquet omits a null content
+
+
+def has_other_texts(cell: Any) -> bool:
+    """Whether `cell` has texts beside its `messages` that no request has, such as the subject of a ticket."""
+    value = parse_cell(cell)
+    if not isinstance(value, dict) or "messages" not in value or "model" in value:
+        return False
+    names = {name for name, field in value.items() if isinstance(field, str)} - _REQUEST_KEYS
+    return any(not name.casefold().endswith("id") for name in names)
 
 
 def read_reply(row: DataRow, column: str, *, follows_turns: bool = False) -> tuple[Turn, ...]:

@@ -14,6 +14,7 @@ from lmray.data.cells import (
     find_turns,
     format_names,
     get_speaker,
+    has_other_texts,
     is_turn_list,
     list_names,
     read_cell,
@@ -103,9 +104,9 @@ class Columns(ChatMapping):
         if turns is None:
             return ()
 
-        # A finished dialogue is a text to summarize or to label, unless the completion continues it.
+        # A finished dialogue, or a record with one, is a text to work on, unless the completion continues it.
         is_transcript = isinstance(cell, str) and get_speaker(turns[-1]) in ("assistant", None)
-        if is_transcript and not find_turns(get_field(row.value, self.completion)):
+        if (is_transcript or has_other_texts(cell)) and not find_turns(get_field(row.value, self.completion)):
             return ()
 
         where = row.locate(column)

@@ -139,3 +139,20 @@ def test_unused_fields_change_no_stored_digest():
     source = DataSource(source="rows", mapping={"choices": "c", "first_index": None, "rename": {0: True, -1: None}})
     assert source.mapping.rename == {"0": "true", "-1": None}
     assert DataSource(**dump(source)) == source
+
+
+def test_a_record_with_messages_keeps_its_other_texts():
+    ticket = json.dumps({"subject": "Charged twice", "messages": [ASK]})
+    assert read(Columns(), prompt=ticket, completion="billing").prompt[0]["content"] == ticket
+    request = json.dumps({"thread_id": "t1", "temperature": 0, "messages": [ASK]})
+    assert read(Columns(), prompt=request, completion="Hi.").messages == (ASK, REPLY)
+
+
+@pytest.mark.parametrize("text", ['{"role": "assistant", "value": "Ann"}', '{"from": "system", "value": 5}'])
+def test_json_that_only_resembles_a_message_stays_a_text(text):
+    assert [turn["content"] for turn in read(Columns(), prompt=text, completion=text).messages] == [text, text]
+
+
+def test_a_reply_without_content_is_not_trained_as_json():
+    with pytest.raises(DataError, match="column `completion`"):
+        read(Columns(), prompt=[ASK], completion=[{"role": "assistant"}])
