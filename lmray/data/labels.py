@@ -216,6 +216,8 @@ def _means_no_label(parts: Sequence[Counter[str]]) -> bool:
     fills_its_files = all(part == {NO_LABEL} for part in folded if NO_LABEL in part)
     if fills_its_files and any(len(part) > 1 for part in folded):
         return True
+    if len(labels) > 1 and all(map(_WORD.search, labels)):
+        return True
     return len(labels) > 2 and labels == set(map(str, range(len(labels))))
 
 

@@ -127,3 +127,9 @@ def test_a_cover_sheet_or_labels_alone_are_no_plain_text(tmp_path):
         inspect_source(str(tmp_path / "book.xlsx"))
     with pytest.raises(DataError, match="`label`"):
         inspect_source(str(tmp_path / "book.xlsx"), sheet="Tickets")
+
+
+def test_minus_one_is_no_label_among_words():
+    labels = find_labels(["good", "苦情", -1] * 3, "label")
+    assert labels.choices == ("good", "苦情")
+    assert labels.rename == {"-1": None}
