@@ -20,7 +20,7 @@ from lmray.errors import CapacityError
 from lmray.job import TrainJob, load
 from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_hyperparameters
 from lmray.models.chat import set_eos_template
-from lmray.models.loading.load import load_config
+from lmray.models.loading.load import load_config, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import ResolvedModel, find_job_model
 from lmray.models.rope import get_max_positions
 from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
@@ -169,8 +169,14 @@ def _needs_eos_template(job: TrainJob, model: ResolvedModel, examples: DatasetSp
     remedy here: the replicas could not load them beside other teams' models."""
     if getattr(job.adapter, "init_from", None) or not teaches_answers(job, examples):  # a parent fixes the template
         return False
-    chat = choose_chat(model, examples, trust_remote_code=job.model.trust_remote_code)
-    return chat.template == EOS_TEMPLATE
+    is_trusted = job.model.trust_remote_code
+    if choose_chat(model, examples, trust_remote_code=is_trusted).template != EOS_TEMPLATE:
+        return False
+
+    # The replicas must stop at that EOS. With a template from a file, they do only if the generation config lists it.
+    served = load_tokenizer(model.folder, chat=False, trust_remote_code=is_trusted)
+    own = load_tokenizer(model.without_chat().folder, chat=False, trust_remote_code=is_trusted)
+    return own.eos_token_id in (served.eos_token_id, *read_stop_token_ids(model.folder))
 
 
 def _add_batch(tree: Tree, job: TrainJob, batch_size: int | None, max_micro_batch: int | None) -> tuple[Tree, int]:

@@ -18,7 +18,8 @@ from lmray.train.scaffold import draft_data
 from tests.support.base_model import untrained_model_folder
 from tests.unit.teams.batches.conftest import InlineBatchAttempt
 from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl
-from tests.unit.teams.queues import InlineQueue
+from tests.unit.teams.programs.test_validate import check, get_job
+from tests.unit.teams.queues import FakeQueue, InlineQueue
 
 pytestmark = pytest.mark.integration
 
@@ -96,9 +97,27 @@ def test_teams_model_stops_on_an_endpoint_with_chatml(tmp_path):
         (choice,) = client.chat.completions.create(**body).choices
         assert (choice.message.content, choice.finish_reason) == ("ok", "stop")
 
+        history = [*rows[0]["messages"], *question]
+        for served, num_eos in ((name, 1), ("tiny", 0)):
+            prompt = endpoint.call("POST", "/tokenize", json={"model": served, "messages": history}).json()
+            assert prompt["tokens"].count(0) == num_eos
+
         line = {"custom_id": "one", "method": "POST", "url": "/v1/chat/completions", "body": body}
         file = endpoint.upload(to_jsonl([line]), purpose="batch")
         batch = client.batches.create(input_file_id=file, endpoint=line["url"], completion_window="24h")
         run_queue()
         output = client.files.content(client.batches.retrieve(batch.id).output_file_id).json()
         assert output["response"]["body"]["choices"][0]["message"]["content"] == "ok"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stops_at_eos", [True, False])
+def test_teams_job_ends_turns_with_eos_only_if_the_endpoint_stops_there(tmp_path, stops_at_eos):
+    model = untrained_model_folder(tmp_path / "model")
+    if not stops_at_eos:
+        (model / "generation_config.json").unlink()
+    job = make_job(model, tmp_path).changed({"models.0.model.chat_template": CHATML})
+    with serve_here(job, FakeQueue()) as endpoint:
+        validation = check(endpoint, to_jsonl(chat_rows()))
+    assert get_job(validation).model.chat_template == ("chatml_eos" if stops_at_eos else CHATML)
+    assert any(END in warning for warning in validation.warnings) != stops_at_eos
