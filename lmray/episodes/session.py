@@ -24,6 +24,8 @@ from lmray.redaction import redact_urls
 logger = get_logger(__name__)
 
 MAX_ERROR_LENGTH = 500
+CAUGHT_ERROR_LENGTH = 250
+"""An exception that a tool has caught and returned is within this many characters of the result's end."""
 
 
 class BrokenEnvironmentError(Exception):
@@ -84,12 +86,15 @@ class Session:
         text = _read_text(f"the tool `{name}`", result)
         # An unknown name or argument is the model's mistake, and says nothing about the tool.
         if error is None or (name in self.tools and _accepts(self.tools[name], arguments)):
-            self._record_outcome(name, text, error)
+            self._record_outcome(name, arguments, text, error)
         return truncate_result(text, self._args.max_tool_result_length), error is not None
 
-    def _record_outcome(self, name: str, text: str, error: str | None) -> None:
+    def _record_outcome(self, name: str, arguments: Mapping[str, object], text: str, error: str | None) -> None:
         """Raises BrokenEnvironmentError if the tool needs the main thread."""
-        remedy = explain_thread_error(text)  # many tools catch every exception, and return its text
+        # Many tools catch every exception, and return its text. A page that a search has found may quote one too.
+        remedy = explain_thread_error(error or text[-CAUGHT_ERROR_LENGTH:])
+        if explain_thread_error(str(arguments)):  # the tool repeats the model's words
+            remedy = None
         if error is None and remedy is None:
             self.tool_outcomes[name] = None
             return

@@ -19,6 +19,7 @@ from lmray.rewards.python import Python
 from tests.unit.episodes.environments import call, make_request, make_tokenizer, play
 
 DATABASE = sqlite3.connect(":memory:")
+LOOP_ERROR = "There is no current event loop in thread"
 THREAD_BOUND = {
     "signal": lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL),
     "loop": asyncio.get_event_loop,
@@ -81,6 +82,16 @@ def run(kind: str, catches: bool) -> str:
         raise
 
 
+def search(query: str) -> str:
+    """Searches a forum.
+
+    Args:
+        query: What to find.
+    """
+    page = f"Why do I get `{LOOP_ERROR}`? " + "Here is an answer. " * 20
+    return page if query == "asyncio" else f"Nothing was found for {query}"
+
+
 @dataclass
 class Total:
     def __call__(self, completions, scale=1, **kwargs):
@@ -105,6 +116,12 @@ def test_documented_methods_of_any_kind_are_tools_and_the_others_are_named():
 def test_an_episode_whose_tool_needs_the_main_thread_is_not_scored(kind, remedy, catches):
     episode, _ = play([call("run", kind=kind, catches=catches), "done"], environment=None, tools=[f"{__name__}:run"])
     assert episode.is_broken and remedy in episode.failure and remedy in episode.tool_outcomes["run"]
+
+
+@pytest.mark.parametrize("query", ["asyncio", LOOP_ERROR])
+def test_a_result_may_quote_an_error_about_threads(query):
+    episode, _ = play([call("search", query=query), "done"], environment=None, tools=[f"{__name__}:search"])
+    assert not episode.is_broken and episode.tool_outcomes == {"search": None}
 
 
 @pytest.mark.parametrize("name", ["total", "doubled"])
