@@ -13,9 +13,10 @@ PROMPT_WORDS = """
     frage pregunta domanda pergunta вопрос 質問 問い 问题 問題 질문
 """
 CONTEXT_WORDS = "input context passage background"
-COMPLETION_WORDS = """
+LABEL_WORDS = "label category class intent sentiment target"
+COMPLETION_WORDS = f"""
     completion answer response reply output assistant bot agent solution a
-    label category class intent sentiment target summary translation result
+    {LABEL_WORDS} summary translation result
     antwort respuesta réponse risposta resposta ответ 回答 答え 答案 答复 답변
 """
 """Words in column names, most indicative first. They order columns that are otherwise alike."""
