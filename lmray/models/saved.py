@@ -7,6 +7,7 @@ torch. `open_saved_model` in `lmray.models.loading.source` brings the files to t
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -34,6 +35,8 @@ CHAT_SETTINGS_FILE = "chat_settings.json"
 """File in an exported adapter with the chat settings of its training; absent if those were the base model's own."""
 BASE_SOURCE_FILE = "base_source.json"
 """File in an exported adapter whose config names a copy of its base model: the name and revision that its job gave."""
+BASE_COPY_PATTERN = re.compile(r"base-[0-9a-f]{12}")
+"""The name of the folder with that copy."""
 BFLOAT16_DIGESTS = "bfloat16_digests.json"
 """File in the cached conversion of a GGUF file to another dtype: the digests that its weight files have in bfloat16."""
 GGUF_CONFIGS = "gguf_configs.json"
@@ -94,7 +97,7 @@ class SavedBase:
             except (ValueError, TypeError, AttributeError):
                 raise ArtifactError(str(path), "has no valid chat settings", hint=_CORRUPT_HINT) from None
 
-        config |= read_base_source(folder)
+        config |= read_base_source(folder, config)
         source = config.get(BASE_NAME_KEY) or None
         is_hub_id = isinstance(source, str) and source.count("/") == 1 and not Path(source).exists()
         revision = config.get("revision") if is_hub_id else None
@@ -191,8 +194,11 @@ class SavedModel:
         self.base.check_digest(str(self), source, digest, hint=hint)
 
 
-def read_base_source(adapter: Path) -> dict[str, Any]:
-    """The fields of `BASE_SOURCE_FILE`, which override the adapter's config. Raises ArtifactError if it is corrupt."""
+def read_base_source(adapter: Path, config: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields of `BASE_SOURCE_FILE`, which override the adapter's `config` unless a user has named another base
+    model there. Raises ArtifactError if the file is corrupt."""
+    if not BASE_COPY_PATTERN.fullmatch(Path(str(config.get(BASE_NAME_KEY))).name):
+        return {}
     path = adapter / BASE_SOURCE_FILE
     fields = read_json(path, hint=_CORRUPT_HINT) if path.is_file() else {}
     if not isinstance(fields, dict):

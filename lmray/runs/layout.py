@@ -22,6 +22,7 @@ _MODEL_FILE = _match_any(
     r"(tokenizer|spiece|spm|sentencepiece\.bpe)\.model|(merges|vocab)\.txt|model\.gguf|recipe\.yaml|README\.md",
     r"(chat_template|additional_chat_templates/[^/]+)\.jinja",
     r"\d+_[A-Za-z]+/(config\.json|model\.safetensors)",  # the modules of an embedder
+    r"(configuration|modeling|tokenization)_\w+\.py",  # remote code
 )
 _EXPORTED_FILE = re.compile(_match_any(_MODEL_FILE, r"Modelfile|base_source\.json|[^/]+\.gguf"))
 _RECORD = _match_any(
@@ -32,7 +33,8 @@ _RECORD = _match_any(
     r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
 )
 _IN_SUBFOLDER = _match_any(
-    rf"base-[0-9a-f]{{12}}/({_MODEL_FILE}|bfloat16_digests\.json|gguf_configs\.json)",  # of an exported adapter
+    # The base model of an exported adapter has the files that its authors have named.
+    rf"base-[0-9a-f]{{12}}/({_MODEL_FILE}|[^/]+\.(safetensors|json|jinja|model|txt|py))",
     rf"(adapter|model|pruned|quantized)/{_MODEL_FILE}",
     r"(answers|data)/(part-\d+\.(jsonl|parquet)|(manifest|run)\.json|(train|dropped)\.jsonl|report\.html)",
     r"(steps|trackers)/[^/]+\.json|shards/\d+\.[\w.]+|thumbnails/\w+\.(png|jpeg)|search/state\.safetensors",

@@ -7,10 +7,12 @@ Such a base model is put beside the adapter, and not into its folder, which stay
 
 from __future__ import annotations
 
+import filecmp
 import os
 import re
 import shutil
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from lmray.logs import get_logger
@@ -22,7 +24,9 @@ from lmray.models.saved import ADAPTER_CONFIG, BASE_NAME_KEY, BASE_SOURCE_FILE, 
 from lmray.storage.files import move_folder, read_json, sha256_json, write_json
 
 MAX_COPIED_BYTES = 4 * 2**30
-"""Larger weights get symbolic links where hard links fail, so that exporting an adapter does not fill a disk."""
+"""Larger weights are linked, so that exporting an adapter does not fill a disk. Smaller ones are not, because writing
+to a link changes the model that other jobs load."""
+NAMED_TEMPLATES = "additional_chat_templates/*"
 logger = get_logger(__name__)
 
 
@@ -74,26 +78,44 @@ def _has_weights(folder: Path) -> bool:
 
 
 def _copy_model(model: ResolvedModel, parent: Path) -> Path:
-    """A copy of `model` in `parent`, which all adapters that are exported there share."""
-    target = parent / f"base-{sha256_json([model.digest, str(model.folder)])[:12]}"
-    if _has_weights(target):
+    """A copy of `model` in `parent`, which all adapters that are exported there share until someone changes it."""
+    folder = model.folder
+    shards = list_shards(folder)
+    metadata = [path for path in (*folder.iterdir(), *folder.glob(NAMED_TEMPLATES)) if path.suffix in METADATA_SUFFIXES]
+    names = [*shards, *(str(path.relative_to(folder)) for path in metadata if path.is_file())]
+    target = _choose_folder(model, names, parent)
+    if target.exists():
         return target
 
-    shards = {name: (model.folder / name).resolve() for name in list_shards(model.folder)}
-    is_large = sum(path.stat().st_size for path in shards.values()) > MAX_COPIED_BYTES
+    is_large = sum((folder / name).stat().st_size for name in shards) > MAX_COPIED_BYTES
     with tempfile.TemporaryDirectory(dir=parent, prefix=".export-") as scratch:
         written = Path(scratch, "base")
-        written.mkdir()
-        for path in model.folder.iterdir():
-            if path.suffix in METADATA_SUFFIXES:
-                shutil.copyfile(path, written / path.name)
-        for name, path in shards.items():
-            try:
-                os.link(path, written / name)
-            except OSError:
-                if is_large:
-                    (written / name).symlink_to(path)
-                else:
-                    shutil.copyfile(path, written / name)
+        for name in names:
+            (written / name).parent.mkdir(parents=True, exist_ok=True)
+            if is_large and name in shards:
+                _link((folder / name).resolve(), written / name)
+            else:
+                shutil.copyfile(folder / name, written / name)
         move_folder(written, target)
+    if is_large:
+        logger.warning("the weights in %s are links: copy it with `cp -rL` before you change or share it", target)
     return target
+
+
+def _choose_folder(model: ResolvedModel, names: Sequence[str], parent: Path) -> Path:
+    """A folder in `parent` that has the files `names` of `model` unchanged, or else one that does not exist."""
+    key = sha256_json([model.digest, str(model.folder)])
+    while (target := parent / f"base-{key[:12]}").exists():
+        _, changed, missing = filecmp.cmpfiles(model.folder, target, names)  # it does not read links to one file
+        if not changed and not missing:
+            break
+        key = sha256_json(key)
+    return target
+
+
+def _link(source: Path, target: Path) -> None:
+    """Prefers a hard link, which outlasts the cache."""
+    try:
+        os.link(source, target)
+    except OSError:
+        target.symlink_to(source)

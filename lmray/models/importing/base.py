@@ -41,7 +41,9 @@ def find_adapter_base(
     if request.base:
         return find_named_base(request, storage=storage), ()
     where = f"adapter in {folder}"
-    config = {**config, **read_base_source(folder)}
+    original = read_base_source(folder, config)
+    copy = folder.resolve().parent / PurePath(config[FIELD]).name if original else None
+    config = {**config, **original}
     named = config.get(FIELD)
     if not isinstance(named, str) or not named:
         raise ArtifactError(where, f"names no base model: `{FIELD}` is {named!r}", allowed=ALLOWED, hint=suggest_base())
@@ -49,6 +51,9 @@ def find_adapter_base(
     try:
         return find_model(base.source, base.revision, storage=storage), (base.note,) if base.note else ()
     except LmrayError as error:
+        if copy is not None and copy.is_dir():
+            note = f"`{named}` is not available here, so its base model is the exported copy in {copy}"
+            return find_model(str(copy)), (note,)
         found = f"was trained on `{named}`, which is not available here: {error.found}"
         hint = _make_download_hint(base.source, request) or suggest_base()
         raise ArtifactError(where, found, allowed=ALLOWED, hint=hint) from None

@@ -18,3 +18,7 @@ def test_leftovers_of_a_hang_and_of_a_killed_export_are_known(tmp_path):
     paths = [path.name for path in tmp_path.glob("*.txt")]
     paths += [".export-k3_x9a0q/hf/model.safetensors", ".export-notes"]
     assert list_foreign_files(paths) == [".export-notes"]
+
+
+def test_an_exported_models_code_is_known_and_a_users_script_is_not():
+    assert list_foreign_files(["steps/ship.json", "ship/modeling_own.py", "ship/try.py"]) == ["ship/try.py"]

@@ -17,6 +17,8 @@ from lmray.models.exporting import adapter_base
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.export import export
 from lmray.models.exporting.gguf_writer import write_gguf
+from lmray.models.importing.add import import_artifact
+from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.source import find_model, open_saved_model
 from lmray.models.saved import SavedModel
 from lmray.runs.layout import list_foreign_files
@@ -99,3 +101,40 @@ def test_only_small_weights_are_copied_to_another_file_system(is_large, tiny_mod
     base = export_adapter(tmp_path / "out")
     assert (base / "model.safetensors").is_symlink() == is_large
     torch.testing.assert_close(compute_logits(base, tmp_path / "out"), expected)
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "config.json", "additional_chat_templates/tools.jinja"])
+def test_a_changed_copy_reaches_neither_its_source_nor_the_next_export(name, tiny_model, tmp_path):
+    model = shutil.copytree(tiny_model, tmp_path / "model")
+    (model / "additional_chat_templates").mkdir()
+    (model / "additional_chat_templates" / "tools.jinja").write_text("{{ messages }}")
+    (model / "LICENSE.txt").write_text("terms")
+    source = "artifact:" + Artifacts(open_store()).register("full", model, base={}, kind="model").ref
+    register_adapter(source, DEFAULT_CHAT, tmp_path)
+
+    changed = export_adapter(tmp_path / "one") / name
+    changed.write_bytes(b"changed")
+    base = export_adapter(tmp_path / "two")
+    assert (base / name).read_bytes() == (model / name).read_bytes()
+    assert changed.read_bytes() == b"changed"
+    assert list_foreign_files([f"{base.name}/{path.name}" for path in base.glob("*.*")]) == []
+
+
+def test_a_base_that_the_user_names_in_the_config_counts(tiny_model, tmp_path):
+    register_adapter(str(tiny_model), ADDED_TOKENS, tmp_path)
+    base = export_adapter(tmp_path / "out")
+    config = tmp_path / "out" / "adapter_config.json"
+    config.write_text(config.read_text().replace(str(base), "/models/other"))
+    assert SavedModel.from_folder(tmp_path / "out").base.source == "/models/other"
+
+
+def test_a_store_without_the_base_artifact_imports_the_adapter_on_the_copy(tiny_model, tmp_path):
+    source = "artifact:" + Artifacts(open_store()).register("full", tiny_model, base={}, kind="model").ref
+    expected = register_adapter(source, DEFAULT_CHAT, tmp_path)
+    export_adapter(tmp_path / "sent" / "out")
+    received = (tmp_path / "sent").rename(tmp_path / "received")
+
+    other = Artifacts(open_store(str(tmp_path / "other")))
+    import_artifact(other, ImportRequest(str(received / "out"), "again"), check_served=lambda *_: None)
+    model = open_saved_model(SavedModel.from_artifact(other, other.find("again"))).load("float32")
+    torch.testing.assert_close(model(IDS).logits, expected)
