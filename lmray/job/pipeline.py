@@ -94,6 +94,12 @@ class Export(Config):
     trust_remote_code: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Lets the model's own Python code run for the merge. Set it only if you trust its authors."""
 
+    @model_validator(mode="after")
+    def _check_remote_code(self) -> Export:
+        if self.trust_remote_code and self.format == "gguf":
+            raise ValueError("a model that needs its own code cannot be written as GGUF; hint: `format: hf`")
+        return self
+
 
 class Step(Config):
     """One step: a job, a promotion or an export."""

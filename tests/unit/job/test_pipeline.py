@@ -196,3 +196,8 @@ def test_a_promotion_that_a_gate_needs_comes_before_it():
     }
     assert find_dependencies(steps) == {"promote": ("other",), "check": ("promote",), "other": ()}
     assert sort_into_levels(steps) == [["other"], ["promote"], ["check"]]
+
+
+def test_remote_code_is_refused_for_gguf_before_any_step_runs(written):
+    path = written("  ship: {export: {artifact: tuned, format: gguf, trust_remote_code: true}}")
+    assert "format: hf" in problems(path)["steps.ship.export"]
