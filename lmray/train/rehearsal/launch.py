@@ -91,6 +91,7 @@ def _make_environment(scratch: str) -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("LMRAY_")}
     return inherited | {
         "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
+        "PYTHONSAFEPATH": "1",  # a user's `datasets.py` in the working directory must not replace the library
         "CUDA_VISIBLE_DEVICES": "",
         "OMP_NUM_THREADS": "1",
         "HF_HUB_OFFLINE": "1",

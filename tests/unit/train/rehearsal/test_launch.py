@@ -62,6 +62,7 @@ def test_a_process_that_hangs_or_dies_refuses_nothing(long_job, monkeypatch):
 def test_a_rehearsal_leaves_no_file_and_no_random_state(long_job, tiny_model, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.chdir(tmp_path)
+    (tmp_path / "peft.py").write_text("raise SystemExit(3)")
     prepared = prepare_training(long_job)
     roots = (tmp_path, tiny_model, Path(os.environ["LMRAY_CACHE"]), Path(os.environ["LMRAY_STORE"]))
 
