@@ -25,7 +25,7 @@ MAX_LABEL_WIDTH = 64
 MAX_NUMBER_LABELS = 20
 """More distinct numbers are amounts, unless the column's name says otherwise."""
 MIN_PROSE_WIDTH = 30
-ID_VALUE = re.compile(r"[\w.:/#-]*\d[\w.:/#-]*", re.ASCII)
+_ID_VALUE = re.compile(r"[\w.:/#-]*\d[\w.:/#-]*", re.ASCII)
 _ADDRESS = re.compile(r"\w+://\S+|[\w.+-]{1,64}@[\w-]+\.[\w.-]+|<urn:\S+>", re.ASCII)
 _NUMBER = re.compile(r"[-+]?[$€£¥￥]?(\d[\d,]*(\.\d*)?|\.\d+)(e[-+]?\d+)?[%円]?")
 _MONTH = r"(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"
@@ -90,7 +90,7 @@ class Column:
             return "label"
         if repeats and self.width <= MAX_LABEL_WIDTH and not self.has_sentences:
             return "label"
-        return "id" if self.measure_share(_is_code) >= MIN_SHARE else "text"
+        return "id" if self.measure_share(is_code) >= MIN_SHARE else "text"
 
     @cached_property
     def has_id_name(self) -> bool:
@@ -140,10 +140,14 @@ class Column:
         found = sum(own in text for own, text in zip(self.texts, other.texts, strict=True) if own)
         return found >= MIN_SHARE * len(self.cells)
 
+    def has_groups_of(self, other: Column) -> bool:
+        """Whether rows have the same value in it exactly when they have the same value in `other`."""
+        pairs = set(zip(self.texts, other.texts, strict=True))
+        return len(pairs) == len(set(self.texts)) == len(set(other.texts))
+
     def is_renaming_of(self, other: Column) -> bool:
         """Whether it has the labels of `other` in other words, as `label_text` has those of `label`."""
-        pairs = set(zip(self.texts, other.texts, strict=True))
-        return len(pairs) == len(set(self.texts)) == len(set(other.texts)) <= len(self.texts) / 2
+        return self.has_groups_of(other) and 2 * len(set(self.texts)) <= len(self.texts)
 
     def select(self, path: str) -> Column:
         """The nested field at `path`."""
@@ -178,5 +182,5 @@ def _is_date(cell: Any) -> bool:
     return isinstance(cell, datetime.date | datetime.time)
 
 
-def _is_code(cell: Any) -> bool:
-    return isinstance(cell, str) and len(cell) <= MAX_LABEL_WIDTH and ID_VALUE.fullmatch(cell) is not None
+def is_code(cell: Any) -> bool:
+    return isinstance(cell, str) and len(cell) <= MAX_LABEL_WIDTH and _ID_VALUE.fullmatch(cell) is not None

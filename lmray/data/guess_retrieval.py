@@ -12,8 +12,8 @@ from functools import cached_property
 from typing import Any
 
 from lmray.data.base import DataRow, Mapping
-from lmray.data.column_kinds import ID_VALUE, Column, list_columns
-from lmray.data.column_names import COMPLETION_WORDS, ID_WORDS, PROMPT_WORDS, find_by_name
+from lmray.data.column_kinds import Column, is_code, list_columns
+from lmray.data.column_names import COMPLETION_WORDS, ID_WORDS, PROMPT_WORDS, find_by_name, split_words
 from lmray.data.column_roles import PLACEHOLDER
 from lmray.data.guess import guess_mapping, try_detect
 from lmray.data.mappings.columns import Columns
@@ -82,7 +82,7 @@ class _Column(Column):
     @cached_property
     def has_id_values(self) -> bool:
         items = (item for cell in self.cells for item in (cell if isinstance(cell, list) else [cell]))
-        return all(isinstance(item, str) and len(item) <= 64 and ID_VALUE.fullmatch(item) for item in items)
+        return all(map(is_code, items))
 
     @cached_property
     def is_text(self) -> bool:
@@ -98,6 +98,10 @@ class _Column(Column):
 
     def is_named(self, words: str, filler: str) -> bool:
         return self.rank(words) is not None and set(self.words) <= {*words.split(), *filler.split()}
+
+    @property
+    def is_translated(self) -> bool:
+        return self.words != split_words(self.name)
 
     @property
     def repeats(self) -> bool:
@@ -270,10 +274,7 @@ def _are_classes(candidates: Sequence[_Column], category: _Column | None) -> boo
 
 def _names_classes(column: _Column, category: _Column) -> bool:
     """Whether `column` has the same classes in other words, as `label_text` has those of `label`."""
-    if not column.is_named(CLASS_WORDS, CLASS_FILLER_WORDS) or len(column.cells) != len(category.cells):
-        return False
-    pairs = set(zip(map(str, column.cells), map(str, category.cells), strict=True))
-    return len(pairs) == column.num_distinct == category.num_distinct
+    return column.is_named(CLASS_WORDS, CLASS_FILLER_WORDS) and column.has_groups_of(category)
 
 
 def _has_replies(column: _Column) -> bool:
@@ -284,8 +285,9 @@ def _may_be_paired(column: _Column) -> bool:
     """Whether a column may be a query or a positive merely because it is one of two with text."""
     if column.role is not None:
         return True
-    says_otherwise = column.rank(f"{NEGATING_WORDS} {CLASS_WORDS.removesuffix('target')}")
-    is_first_row = len(column.words) > 3 or column.name.endswith((".", "?", "!"))  # of a table without a header
+    says_otherwise = find_by_name([column.name], f"{NEGATING_WORDS} {CLASS_WORDS.removesuffix('target')}")
+    # A table without a header has its first row as names.
+    is_first_row = len(split_words(column.name)) > 3 or column.name.endswith((".", "?", "!", "。", "？"))
     has_few_words = all(isinstance(cell, str) and len(cell) < 40 and len(cell.split()) < 4 for cell in column.cells)
     has_classes = has_few_words and column.repeats
     is_url = all(isinstance(cell, str) and re.fullmatch(r"\w+://\S+", cell) for cell in column.cells)
@@ -295,8 +297,15 @@ def _may_be_paired(column: _Column) -> bool:
 def _order_pair(pair: Sequence[_Column], query: _Column | None, document: _Column | None) -> tuple[_Column, _Column]:
     """The query and the document among two columns, of which one may be known."""
     first, second = pair
-    if first.words[:1] == second.words[:1]:  # `question1` and `question2`, `text_a` and `text_b`
+    if split_words(first.name)[:1] == split_words(second.name)[:1]:  # `text_a` and `text_b`
         return first, second
+
+    # A job without a mapping is guessed at every run, and must keep its pairs. So one Japanese name does not change
+    # the order of the columns, unless the order would make an answer the query.
+    if query is not None and query.is_translated and first.meaning != "answer":
+        query = None
+    if document is not None and document.is_translated:
+        document = None
     if query is None and document is None:
         names = {first.name, second.name}
         answer = find_by_name(names, COMPLETION_WORDS)
@@ -368,7 +377,8 @@ def _may_be_label(column: _Column, *, may_be_graded: bool) -> bool:
     if not column.labels:
         return column.has_marks or (may_be_graded and column.is_named(LABEL_WORDS, LABEL_FILLER_WORDS))
     is_grade = min(column.labels) >= -1 and max(column.labels) <= 2 * MAX_GRADE
-    return column.labels <= {-1, 0, 1} or (may_be_graded and (is_grade or column.rank(LABEL_WORDS) is not None))
+    is_named = column.is_named(LABEL_WORDS, LABEL_FILLER_WORDS) or find_by_name([column.name], LABEL_WORDS) is not None
+    return column.labels <= {-1, 0, 1} or (may_be_graded and (is_grade or is_named))
 
 
 def _doubt_classes(text: _Column, category: _Column, unread: Sequence[_Column]) -> str | None:
