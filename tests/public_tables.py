@@ -286,3 +286,193 @@ TABLES = [
         stops=True,
     ),
 ]
+EXPORTS = [
+    Table(
+        "AnandkumarMall/IT-Ticket-Resoultion data/tickets.csv",
+        "ticket_id=row, <description=title, category=VPN|Email|Access, priority=High|Low, >resolution=title",
+        ".csv",
+    ),
+    Table(
+        "Aswin-Cheerngodan/Smart-Support-AI data/tickets.csv",
+        "ticket_id=id, <query=My card was refused again!|Where do I change my address?, >category=Order|Login and "
+        "Account, created_at =date",
+        ".csv",
+    ),
+    Table(
+        "Bharatigupta/FUTURE_ML_02 data/tickets.csv",
+        "<ticket_text=title, >category=Billing|Technical, priority=High|Low",
+        ".csv",
+    ),
+    Table("GDhanasree/AutoResolveAI data/tickets.csv", "<ticket_text=text, >label=payment|api_failure", ".csv"),
+    Table(
+        "Aditya10507/Support-Ticket-Decision-assistant data/tickets.csv",
+        "ticket_id=row, customer_id=id, customer_name=Ann|Raj|Mei, <message=text, <order_value_inr=int, "
+        "<days_since_delivery=15, <days_since_dispatch=15, <product_type=food|non_food, "
+        "<opened_status=opened|unopened, <order_status=delivered|dispatched, issue_type=damaged|return, "
+        ">resolved_action=APPROVE_RETURN|REQUEST_PHOTOS",
+        ".csv",
+        stops=True,
+    ),
+    Table(
+        "Antriksh1Tyagi/COLLEGEBUDDY data/faq.csv",
+        "<Question=text, >Answer=text, Category=General|Syllabus, Keywords=name, Source=Handbook|Calendar",
+        ".csv",
+    ),
+    Table(
+        "Cassia1225/sakura-hackathon data/faq.csv",
+        "faq_id=id, category=給与|残業, <question=text, >answer=text, source=title, related_faq=id",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: ServiceNow incidents",
+        "number=id, <short_description=title, <description=text, category=Network|Software, subcategory=VPN|Email, "
+        "priority=1|2|3, state=Closed|Resolved, assignment_group=Desk|Database, >close_notes=text, "
+        "sys_created_on=date",
+    ),
+    Table(
+        "quoted: ServiceNow incidents, few fields",
+        "number=id, <short_description=title, assignment_group=Desk|Database, >close_notes=text, "
+        "state=Closed|Resolved, priority=1|2|3",
+    ),
+    Table(
+        "quoted: CFPB consumer complaints",
+        "Date received=date, >Product=Mortgage|Credit card, Sub-product=Store card|Home loan, Issue=Billing "
+        "dispute|Late fee, Sub-issue=Not mine|Paid already, <Consumer complaint narrative=long, Company public "
+        "response=The company has answered the customer and chooses to say nothing in public|The company believes "
+        "that it acted within the contract and the law, Company=name, State=CA|NY, ZIP code=int, Tags=empty, "
+        "Submitted via=Web|Phone, Date sent to company=date, Company response to consumer=Closed with "
+        "explanation|In progress, Timely response?=Yes|No, Complaint ID=int",
+        ".csv",
+        stops=True,
+    ),
+    Table(
+        "quoted: Google Play reviews",
+        "reviewId=id, userName=name, userImage=url, <content=text, score=5, thumbsUpCount=9, "
+        "reviewCreatedVersion=1.2.0|1.3.1, at=date, >replyContent=text, repliedAt=date",
+        ".csv",
+    ),
+    Table(
+        "quoted: Counsel Chat",
+        "questionID=row, <questionTitle=title, <questionText=text, questionLink=url, topic=anxiety|parenting, "
+        "therapistInfo=title, therapistURL=url, >answerText=long, upvotes=4, views=int",
+        ".csv",
+        stops=True,
+    ),
+    Table(
+        "quoted: Twitter US Airline Sentiment",
+        "tweet_id=int, >airline_sentiment=negative|neutral|positive, airline_sentiment_confidence=float, "
+        "negativereason=Late Flight|Lost Luggage, negativereason_confidence=float, airline=North|South, "
+        "airline_sentiment_gold=empty, name=name, negativereason_gold=empty, retweet_count=3, <text=text, "
+        "tweet_coord=empty, tweet_created=date, tweet_location=name, user_timezone=Eastern Time|Quito",
+        ".csv",
+    ),
+    Table(
+        "quoted: gretelai/synthetic_text_to_sql",
+        "id=row, domain=forestry|retail, sql_complexity=basic SQL|single join, <sql_prompt=text, "
+        "<sql_context=text, >sql=sql, sql_explanation=text",
+    ),
+    Table("quoted: a medical chatbot's dialogues", "<Description=title, <Patient=long, >Doctor=long", ".csv"),
+    Table(
+        "quoted: Amazon Fine Food Reviews",
+        "Id=row, ProductId=id, UserId=id, ProfileName=name, HelpfulnessNumerator=4, HelpfulnessDenominator=5, "
+        ">Score=1|2|3|4|5, Time=int, <Summary=title, <Text=long",
+        ".csv",
+        stops=True,
+    ),
+    Table(
+        "quoted: Loghub HDFS",
+        "LineId=row, Date=081109|081110, Time=int, Pid=int, Level=INFO|WARN, "
+        "Component=dfs.DataNode|dfs.FSNamesystem, <Content=text, EventId=E1|E2, >EventTemplate=Sent block <*> of "
+        "size <*> to <*>|Worker <*> for block <*> has ended",
+        ".csv",
+        stops=True,
+    ),
+    Table(
+        "quoted: MTSamples",
+        "=row, <description=text, >medical_specialty=Radiology|Surgery, sample_name=name, <transcription=long, "
+        "keywords=title",
+        ".csv",
+        stops=True,
+    ),
+    Table(
+        "quoted: MTS-Dialog",
+        "ID=row, section_header=GENHX|ALLERGY, >section_text=text, <dialogue=long",
+        ".csv",
+        stops=True,
+    ),
+    Table(
+        "quoted: a chatbot's log",
+        "id=row, date=date, time=09:30:00|10:15:00, ip_address=192.0.2.1|192.0.2.7, session_id=id, "
+        "<user_message=text, >bot_response=text, language=en|ar, response_time_ms=int, contains_violation=bool, "
+        "violation_type=empty",
+        ".csv",
+    ),
+    Table(
+        "quoted: a chatbot's transcripts",
+        "session_id=id, <user_message=text, >bot_response=long, sources_used=title, timestamp=date",
+        ".csv",
+    ),
+    Table("quoted: Ragas", "<question=text, <contexts=list, answer=text, >ground_truths=one", stops=True),
+    Table("quoted: SuperGLUE BoolQ", "<question=title, <passage=long, idx=row, >label=2"),
+    Table(
+        "quoted: a clinic's FAQ", "カテゴリ=予約|料金, <質問=text, >回答=text, 参照URL=url", ".csv", is_japanese=True
+    ),
+    Table(
+        "quoted: sample inquiries",
+        "ID=row, <サンプル 問い合わせ文=text, >サンプル 応答文=text",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a sheet of inquiries",
+        "=empty, <問い合わせ内容=text, 種類=予約|料金, >回答=text, 対応・留意点=text",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a contact form",
+        "ID=row, 姓=佐藤|鈴木|田中, 名=name, 性別=男性|女性, メールアドレス=id, 電話番号=int, 住所=title, "
+        "建物名=name, >お問い合わせの種類=商品の交換について|その他, <お問い合わせ内容=text, 作成日時=date",
+        ".csv",
+        is_japanese=True,
+        stops=True,
+    ),
+    Table(
+        "quoted: a list of faults",
+        "障害番号=id, 機能=検索|登録, <障害内容=text, 原因=text, >対策=text, 横展開=要|不要, 状態=完了|対応中",
+        ".csv",
+        is_japanese=True,
+        stops=True,
+    ),
+    Table(
+        "quoted: Redmine issues",
+        "#=row, >トラッカー=バグ|機能, ステータス=新規|終了, <題名=title",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a quiz",
+        "No=row, 分野1-分野2=法規|技術, <問題文=text, <選択肢1=name, <選択肢2=name, <選択肢3=name, <選択肢4=name, "
+        ">正解番号=1|2|3|4, 解説=text",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: Money Forward ME",
+        "計算対象=1|, 日付=date, <内容=name, 金額（円）=int, 保有金融機関=現金|銀行, >大項目=食費|交通費, "
+        "中項目=食料品|外食|電車, メモ=empty, 振替=0|, ID=id",
+        ".csv",
+        is_japanese=True,
+        stops=True,
+    ),
+    Table(
+        "quoted: a sheet of chats",
+        "タイムスタンプ=date, スタッフ名=佐藤|鈴木, 役職=店長|社員, <ユーザー発言=text, >AI回答=long, "
+        "モデル=small|large",
+        ".csv",
+        is_japanese=True,
+    ),
+]
+"""Mostly exports of help desks, FAQs and logs. `quoted:` marks a header that a search found in public code or
+documentation on GitHub, without the name of the repository. Some wide headers lack a few columns."""

@@ -72,6 +72,14 @@ MEANINGS: dict[Meaning, str] = {
 _MEANING_OF: dict[str, Meaning] = {word: meaning for meaning, words in MEANINGS.items() for word in words.split()}
 _WEAK: tuple[Meaning, ...] = ("body", "asker")
 """These give way to any other word of a name: `answer_text` is an answer."""
+COMPOUNDS: dict[Meaning, str] = {
+    "title": "(short|brief) description",
+    "answer": "(resolution|close|closing|closure) (note|comment|summary)",
+    "answerer": "(support|staff|ai|model) (message|text)",
+    "origin": "user agent",
+}
+"""Patterns for the ends of names that mean something else than their last word."""
+MARKUP_WORDS = "html markdown md"
 
 JAPANESE = {
     "question": "質問 問い 問題 設問 問い合わせ 問合せ 問合わせ 問い合せ 相談 照会 クエリ",
@@ -89,7 +97,9 @@ JAPANESE = {
     "system": "システム",
     "choice": "選択肢",
     "answer": "回答 解答 答え 正解 正答 答",
-    "response": "応答 返答 返信 対応 対処 解決策 解決方法",
+    "response": "応答 返答 返信 案内文",
+    "resolution": "対応 対処 対策 処置 解決策 解決方法",
+    "wrong": "不正解 誤答",
     "output": "出力 修正後 変換後 校正後",
     "assistant": "アシスタント オペレーター オペレータ",
     "summary": "要約 概要 要旨",
@@ -107,7 +117,8 @@ JAPANESE = {
     "rating": "評価 評点 点数 スコア 満足度 類似度 関連度",
     "note": "備考 メモ 解説 理由 補足 キーワード",
     "status": "状況 状態 ステータス 難易度 言語",
-    "person": "者 氏名 名前 問い合わせ先 連絡先",
+    "person": "者 氏名 名前 姓 問い合わせ先 問い合わせ元 連絡先",
+    "address": "住所 アドレス",
     "date": "日時 日付 時刻 時間 年月日",
     "link": "出典 リンク ページ ファイル",
     "count": "件数 回数 文字数",
@@ -149,6 +160,11 @@ def find_meaning(words: Sequence[str]) -> Meaning | None:
     words = [to_singular(word) for word in words]
     if words in (["q"], ["a"]):
         return "question" if words == ["q"] else "answer"
+    if len(words) > 1 and words[-1] in MARKUP_WORDS.split():  # `answer_html` is an answer
+        return find_meaning(words[:-1]) or "origin"
+    for meaning, pattern in COMPOUNDS.items():
+        if re.fullmatch(pattern, " ".join(words[-2:])):
+            return meaning
 
     meanings: list[Meaning] = [_MEANING_OF[word] for word in words if word in _MEANING_OF]
     if not meanings:

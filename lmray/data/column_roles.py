@@ -17,7 +17,14 @@ from lmray.data.base import Mapping
 from lmray.data.cells import find_turns, get_speaker
 from lmray.data.chat.turns import SHAREGPT, detect_dialect
 from lmray.data.column_kinds import GUESS_ROWS, MIN_PROSE_WIDTH, MIN_SHARE, Column, is_number, measure_width
-from lmray.data.column_names import COMPLETION_WORDS, CONTEXT_WORDS, PROMPT_WORDS, find_by_name, find_meaning
+from lmray.data.column_names import (
+    COMPLETION_WORDS,
+    CONTEXT_WORDS,
+    MARKUP_WORDS,
+    PROMPT_WORDS,
+    find_by_name,
+    find_meaning,
+)
 from lmray.data.fields import parse_cell
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
@@ -32,6 +39,10 @@ MIN_DOCUMENT_WIDTH = 500
 INPUT_MEANINGS = ("question", "context", "detail", "body", "title")
 UNWANTED_WORDS = "wrong incorrect bad rejected negative predicted prediction pred previous prev"
 """With one of these in its name, a column is not what a model should write."""
+VERSION_WORDS = f"original raw clean cleaned processed preprocessed normalized tokenized lemmatized {MARKUP_WORDS}"
+MAX_REFERENCE_WIDTH = 100
+"""A shorter text that is no sentence may be only the name of a source."""
+MIN_ROWS_PER_STOCK_PHRASE = 5
 _NUMBERED_CHOICE = re.compile(
     r"(|choices?|options?|opt?|answer|ans|sol|solution|ending|candidate|選択肢|回答)[ _-]?(\d|[a-j])(?:[ _]text)?"
 )
@@ -196,7 +207,8 @@ class _Table:
         alike = [one for one in found if one.texts == found[0].texts or _is_same_label(one, found[0])]
         answer = min(alike, key=lambda column: not isinstance(column.cells[0], str))
         for other in found:
-            if other not in alike and not _is_original_of(other, answer):
+            is_action = other.has_word("resolution") and answer.words == ["answer"] and answer.is_prose
+            if other not in alike and not is_action and not _is_version_of(other, answer):
                 self.doubts.append(f"`{other.name}` may be the answer as well as `{answer.name}`")
             self._take(other)
         if answer.has_word(UNWANTED_WORDS):
@@ -208,6 +220,7 @@ class _Table:
         answers = _drop_unwanted([column for column in self.free if _is_named_answer(column)])
         if any(column.kind in ("text", "JSON", "messages") for column in answers):  # unlike `response_format`
             answers = [one for one in answers if one.kind in ("text", "JSON", "messages") or len(one.words) == 1]
+        answers = self._drop_statuses(answers)
         if not answers:
             if any(column.has_word("question") and column.kind == "text" for column in self.free):
                 return [column for column in self.free if column.measure_share(_is_sql) >= MIN_SHARE]
@@ -218,6 +231,24 @@ class _Table:
             if column not in answers and _is_rival(column, first):
                 self.doubts.append(f"`{column.name}` may be the answer, or may only describe or judge `{first.name}`")
         return answers
+
+    def _drop_statuses(self, answers: list[Column]) -> list[Column]:
+        """An export also says when, how often and how a row was answered. Such columns give way to its labels."""
+        statuses = [column for column in answers if _may_be_status(column)]
+        labels = [column for column in self.free if _may_be_unnamed_label(column) or column.meaning == "class"]
+        has_question = any(column.meaning == "question" for column in self.free)
+        kept = [column for column in answers if column not in statuses]
+        if not kept and not labels and (has_question or any(map(_has_words, statuses))):
+            return answers
+
+        for column in statuses:
+            is_measure = column.kind in ("date", "number") or (column.is_numeric and column.num_distinct > 2)
+            may_be_asked = has_question and column.is_numeric
+            if column.is_prose or (not kept and (may_be_asked or not is_measure)):
+                self.doubts.append(f"`{column.name}` may be the answer, or may only say how a row was handled")
+            if kept or labels:
+                self._take(column)
+        return kept
 
     def _list_named_targets(self) -> list[Column]:
         """The columns that are called a label, or something that is made from a text, like its summary."""
@@ -247,7 +278,7 @@ class _Table:
 
     def _is_title(self, column: Column) -> bool:
         """In an issue tracker, the summary is the title above the description."""
-        later = self.columns[self.columns.index(column) + 1 :]
+        later = self._list_later(column)
         return column.has_word("summary") and any(other.has_word("description") for other in later)
 
     def _list_labels(self) -> list[Column]:
@@ -263,6 +294,7 @@ class _Table:
             labels = [column for column in labels if column.meaning is not None or not column.has_word("name")]
         if not labels:
             return []
+        labels.sort(key=lambda column: column.meaning is None)
         if labels[0].meaning is not None:
             return labels
 
@@ -334,11 +366,14 @@ class _Table:
         return None
 
     def _take_inputs(self, answer: Column) -> list[Column]:
+        self._drop_references(answer)
         named = [column for column in self.free if _is_named_input(column)]
         if answer.kind == "label":  # a summary or code is judged too
             named += [column for column in self.free if column.meaning == "derived" and column.kind == "text"]
         if not any(column.meaning in ("question", "body") for column in named):
             named += [column for column in self.free if column.meaning == "asker" and column.kind == "text"]
+        elif answer.meaning == "answerer":
+            named += [column for column in self.free if column.meaning == "asker" and column.has_sentences]
         if turns := [column for column in self.free if column.kind == "messages"]:
             named = list(dict.fromkeys([*turns, *named]))
         inputs = self._drop_side_texts(_drop_repeated(named, answer), answer)
@@ -346,6 +381,9 @@ class _Table:
         unknown = [column for column in self.free if column not in named and _is_content(column)]
         if not inputs:
             inputs = self._find_unnamed_inputs(unknown)
+        if inputs and all(column.meaning == "title" or not (column.meaning or column.is_prose) for column in inputs):
+            # The text below a title may have any name, such as `notes`.
+            unknown += [column for column in self.free if column.meaning == "remark" and column.is_prose]
         for column in unknown:
             if column not in inputs and _may_be_missed_input(column, inputs, answer):
                 self.doubts.append(f"`{column.name}` may be part of the input")
@@ -362,9 +400,30 @@ class _Table:
                     self.doubts.append(f"`{column.name}` may be the answer as well as `{answer.name}`")
         return sorted(inputs, key=self.columns.index)
 
+    def _list_later(self, column: Column) -> Sequence[Column]:
+        """The columns to the right of `column`; none for a nested field."""
+        return self.columns[self.columns.index(column) + 1 :] if column in self.columns else ()
+
+    def _drop_references(self, answer: Column) -> None:
+        """After its question and answer, an FAQ may name a document, a product or a contact."""
+        later = self._list_later(answer)
+        has_question = any(
+            column.has_word("question") and column.is_prose for column in self.free if column not in later
+        )
+        if not (has_question and answer.meaning == "answer" and answer.is_prose):
+            return
+        for column in later:
+            is_name = column.kind == "text" and not column.has_sentences and column.width < MAX_REFERENCE_WIDTH
+            if (
+                is_name
+                and column in self.free
+                and (column.meaning is None or column.has_word("document article email"))
+            ):
+                self._take(column)
+
     def _drop_side_texts(self, inputs: list[Column], answer: Column) -> list[Column]:
         """Leaves out a title or a comment where it only describes the row."""
-        later = self.columns[self.columns.index(answer) :] if answer in self.columns else ()
+        later = self._list_later(answer)
         if any(column not in later and column.meaning != "title" for column in inputs):
             inputs = [column for column in inputs if not (column in later and column.has_word("comment feedback"))]
 
@@ -392,7 +451,12 @@ class _Table:
 
     def _check_inputs(self, inputs: Sequence[Column], answer: Column) -> None:
         """Several inputs may be versions of one text, or one may be the answer to another."""
-        if len(inputs) < 2 or answer.words == ["label"]:
+        if answer.words == ["label"]:  # it may judge a pair, but not one that it stands between
+            later = self._list_later(answer)
+            if any(column.meaning == "body" and column not in later for column in inputs):
+                for column in inputs:
+                    if column in later and column.meaning in ("body", "derived"):
+                        self.doubts.append(f"`{column.name}` may be part of the input, or may be made from it")
             return
         bodies = [column for column in inputs if column.meaning == "body"]
         questions = [column for column in inputs if column.meaning == "question" and not column.has_word("input")]
@@ -448,7 +512,11 @@ def _list_names(columns: Sequence[Column]) -> str | tuple[str, ...]:
 
 
 def _sort_by_name(columns: Sequence[Column], words: str) -> list[Column]:
-    return sorted(columns, key=lambda one: (one.rank(words) is None, one.rank(words) or 0, len(one.words)))
+    def rank(column: Column) -> tuple[bool, int, bool, int]:
+        position = column.rank(words)
+        return position is None, position or 0, column.meaning is None, len(column.words)
+
+    return sorted(columns, key=rank)
 
 
 def _unwrap(columns: Sequence[Column]) -> Sequence[Column]:
@@ -522,6 +590,23 @@ def _is_named_answer(column: Column) -> bool:
     return find_meaning(column.words[-1:]) == "answer"  # `final_answer` may be a number, unlike `output_tokens`
 
 
+def _may_be_status(column: Column) -> bool:
+    """Whether a column that is called an answer may hold a count like `replies`, a time like `first_response`, a state
+    like `resolution`, or a stock phrase."""
+    if column.kind in ("JSON", "messages") or column.meaning != "answer":
+        return False
+    last = column.words[-1]
+    is_reply = column.has_word("response reply resolution")
+    if column.is_prose:
+        is_qualified = any(find_meaning([word]) is None and len(word) > 2 for word in column.words)
+        return is_reply and is_qualified and MIN_ROWS_PER_STOCK_PHRASE * column.num_distinct <= len(column.cells)
+    if find_meaning([last]) is None:  # `reply_to`
+        return is_reply or column.kind == "label"
+    if column.kind == "text" or column.words in (["response"], ["reply"]):
+        return False
+    return is_reply or (column.is_numeric and last == "answers")
+
+
 def _is_rival(column: Column, answer: Column) -> bool:
     """Whether the table may be meant for learning `column`, although `answer` is called its answer."""
     if column.num_distinct < 2 or _is_same_label(column, answer):
@@ -546,6 +631,8 @@ def _may_follow(second: Column, first: Column) -> bool:
     if first.name == "text" and second.kind == "text":  # the table may be plain text
         return False
     if _are_siblings(first, second) or (first.meaning == "question" and second.meaning == "body"):
+        return True
+    if second.words == ["headline"] or (second.words == ["description"] and not (first.meaning or first.is_prose)):
         return True
     return second.meaning not in (*INPUT_MEANINGS, "asker")
 
@@ -576,7 +663,7 @@ def _may_be_missed_answer(column: Column, text: Column) -> bool:
 def _may_be_missed_input(column: Column, inputs: Sequence[Column], answer: Column) -> bool:
     if column.has_word(UNWANTED_WORDS) or any(column.is_part_of(other) for other in inputs):
         return False
-    if column.num_distinct == 1 or (column.has_word("source reference") and column.width < MIN_DOCUMENT_WIDTH / 5):
+    if column.num_distinct == 1 or (column.has_word("source reference") and column.width < MAX_REFERENCE_WIDTH):
         return False
     if column.kind == "JSON":
         return column.width >= MIN_PROSE_WIDTH and inputs[0].kind != "messages"
@@ -599,7 +686,7 @@ def _drop_repeated(inputs: Sequence[Column], answer: Column) -> list[Column]:
         others = [other for other in kept if other is not column]
         is_repeated = any(column.is_part_of(other) for other in others)
         is_pointer = column.meaning in ("detail", "question") and all(column.texts != one.texts for one in others)
-        if (is_repeated and not is_pointer) or any(_is_original_of(column, other) for other in others):
+        if (is_repeated and not is_pointer) or any(_is_version_of(column, other) for other in others):
             kept.remove(column)
     return kept
 
@@ -616,10 +703,11 @@ def _find_document(texts: Sequence[Column]) -> Column | None:
     return text
 
 
-def _is_original_of(column: Column, other: Column) -> bool:
-    """`original_question` beside `question` or `query`."""
-    is_original = len(column.words) == 2 and column.words[0] in ("original", "raw")
-    return is_original and len(other.words) == 1 and column.meaning == other.meaning
+def _is_version_of(column: Column, other: Column) -> bool:
+    """`clean_text` beside `text`, or `original_question` beside `question` or `query`."""
+    if len(column.words) != 2 or len(other.words) != 1 or column.meaning != other.meaning:
+        return False
+    return column.words[0] in ("original", "raw") or (column.has_word(VERSION_WORDS) and other.words[0] in column.words)
 
 
 def _is_same_label(column: Column, other: Column) -> bool:

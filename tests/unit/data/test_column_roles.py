@@ -13,10 +13,11 @@ from lmray.config.reader import parse_value
 from lmray.data.base import DataRow
 from lmray.data.column_kinds import GUESS_ROWS
 from lmray.data.guess import find_roles, guess_table, inspect_source
+from lmray.data.guess_retrieval import guess_retrieval_mapping
 from lmray.data.spec import DataSource
 from lmray.errors import DataError
 from lmray.evaluate.task_choice import choose_tasks
-from tests.public_tables import TABLES, Table
+from tests.public_tables import EXPORTS, TABLES, Table
 
 CERTAIN = [
     "Q&A ID=row, カテゴリ名=経理|総務, <質問内容=text, >回答=text, 公開状況=公開|",
@@ -57,8 +58,30 @@ CERTAIN = [
     "func_name=name, <code=long, >docstring=text",
     "<prompt=text, >story=long",
     "~text=long, source=web|books, meta=object",
+    "<description=text, >team=a|b, first_response=date, time_to_resolution=int",
+    "<text=text, >sentiment=a|b, replies=9",
+    "<title=title, <body=text, answers=5, >tag=a|b",
+    "<message=text, >category=a|b, user_agent=text",
+    "<question=text, >model_response=int",
+    "<question=text, >response=yes|no, category=a|b",
+    "<description=text, category=a|b, >resolution_notes=text",
+    "<customer_message=text, >support_message=text, category=a|b",
+    "<question=text, >answer_html=text, category=a|b",
+    "<question=text, >answer=text, answer_html=text, document=title, product=title",
+    "<subject=title, <body_html=long, >team=a|b",
+    "<text=text, >label=a|b, clean_text=text",
+    "<症状=text, 区分=甲|乙, >処置内容=text",
+    "<product=name, >description=text",
+    "<article=long, >headline=title",
 ]
 UNCERTAIN = [
+    "Summary=title, Description=text, Issue Type=Bug|Task, Resolution=Fixed|Duplicate",
+    "message=text, category=a|b, reply_to=name",
+    "問い合わせ内容=text, 担当部署=甲|乙, 回答方法=電話|メール",
+    "text=text, replies=int",
+    "subject=title, notes=long, team=a|b",
+    "text=text, label=a|b, translation=text",
+    "it's: $HOME #1=text, yes=a|b, {x}.y=c|d",
     "text=text, team=a|b, priority=high|low",
     "text=text, toxic=2, insult=2",
     "text=text, toxicity=float",
@@ -90,23 +113,32 @@ OWN_TABLES = [
 ]
 
 
+def paste_mappings(message, path):
+    options = re.findall(r"`(--mapping .*?)`", message)
+    assert options
+    for option in options:
+        _, text = shlex.split(option)
+        mapping = decode(DataSource, Document("hint", {"source": path, "mapping": parse_value(text, "hint")})).mapping
+        pasted = inspect_source(path, mapping=mapping)
+        assert "COLUMN" in text or all(map(pasted.mapping.to_example, pasted.rows))
+
+
 def guess_rows(rows):
     return guess_table([DataRow(f"a:{number}", row) for number, row in enumerate(rows)])
 
 
-@pytest.mark.parametrize("table", [*TABLES, *OWN_TABLES], ids=lambda table: table.source)
+@pytest.mark.parametrize("table", [*TABLES, *EXPORTS, *OWN_TABLES], ids=lambda table: table.source)
 def test_a_table_is_read_rightly_or_stops_with_a_mapping_that_works(tmp_path, table):
     path = str(table.write(tmp_path))
     if table.stops:
         with pytest.raises(DataError) as stop:
             inspect_source(path)
-        _, text = shlex.split(re.findall(r"`(--mapping .*?)`", stop.value.hint)[0])
-        mapping = decode(DataSource, Document("hint", {"source": path, "mapping": parse_value(text, "hint")})).mapping
-        pasted = inspect_source(path, mapping=mapping)
-        assert "COLUMN" in text or pasted.mapping.to_example(pasted.rows[0])
+        paste_mappings(stop.value.hint, path)
         return
 
     guessed = inspect_source(path)
+    if guessed.warning:
+        paste_mappings(guessed.warning, path)
     examples = [guessed.mapping.to_example(row) for row in guessed.rows]
     roles = {name.partition(".")[0]: role for name, role in find_roles(guessed.mapping, guessed.rows).items()}
     learned = [name for name, role in roles.items() if role in ("completion", "output", "chosen", "column")]
@@ -140,3 +172,19 @@ def test_the_name_of_a_label_is_trained_rather_than_its_number():
 def test_a_logged_call_of_an_unknown_shape_is_not_trained_as_json():
     output = json.dumps({"generations": [[{"text": "Hello."}]]})
     assert "`output`" in guess_rows([{"input": "Say hello.", "output": output}]).doubt
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "<ユーザーからの質問内容=text, >回答=text",
+        "<件名=title, >問い合わせ内容=text",
+        "<質問=text, >分類の説明=text",
+        "<質問=text, >回答=text, 評価数=int",
+        ">回答文=text, <質問文=text",
+    ],
+)
+def test_japanese_pairs_for_an_embedder_need_no_mapping(header):
+    table = Table(header, header, is_japanese=True)
+    mapping = guess_retrieval_mapping([DataRow("", row) for row in table.make_rows()])
+    assert [mapping.query, mapping.document] == table.list_marked("<") + table.list_marked(">")
