@@ -17,6 +17,7 @@ from lmray.data.guess import (
     describe_columns,
     describe_doubt,
     find_example,
+    find_roles,
     guess_table,
     read_head,
     take_sample,
@@ -120,13 +121,13 @@ def _guess(rows: Sequence[DataRow], warn: Callable[[str], None], *, has_completi
         raise _make_columns_error(rows)
     has_one_input = isinstance(mapping, Columns) and len(mapping.input_columns) == 1
     if guess.doubt and (has_completions or not has_one_input):
-        raise DataError(rows[0].where, describe_doubt(guess), hint=_suggest_columns(guess.mapping))
+        raise DataError(rows[0].where, describe_doubt(guess), hint=_suggest_columns(guess.mapping, rows))
     if mapping is not guess.mapping or not guess.is_detected:
         warn(f"the format is a guess, {describe_columns(mapping, rows[0])}; if it is wrong, {COLUMNS_HINT}")
     return mapping
 
 
-def _suggest_columns(mapping: Mapping | None) -> str:
+def _suggest_columns(mapping: Mapping | None, rows: Sequence[DataRow]) -> str:
     """A request cannot name choices, so they become part of its prompt, and their index is trained as it is."""
     if isinstance(mapping, Columns):
         inputs = [*mapping.input_columns, *list_names(mapping.choices or ())]
@@ -134,6 +135,7 @@ def _suggest_columns(mapping: Mapping | None) -> str:
         columns = {"prompt": prompt, "completion": mapping.completion, "system": mapping.system}
     elif isinstance(mapping, Alpaca):
         columns = {"prompt": mapping.instruction, "context": mapping.input, "completion": mapping.output}
+        columns["system"] = mapping.system if mapping.system in find_roles(mapping, rows) else None
     elif isinstance(mapping, Messages):
         columns = {"messages": mapping.column}
     else:

@@ -179,6 +179,12 @@ def test_an_uncertain_table_fails_with_columns_that_can_be_sent(endpoint):
     assert data.train[0].mapping.prompt == ("title", "body") and data.eval.stratify
 
 
+def test_suggested_columns_keep_the_system_message(endpoint):
+    row = {"system_prompt": "Be brief.", "question": "Which box?", "context": "Box 1 is late."}
+    rows = [row | {"answer": f"Box {n}.", "reply": f"It is box {n}."} for n in range(4)]
+    assert '"system": "system_prompt"' in check(endpoint, to_jsonl(rows)).error.message
+
+
 def test_labels_are_scored_and_guessed_columns_are_a_warning(endpoint):
     rows = "".join(f"Paket {n};{('spät', 'weg')[n % 2]}\n" for n in range(12))
     options = {"encoding": "cp1252", "header_row": 2}
