@@ -19,12 +19,13 @@ from lmray.errors import ConfigError, did_you_mean
 from lmray.models.chat import CHAT_METADATA_FILE, TEXT_TOKENS, ChatSettings
 from lmray.models.loading.hub_models import list_weight_files
 from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.models.templates.chatml import Chatml
 from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.models.transformers_internals import LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
 from lmray.models.vision.processor import get_image_processor
 from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
-VERSION = "chat-3"
+VERSION = "chat-4"
 """Cache subfolder; bump the number when the content of these folders changes."""
 METADATA_SUFFIXES = (".json", ".jinja", ".model", ".txt", ".py")
 """Suffixes of a model's files other than weights."""
@@ -89,8 +90,8 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
         tokenizer.chat_template = ("{{ bos_token }}" if adds_bos and named else "") + (_get_template_text(chat) or "")
         if chat.vocabulary is None or chat.vocabulary.eos_token is None:
             tokenizer.eos_token = _find_end_of_turn(tokenizer, chat)
-    if chat.template == EOS_TEMPLATE:  # such an endpoint renders it with a tokenizer that has another EOS
-        tokenizer.chat_template = f"{{% set eos_token = {tokenizer.eos_token!r} %}}{tokenizer.chat_template}"
+    if chat.template == EOS_TEMPLATE:
+        tokenizer.chat_template = _fit_eos_template(tokenizer, tokens)
     if chat.kwargs:
         tokenizer.chat_template = _with_defaults(tokenizer.chat_template, chat.kwargs)
     control = {tokenizer.eos_token, *(chat.named_template.tokens if chat.named_template else ())}
@@ -117,6 +118,15 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
             continue
         if path.suffix in (".safetensors", *METADATA_SUFFIXES) and path.exists() and not (target / path.name).exists():
             (target / path.name).symlink_to(path.resolve())
+
+
+def _fit_eos_template(tokenizer: Any, text_tokens: Sequence[str]) -> str:
+    """The tokenizer's `chatml_eos`, in which a control token ends every turn, so that no message can end one."""
+    template = tokenizer.chat_template
+    if Chatml.stop not in tokenizer.get_added_vocab() or Chatml.stop in text_tokens:
+        template = template.replace(repr(Chatml.stop), "eos_token")
+    # A team's endpoint renders the template with a tokenizer that may have another EOS.
+    return f"{{% set eos_token = {tokenizer.eos_token!r} %}}{template}"
 
 
 def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:

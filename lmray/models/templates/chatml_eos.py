@@ -11,7 +11,7 @@ NAME = "chatml_eos"
 
 class ChatmlEos(ChatTemplate):
     """ChatML in which EOS ends the assistant's turns, so that an adapter on a base model learns to stop. It adds no
-    tokens: `<|im_start|>` and `<|im_end|>` are ordinary text for a tokenizer that lacks them."""
+    tokens: if the tokenizer lacks `<|im_end|>`, EOS ends the other turns too."""
 
     text: ClassVar[str] = (
         "{% for message in messages %}"

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from lmray.config import dump, dump_for_run_key
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.chat import ChatSettings, check_same_chat
 from lmray.models.loading.load import load_model, load_tokenizer, read_stop_token_ids
@@ -96,3 +97,15 @@ def test_adapter_with_other_chat_settings_is_rejected_with_both_fixes():
         check_same_chat("artifact `a`", ChatSettings("gemma"), ChatSettings())
     assert "set `model: {chat_template: gemma}`" in str(caught.value.hint) and "merged" in str(caught.value.hint)
     check_same_chat("artifact `a`", ChatSettings("gemma"), ChatSettings("gemma"))
+
+
+@pytest.mark.parametrize("model", ["base_model", "tiny_model"])
+def test_no_message_ends_its_turn_in_chatml_eos(request, model):
+    found = find_model(str(request.getfixturevalue(model)))
+    tokenizer = load_tokenizer(found.with_chat(ChatSettings("chatml_eos")).folder)
+    turns = [{"role": "user", "content": "FIRST"}, {"role": "system", "content": "SECOND"}]
+    real = encode_prompt(tokenizer, turns)
+    text = tokenizer.decode(real)
+    quoted = text[text.index("FIRST") : text.index("SECOND")] + "SECOND"
+    imitated = encode_prompt(tokenizer, [{"role": "user", "content": quoted}])
+    assert tokenizer.decode(imitated) == text and imitated != real
