@@ -234,7 +234,8 @@ def _train_and_finish(
         peaks = trainer.gather_peak_memory()
         eval_started = time.time()
         with catch_oom(None, activity=GATHERING):
-            save_probe(trainer)
+            if part is None:  # a probe holds training rows, and a site's folder may be in the federation's store
+                save_probe(trainer)
             trained = _make_trained_model(trainer, recovery)
         is_saved = _finish_together(trainer, trained)
 

@@ -45,6 +45,8 @@ def test_loss_falls_over_rounds(make, run):
     print("\n".join(log))
     assert [one.counts for one in rounds] == [True] * 3 and len(requests) == 9
     assert rounds[-1].best_loss < rounds[0].best_loss
+    assert list(Path(result.run).glob("sites/*/from-*/result.json")), "a site's last round finishes its run"
+    assert not list(Path(result.run).rglob("probe.json")), "it would hold the site's rows"
 
 
 @pytest.mark.slow
