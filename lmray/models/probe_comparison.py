@@ -20,6 +20,7 @@ from transformers import Conv1D
 from lmray.errors import ArtifactError
 from lmray.libraries import import_bitsandbytes
 from lmray.metrics.progress_state import ProgressCallback
+from lmray.models.kinds import ImageTextToText
 from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.gguf import load_lazy_gguf
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_compressed, load_lazy_model
@@ -52,6 +53,8 @@ TOLERANCES = {
 }
 """By the bits of the coarsest rounding between the trainer and the saved model. The manual states them."""
 NUM_NOISY_PASSES = 3
+NUM_NOISY_PASSES_OF_SCORES = 12
+"""Noise shifts the scores of all rows alike, so a pass is a single sample, and three may all be small by chance."""
 NOISE_MARGIN = 1.5
 MAX_CPU_NF4_PARAMETERS = 2e9
 MAX_MEMORY_FRACTION = 0.5
@@ -85,6 +88,9 @@ def compare_with_probe(saved: SavedModel, probe: Probe, *, bits: int, device: st
     if not saved.is_adapter:
         config = load_config(folder, trust_remote_code=saved.trust_remote_code, pooling=_get_head(saved.task))
         bits = min(bits, torch.finfo(config.dtype or get_stored_dtype(config)).bits)
+
+    if probe.task == "reward" and any(row.images for row in probe.rows):  # a classifier is loaded for text alone
+        ImageTextToText().prepare(lazy.model, trust_remote_code=saved.trust_remote_code)
 
     pooler = None
     if probe.task in ("embed", "rerank"):
@@ -180,7 +186,8 @@ def _measure(model: Any, run: Callable[[], torch.Tensor], probe: Probe, toleranc
 
     magnitude = max(float(trained_N.abs().mean()), torch.finfo(torch.float32).eps)
     difference = float((saved_N - trained_N).abs().mean()) / magnitude
-    for seed in range(NUM_NOISY_PASSES):
+    num_passes = NUM_NOISY_PASSES_OF_SCORES if probe.task in ("reward", "rerank") else NUM_NOISY_PASSES
+    for seed in range(num_passes):
         if not limit < difference < math.inf:
             break
         with _adding_noise(model, tolerance.noise, getattr(torch, probe.dtype), seed):

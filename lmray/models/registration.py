@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, Artifacts, BucketFolder
-from lmray.errors import ArtifactError, ConfigError
+from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.logs import get_logger
 from lmray.metrics.names import QUANTIZED_PREFIX, rename_scores
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
@@ -24,6 +24,7 @@ from lmray.resources.hardware import is_out_of_memory
 PROBE_FILE = "probe.json"
 """In a run folder, the trained model's outputs on a few rows; see `lmray.models.probe`."""
 SCHEME_BITS = {"merged": 32, "f32": 32, "f16": 16, "bf16": 16, "q8_0": 8, "w8a8": 8, "fp8": 8, "w4a16": 4, "q4_k_m": 4}
+MODEL_CODE_ERRORS = (RuntimeError, ValueError, LookupError, TypeError, AssertionError, AttributeError, ImportError)
 logger = get_logger(__name__)
 
 
@@ -120,7 +121,10 @@ def verify_model(
                 difference = compare_with_probe(saved, probe, bits=candidate.bits, device=device, progress=progress)
     except (ArtifactError, ConfigError) as error:
         problem = error
-    except (MemoryError, RuntimeError, ValueError, LookupError, TypeError, SafetensorError) as error:
+    except CapacityError as error:  # this machine lacks a library, or the disk space for the base model
+        is_advisory = True
+        problem = error
+    except (*MODEL_CODE_ERRORS, MemoryError, SafetensorError) as error:
         # Neither too little memory nor a model's own code, which may run only on GPUs, says anything about the files.
         is_advisory |= is_out_of_memory(error) or (trust_remote_code and not isinstance(error, SafetensorError))
         problem = ArtifactError(str(candidate.folder), f"does not run: {error!r:.200}")

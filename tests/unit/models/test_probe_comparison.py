@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+import torch
 
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import ignore_progress
@@ -28,3 +29,17 @@ def test_a_models_own_sensitivity_excuses_rounding_and_no_more(tiny_model, monke
         compare(replace(probe, outputs=outputs[::-1]))
     with pytest.raises(ArtifactError, match="reward"):
         compare(replace(probe, task="reward"))
+
+
+def test_rounding_that_shifts_all_scores_alike_is_rarely_a_mismatch():
+    torch.manual_seed(0)
+    num_refused = 0
+    for _ in range(300):
+        head = torch.nn.Linear(64, 1, bias=False).requires_grad_(False)
+        hidden = torch.randn(64)
+        rounded = head(hidden * torch.normal(1.0, 0.09, (64,)))  # about the error of NF4
+        probe = Probe("reward", (), rounded.tolist(), "float32", 4, "none")
+        tolerance = replace(probe_comparison.TOLERANCES[4], max_difference=0.0)
+        difference, limit = probe_comparison._measure(head, partial(head, hidden), probe, tolerance)
+        num_refused += difference > limit
+    assert num_refused <= 3

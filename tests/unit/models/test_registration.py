@@ -6,6 +6,7 @@ import json
 import shlex
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -14,7 +15,7 @@ from typer.testing import CliRunner
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.cli.artifacts import app
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, CapacityError
 from lmray.evaluate.loss import held_out_loss
 from lmray.models.loading.source import open_saved_model
 from lmray.models.probe import Probe
@@ -161,3 +162,23 @@ def test_a_result_too_large_to_score_gets_no_other_models_scores(make, tmp_path,
     artifact, _ = open_registered(job)
     assert "eval.loss" not in artifact.metrics
     assert artifact.metrics["train.quantized_loss"] == result.metrics["eval.loss"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["gemma3", "qwen3_5"])
+def test_a_reward_model_is_compared_with_its_images(make, tmp_path, family):
+    data = write_image_rows(tmp_path / "pairs.jsonl", [[1], [2, 3], [4], [5]], as_pairs=True)
+    job = make(tiny_family_folder(tmp_path / "base", family), data, method="reward", data__eval=None, output=REGISTERED)
+    run_here(job, tmp_path / "scratch")
+    assert Artifacts(open_store(job.storage)).find("tuned").origin["probe_difference"] < 1e-4
+
+
+def test_what_this_machine_lacks_is_no_mismatch(tiny_model):
+    def verify(error: Exception, **options):
+        with mock.patch("lmray.models.probe_comparison.open_saved_model", side_effect=error):
+            return verify_model(Candidate(tiny_model, "model", {}), storage=None, **options)
+
+    assert verify(CapacityError("disk", "needs 140 GB")).difference is None
+    assert verify(AssertionError("x.is_cuda"), trust_remote_code=True).difference is None
+    with pytest.raises(ArtifactError, match="is_cuda"):
+        verify(AssertionError("x.is_cuda"))
