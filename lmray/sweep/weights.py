@@ -14,12 +14,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmray.artifacts.artifact import BucketFolder
-from lmray.errors import ArtifactError, LmrayError
+from lmray.errors import ArtifactError, CapacityError, LmrayError
 from lmray.job import SweepJob
 from lmray.logs import get_logger
 from lmray.models.registration import NOT_COMPARED, PROBE_FILE, Candidate, Verification, verify_model
 from lmray.removal.reader import StoreReader
 from lmray.removal.references import References, refuse_if_referenced
+from lmray.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.runs.checkpoints import REJECTED_PREFIX, clean_up
 from lmray.runs.storage import make_run_storage, open_run_storage
 from lmray.storage.file_store import FileStore
@@ -96,7 +97,7 @@ def select_model_metrics(trial: Trial) -> dict[str, float]:
 
 def verify_trial(job: SweepJob, run_id: str) -> Verification:
     """Brings the result of a finished trial to this machine, and runs `verify_model`. A trial of an earlier release has
-    no probe, and is not fetched."""
+    no probe, and is not fetched; nor is one that the disk has no room for."""
     storage = TrialStore(job).get_storage(run_id)
     storage.pull()
     if not (storage.folder / PROBE_FILE).is_file():
@@ -105,9 +106,21 @@ def verify_trial(job: SweepJob, run_id: str) -> Verification:
     run = read_trial(storage.folder)
     folder = _get_result_folder(run)
     assert run.details is not None and folder is not None
+    missing_bytes = int(run.metrics.get("model.bytes", 0)) - count_bytes(folder.rglob("*"))
+    try:
+        check_disk(lambda: [DiskNeed(f"trial {run_id}", folder, missing_bytes, "point LMRAY_CACHE to a larger disk")])
+    except CapacityError as error:
+        logger.warning("the saved model is not verified: %s: %s", error.where, error.found)
+        return NOT_COMPARED
+
     candidate = replace(Candidate.from_details(run.details), folder=storage.localize(folder))
     train_job = get_train_job(job)
-    return verify_model(candidate, storage=train_job.storage, trust_remote_code=train_job.model.trust_remote_code)
+    try:
+        return verify_model(candidate, storage=train_job.storage, trust_remote_code=train_job.model.trust_remote_code)
+    except ArtifactError as error:  # its hint names a folder on this node, and would leave the sweep unfinished
+        probe = f"{storage.location}/{PROBE_FILE}"
+        hint = f"it is not registered, and its files are kept; to register it as it is, remove {probe} and run again"
+        raise ArtifactError(error.where, error.found, allowed=error.allowed, hint=hint) from None
 
 
 def describe_drift(job: SweepJob, trial: Trial, run: Trial) -> str | None:

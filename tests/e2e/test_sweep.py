@@ -61,7 +61,8 @@ def dashboard(shell, monkeypatch):
     port, cluster = free_port(), Cluster()
     try:
         cluster.add_node(**NODE, include_dashboard=True, dashboard_port=port, dashboard_agent_listen_port=free_port())
-        cluster.add_node(**NODE, dashboard_agent_listen_port=free_port())
+        # With more memory than the head, this node compares a sweep's winner.
+        cluster.add_node(**NODE, memory=2**40, dashboard_agent_listen_port=free_port())
         yield f"http://127.0.0.1:{port}"
     finally:
         cluster.shutdown()
@@ -126,6 +127,7 @@ def test_submitted_sweep_survives_killed_driver_and_worker(shell, dashboard, wri
     for trial in (one for one in outcome["trials"] if one["id"] in outcome["front"]):
         model = AutoModelForCausalLM.from_pretrained(folder / "trials" / trial["id"] / "model")
         assert model.num_parameters() == trial["metrics"]["model.parameters"]
+    assert Artifacts(open_store(str(folder.parents[1]))).find("small").origin["probe_difference"] < 1e-4
 
 
 @pytest.mark.parametrize("workers", [1, 2])

@@ -19,6 +19,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from lmray.context import Result
 from lmray.job import EvaluateJob, Resources, SweepJob
+from lmray.logs import get_logger
 from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
 from lmray.on_ray.driver_log import relay_worker_logs
@@ -49,6 +50,8 @@ from lmray.sweep.trials import TrialStore
 from lmray.sweep.weights import verify_trial
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
+
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -202,9 +205,10 @@ class TuneEngine:
         """Runs `verify_trial` on the node with the most memory, which spares a small head node. The task asks for no
         resources: between the phases of a search, Tune's idle actors may hold them all."""
         own_id = ray.get_runtime_context().get_node_id()
-        nodes = [
-            node for node in ray.nodes() if node["Alive"] and (node["Resources"].get("CPU") or node["NodeID"] == own_id)
-        ]
+        # A node that takes no trials may lack their libraries and their model.
+        needed = "GPU" if job.job.resources.num_gpus else "CPU"
+        alive = (node for node in ray.nodes() if node["Alive"])
+        nodes = [node for node in alive if node["Resources"].get(needed) or node["NodeID"] == own_id]
         largest = max(nodes, key=lambda node: (node["Resources"].get("memory", 0), node["NodeID"] == own_id))
         if largest["NodeID"] == own_id:
             return verify_trial(job, run_id)
@@ -212,14 +216,22 @@ class TuneEngine:
         strategy: Any = NodeAffinitySchedulingStrategy(largest["NodeID"], soft=True)
         task: Any = ray.remote(num_cpus=0, max_calls=1, scheduling_strategy=strategy)(call_in_workdir)
         try:
-            return ray.get(task.remote(os.getcwd(), _verify_here, job, run_id, self._cpus))
+            verification = ray.get(task.remote(os.getcwd(), _verify_here, job, run_id, self._cpus))
         except RayTaskError as error:
             raise error.cause from error
+        if verification is None:
+            return verify_trial(job, run_id)
+        if verification.difference is None:  # the task's own warning may not reach the driver's log
+            logger.warning(f"trial {run_id} is registered without a comparison with the model that it trained")
+        return verification
 
 
-def _verify_here(job: SweepJob, run_id: str, cpus: int) -> Verification:
+def _verify_here(job: SweepJob, run_id: str, cpus: int) -> Verification | None:
+    """None if this node does not see the store."""
     import torch
 
+    if not TrialStore(job).get_storage(run_id).exists():
+        return None
     torch.set_num_threads(cpus)
     return verify_trial(job, run_id)
 

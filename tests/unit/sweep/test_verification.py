@@ -24,7 +24,7 @@ def test_a_damaged_winner_is_not_registered(make):
         config = store.root / place / "adapter" / "adapter_config.json"
         config.write_text(config.read_text().replace('"use_rslora": false', '"use_rslora": true'))
 
-    with pytest.raises(ArtifactError, match="outputs differ"):
+    with pytest.raises(ArtifactError, match=r"(?s)outputs differ.*trials/\d+/probe\.json"):
         SerialEngine(sweep, after=change_scale).run()
     assert Artifacts(store).names() == []
 
@@ -41,4 +41,8 @@ def test_a_trial_in_a_bucket_is_compared_on_another_machine(make, tiny_model, ti
     with open_local_context(trial, f"runs/{sweep.name}/trials/001", has_report=False) as context:
         run_program(trial, context)
     monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "other"))
+    with monkeypatch.context() as patch:
+        patch.setattr("lmray.resources.disk._read_space", lambda folder: (0, 1))
+        assert verify_trial(sweep, "001").difference is None
+        assert not list((tmp_path / "other").rglob("*.safetensors"))
     assert verify_trial(sweep, "001").difference == pytest.approx(0, abs=1e-5)
