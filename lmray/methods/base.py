@@ -272,9 +272,11 @@ class Method(ComponentConfig):
 
     @property
     def has_own_conversion(self) -> bool:
-        """Whether a plug-in overrides a hook that shapes the result. Its finalizer then gets the model in memory."""
+        """Whether a subclass overrides a hook that shapes the result. Its finalizer then gets the model in memory."""
         hooks = (self.with_head, self.finalizer, self.make_callback)
-        return not self.slices and not all(hook.__module__.startswith("lmray.methods.") for hook in hooks)
+        # `lmray.train.conversion` does the work of these modules' hooks, from folder to folder.
+        known = {__name__, "lmray.methods._pooling", "lmray.methods._pruning", "lmray.methods.reward"}
+        return not self.slices and any(hook.__module__ not in known for hook in hooks)
 
     @property
     def saves_classifier(self) -> bool:

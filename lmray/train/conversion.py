@@ -14,6 +14,7 @@ from pathlib import Path
 
 import torch
 
+from lmray.errors import ArtifactError
 from lmray.job import TrainJob
 from lmray.logs import get_logger
 from lmray.methods._masking import PruningFinalizer
@@ -69,17 +70,23 @@ class Converter:
     def _write_merged(self, adapter: Path, target: Path, dtype: torch.dtype) -> MergeRounding:
         job = self.job
         is_stored_dtype = dtype == self.prepared.load_config(job).dtype
-        return write_merged(
-            self.prepared.model.folder,
-            adapter,
-            target,
-            dtype="auto" if is_stored_dtype else str(dtype).removeprefix("torch."),
-            rope_scaling=job.model.rope_scaling,
-            trust_remote_code=job.model.trust_remote_code,
-            pooling=job.method.pooling,
-            as_classifier=job.method.saves_classifier,
-            progress=self.progress,
-        )
+        try:
+            return write_merged(
+                self.prepared.model.folder,
+                adapter,
+                target,
+                dtype="auto" if is_stored_dtype else str(dtype).removeprefix("torch."),
+                rope_scaling=job.model.rope_scaling,
+                trust_remote_code=job.model.trust_remote_code,
+                pooling=job.method.pooling,
+                as_classifier=job.method.saves_classifier,
+                progress=self.progress,
+            )
+        except ArtifactError as error:
+            if error.where == str(adapter):  # that folder is temporary, and the hint is meant for a stored adapter
+                error.where = f"the adapter of run `{job.name}`"
+                error.hint = "the run keeps its last checkpoint, and the same command merges without training again"
+            raise
 
     def prune(
         self,

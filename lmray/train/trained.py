@@ -62,9 +62,10 @@ class TrainedModel:
 
     def save(self, folder: Path, progress: ProgressCallback = ignore_progress) -> None:
         """Makes `folder` the run's result, atomically: what was trained, or its conversion. Idempotent."""
+        method = self.job.method
         converter = Converter(self.job, self.plan, self.prepared, progress)
         convert = self._choose_conversion(converter)
-        finalizer = self.finalizer if self.job.method.has_own_conversion else None
+        finalizer = self.finalizer if method.has_own_conversion else None
         if self.weights != folder:
             for older in folder.glob("model*.safetensors*"):  # the disk may have no room for two results
                 older.unlink()
@@ -81,7 +82,7 @@ class TrainedModel:
                     convert(trained, staging)
             move_folder(staging, folder)
 
-        if convert is not None or not self.plan.steps:
+        if (method.prunes or not method.is_generative) and not method.has_own_conversion:
             self._adopt_result(folder)
         self.warnings += converter.warnings
 
@@ -110,7 +111,6 @@ class TrainedModel:
         if self.job.method.saves_classifier and not self.job.merges_adapter:
             model = to_classifier(model)  # no class loads a language model with a score head
             model.config.dtype = getattr(torch, self.plan.dtype)  # rather than that of the master weights
-            self._num_finalized = model.num_parameters()
         self.job.adapter.save(model, folder)
 
     @contextmanager
@@ -124,7 +124,7 @@ class TrainedModel:
             yield folder
 
     def _adopt_result(self, folder: Path) -> None:
-        """Frees the trained model, so that the converted one in `folder` is evaluated in its place."""
+        """Frees the trained model, so that the saved one in `folder` is evaluated in its place."""
         method = self.job.method
         pooling = "rerank" if method.saves_classifier else method.pooling  # a reranker is a sequence classifier too
         saved = load_empty_model(folder, trust_remote_code=self.job.model.trust_remote_code, pooling=pooling)

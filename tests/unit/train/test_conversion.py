@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -15,11 +16,13 @@ from lmray.methods.reward import Reward
 from lmray.models.loading import lazy_model, merge_to_disk
 from lmray.models.loading.classifier import add_score_head, load_classifier
 from lmray.models.loading.load import load_model
+from lmray.runs.checkpoints import checkpoint_name, list_names
 from lmray.storage.files import folder_digests, make_temporary_path
 from lmray.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
+from lmray.train import final_evaluation
 from lmray.train.conversion import Converter
 from lmray.train.trainer import Trainer
 from tests import pooling_models
@@ -152,9 +155,36 @@ def test_wrong_merge_is_refused(tiny_model, tiny_data, tmp_path, monkeypatch, ki
     else:
         job = pooling_models.make_job(pooling_models.save_model(tmp_path / "base", kind), tmp_path)
     monkeypatch.setattr(merge_to_disk, "_read_merged", lambda name, _layer, readers, *_: readers[name]())
-    with pytest.raises(ArtifactError, match="differ"):
+    with pytest.raises(ArtifactError, match="differ") as caught:
         run_here(job, tmp_path / "scratch")
     assert not (run_folder(job) / "model").exists()
+    assert f"`{job.name}`" in caught.value.where and "checkpoint" in caught.value.hint
+    assert list_names(run_folder(job))[-1] == checkpoint_name(job.train.max_steps)
+
+
+@pytest.mark.parametrize("module", ["my_plugin", "lmray.methods.new_method"])
+def test_own_finalizer_is_used_wherever_it_is_defined(monkeypatch, module):
+    assert not Reward().has_own_conversion
+    monkeypatch.setattr(Reward.finalizer, "__module__", module)
+    assert Reward().has_own_conversion
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["encoder", "sliced"])
+def test_fully_tuned_model_is_scored_without_its_master_weights(tiny_model, tiny_data, tmp_path, monkeypatch, kind):
+    settings = {"adapter": "full", "model__dtype": "bfloat16", "train__max_steps": 1, "evaluate__base": False}
+    if kind == "sliced":
+        method = MASKED | {"recovery": kind}
+        job = tiny_job(tiny_model, tiny_data, tmp_path / "store", method=method, evaluate__tasks=["loss"], **settings)
+    else:
+        base = pooling_models.save_model(tmp_path / "base", kind)
+        job = pooling_models.make_job(base, tmp_path, evaluate__tasks=["retrieval"], **settings)
+    evaluate = Mock(wraps=final_evaluation.evaluate_model)
+    monkeypatch.setattr(final_evaluation, "evaluate_model", evaluate)
+    run_here(job, tmp_path / "scratch")
+
+    saved = load_model(run_folder(job) / "model", "bfloat16", pooling=job.method.pooling)
+    torch.testing.assert_close(evaluate.call_args.args[0].state_dict(), saved.state_dict(), atol=0, rtol=0)
 
 
 @pytest.mark.slow
