@@ -7,11 +7,12 @@ however it ends, the caller is as it was.
 from __future__ import annotations
 
 import os
-import pickle
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+
+from pydantic import TypeAdapter
 
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -75,10 +76,10 @@ def _run_in_child(rehearsal: Rehearsal) -> Verdict:
         with tempfile.TemporaryDirectory(prefix="lmray-rehearsal-", ignore_cleanup_errors=True) as scratch:
             answer = Path(scratch, "verdict")
             command = [sys.executable, "-m", __name__, str(answer)]
-            request = pickle.dumps(rehearsal)
+            request = TypeAdapter(Rehearsal).dump_json(rehearsal)
             env = _make_environment(scratch)
             subprocess.run(command, input=request, env=env, capture_output=True, timeout=TIMEOUT_S, check=True)
-            return pickle.loads(answer.read_bytes())
+            return TypeAdapter(Verdict).validate_json(answer.read_bytes())
     except subprocess.TimeoutExpired:
         return Verdict("inconclusive", f"it took more than {TIMEOUT_S} s")
     except subprocess.CalledProcessError as error:
@@ -104,4 +105,5 @@ def _make_environment(scratch: str) -> dict[str, str]:
 
 if __name__ == "__main__":
     freeze_gc()
-    Path(sys.argv[1]).write_bytes(pickle.dumps(reach_verdict(pickle.load(sys.stdin.buffer))))
+    requested = TypeAdapter(Rehearsal).validate_json(sys.stdin.buffer.read())
+    Path(sys.argv[1]).write_bytes(TypeAdapter(Verdict).dump_json(reach_verdict(requested)))

@@ -85,8 +85,10 @@ def _try_job(tree: Tree, source: Path, width: int) -> _Failure | None:
         root = Path(name)
         try:
             job = TrainJob.model_validate(tree | {"storage": str(root / "store")})
-            trust = job.model.trust_remote_code
-            write_small_model(source, root / MODEL, width=width, trust_remote_code=trust, pooling=job.method.pooling)
+            trust_remote_code = job.model.trust_remote_code
+            write_small_model(
+                source, root / MODEL, width=width, trust_remote_code=trust_remote_code, pooling=job.method.pooling
+            )
             rows = [json.dumps(make_row(job, index)) for index in range(NUM_ROWS)]
             (root / ROWS).write_text("\n".join(rows), encoding="utf-8")
 
