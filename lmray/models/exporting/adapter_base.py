@@ -68,9 +68,20 @@ def _find_obstacle(source: str, model: ResolvedModel | None) -> str | None:
 
     # Chat settings change nothing in the config but the size of the vocabulary.
     hint = "download the model again"
-    if read_json(model.folder / CONFIG, hint=hint) != read_json(model.origin / CONFIG, hint=hint):
+    config = read_json(model.folder / CONFIG, hint=hint)
+    if config != read_json(model.origin / CONFIG, hint=hint):
         return f"`{source}` needs `resize_token_embeddings` for the added tokens"
+
+    # An adapter has the rows of its added tokens, except for those in Gemma 4's second table.
+    has_second_table = (config.get("text_config") or config).get("hidden_size_per_layer_input")
+    if has_second_table and _has_other_weights(model.folder, model.origin):
+        return f"`{source}` lacks the per-layer embeddings of the added tokens"
     return None
+
+
+def _has_other_weights(folder: Path, origin: Path) -> bool:
+    _, changed, _ = filecmp.cmpfiles(folder, origin, list_shards(folder))
+    return bool(changed)
 
 
 def _has_weights(folder: Path) -> bool:

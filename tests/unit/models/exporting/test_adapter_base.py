@@ -20,9 +20,10 @@ from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.importing.add import import_artifact
 from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.source import find_model, open_saved_model
-from lmray.models.saved import SavedModel
+from lmray.models.saved import SavedBase, SavedModel
 from lmray.runs.layout import list_foreign_files
 from lmray.storage.store import open_store
+from lmray.testing.families import tiny_family_folder
 
 pytestmark = pytest.mark.integration
 IDS = torch.tensor([[5, 9, 7]])
@@ -138,3 +139,17 @@ def test_a_store_without_the_base_artifact_imports_the_adapter_on_the_copy(tiny_
     import_artifact(other, ImportRequest(str(received / "out"), "again"), check_served=lambda *_: None)
     model = open_saved_model(SavedModel.from_artifact(other, other.find("again"))).load("float32")
     torch.testing.assert_close(model(IDS).logits, expected)
+
+
+@pytest.mark.slow
+def test_per_layer_embeddings_of_added_tokens_are_exported_with_the_base(tmp_path):
+    source = tiny_family_folder(tmp_path / "model", "gemma4")
+    chat = ChatSettings(tokens=("<|call|>",))  # it gets a spare row, so the config stays as it is
+    model = find_model(str(source)).with_chat(chat)
+    LoraConfig(base_model_name_or_path=str(model.folder)).save_pretrained(str(tmp_path / "adapter"))
+
+    adapter_base.name_base(tmp_path / "adapter", SavedBase(source=str(source), chat=chat), model, copy_into=tmp_path)
+
+    named = Path(PeftConfig.from_pretrained(str(tmp_path / "adapter")).base_model_name_or_path)
+    weights = [(folder / "model.safetensors").read_bytes() for folder in (named, model.folder, source)]
+    assert weights[0] == weights[1] != weights[2]
