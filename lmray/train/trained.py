@@ -84,6 +84,8 @@ class TrainedModel:
 
         if (method.prunes or not method.is_generative) and not method.has_own_conversion:
             self._adopt_result(folder)
+        elif isinstance(self.weights, Path) and self.prepared.has_images:
+            self.weights = folder  # a model finds its image processor beside its weights, and only `folder` gets one
         self.warnings += converter.warnings
 
     def _choose_conversion(self, converter: Converter) -> Callable[[Path, Path], None] | None:
