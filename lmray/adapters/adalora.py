@@ -126,6 +126,11 @@ class Adalora(PeftAdapter):
             return  # no step has measured any importance, so all ranks stay
         model.base_model.update_and_allocate(step)
 
+    def apply_masks(self, model: Any) -> None:
+        config: Any = get_attached_config(model)
+        if config.rank_pattern:
+            model.base_model.rankallocator.mask_using_rank_pattern(model.get_base_model(), config.rank_pattern)
+
     def resume_state(self, model: Any) -> dict[str, torch.Tensor]:
         import torch
 

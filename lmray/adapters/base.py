@@ -137,6 +137,9 @@ class Adapter(ComponentConfig):
     def after_step(self, model: torch.nn.Module, step: int) -> None:
         """Called after optimizer step `step` (from 1), with gradients. Freezing a weight frees its optimizer state."""
 
+    def apply_masks(self, model: torch.nn.Module) -> None:
+        """Zeroes the pruned weights again, after a schedule-free optimizer has replaced them with their average."""
+
     def resume_state(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
         """State that a resumed run needs besides the trainable weights."""
         return {}

@@ -511,16 +511,22 @@ class Policy:
         else:
             optimizer.zero_grad(set_to_none=True)
 
-        # Between steps the model holds a schedule-free optimizer's averaged weights, which are evaluated and saved.
-        use_averaged_weights(optimizer, average=True)
+        self._use_averaged_weights()
         return loss_value, grad_norm, scale_value
 
     def _skip_update(self, step: int, on_update: Callable[[], None] | None) -> tuple[float, float, float]:
         """`_update_weights` without any gradient: the optimizer takes no step, but schedules by step go on."""
         self._metric_totals = {}
         self._after_update(step, on_update)
-        use_averaged_weights(self.parallel.optimizer, average=True)
+        self._use_averaged_weights()
         return 0.0, 0.0, self.scaler.get_scale()
+
+    def _use_averaged_weights(self) -> None:
+        """Between steps the model holds a schedule-free optimizer's averaged weights, which are evaluated and saved."""
+        optimizer = self.parallel.optimizer
+        use_averaged_weights(optimizer, average=True)
+        if self.adapter is not None and hasattr(optimizer, "eval"):
+            self.adapter.apply_masks(self.model)
 
     def _after_update(self, step: int, on_update: Callable[[], None] | None) -> None:
         """Notifies the caller and the adapter, and frees the optimizer state of parameters that are now frozen."""

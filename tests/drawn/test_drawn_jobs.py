@@ -24,6 +24,11 @@ CASES += [
     pytest.param(draw, id=f"{number}-{draw.names['method']}", marks=pytest.mark.slow)
     for number, draw in enumerate(read_fixed_draws())
 ]
+REGRESSIONS = {
+    "reloaded-images": "method=simpo images=trained model=idefics3 adapter=full tasks=matches",
+    "averaged-ranks": "method=sft model=llama adapter=adalora optimizer=schedule_free_adamw",
+}
+CASES += [pytest.param(Draw.parse(text), id=name, marks=pytest.mark.slow) for name, text in REGRESSIONS.items()]
 
 
 @pytest.mark.parametrize("draw", CASES)
