@@ -109,7 +109,7 @@ class Converter:
                 rope_scaling = None  # it is in the config now
 
             dense = load_lazy_model(
-                source, self.plan.dtype, rope_scaling=rope_scaling, trust_remote_code=spec.trust_remote_code
+                source, self.plan.dtype, rope_scaling=rope_scaling, trust_remote_code=self.job.model.trust_remote_code
             )
             pruned = write_pruned_model(
                 dense,

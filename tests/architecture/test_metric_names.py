@@ -18,7 +18,7 @@ import lmray
 from lmray.components import TASKS
 from lmray.config import dump, read_document
 from lmray.job import TrainArgs
-from lmray.metrics.names import METRICS, UNQUANTIZED_PREFIX
+from lmray.metrics.names import METRICS, QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from tests.architecture.source import ROOT, assert_none, docstrings, files, name_of, nodes_of, python_files, tree_of
 
 PREFIXES = sorted({name.partition(".")[0] for name in METRICS} | {"base"})
@@ -86,7 +86,7 @@ def test_every_name_reported_is_in_the_list():
     assert files
     allowed = job_keys() | {"run.remove", "run.replace", "run.restart", "run.restore"}  # actions in the audit log
     allowed.add("eval.sources")  # a key within a job's `data` section
-    allowed.add(UNQUANTIZED_PREFIX)  # a listed name follows it
+    allowed |= {QUANTIZED_PREFIX, UNQUANTIZED_PREFIX}  # a listed name follows them
     odd = (f"{name_of(path)}: {one}" for path in files for one in unknown_names(tree_of(path), allowed))
     assert_none(odd, "hint: add them to lmray/metrics/names.py with unit and help")
 

@@ -67,6 +67,10 @@ def test_files_of_the_repository_are_small():
 JOB_SAYS = (
     "trust_remote_code",
     "job.model.trust_remote_code",
+    "job.job.model.trust_remote_code",
+    "self.job.model.trust_remote_code",
+    "train_job.model.trust_remote_code",
+    "self.trust_remote_code",
     "args.trust_remote_code",
     "saved.trust_remote_code",
     "self.saved.trust_remote_code",

@@ -169,13 +169,13 @@ def _needs_eos_template(job: TrainJob, model: ResolvedModel, examples: DatasetSp
     remedy here: the replicas could not load them beside other teams' models."""
     if getattr(job.adapter, "init_from", None) or not teaches_answers(job, examples):  # a parent fixes the template
         return False
-    is_trusted = job.model.trust_remote_code
-    if choose_chat(model, examples, trust_remote_code=is_trusted).template != EOS_TEMPLATE:
+    trust_remote_code = job.model.trust_remote_code
+    if choose_chat(model, examples, trust_remote_code=trust_remote_code).template != EOS_TEMPLATE:
         return False
 
     # The replicas must stop at that EOS. With a template from a file, they do only if the generation config lists it.
-    served = load_tokenizer(model.folder, chat=False, trust_remote_code=is_trusted)
-    own = load_tokenizer(model.without_chat().folder, chat=False, trust_remote_code=is_trusted)
+    served = load_tokenizer(model.folder, chat=False, trust_remote_code=trust_remote_code)
+    own = load_tokenizer(model.without_chat().folder, chat=False, trust_remote_code=trust_remote_code)
     return own.eos_token_id in (served.eos_token_id, *read_stop_token_ids(model.folder))
 
 

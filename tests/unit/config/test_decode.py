@@ -122,7 +122,7 @@ def test_an_unknown_key_deep_in_a_list_names_its_own_class():
     (found,) = of({"many": [{"number": 1}, {"mapping": {"promt": "q"}}]})
     assert found.splitlines() == [
         "file: many.1.mapping.promt: unknown key",
-        "  allowed: name, image, prompt, completion, system",
+        "  allowed: name, image, prompt, completion, system, choices, first_index, rename",
         "  hint: did you mean `prompt`?",
     ]
 
