@@ -52,7 +52,7 @@ def test_conversations_need_a_template_and_the_hint_works(base_model, tmp_path):
     _, _, field = str(caught.value.hint).partition("`model.chat_template: ")
     ready = prepare_training(job.changed({"model.chat_template": field.partition("`")[0]}))
     (tokens,) = ready.train.examples
-    assert ready.tokenizer.decode(tokens.labels[tokens.labels >= 0]) == "b<|im_end|>"
+    assert ready.tokenizer.decode(tokens.labels[tokens.labels >= 0]) == "b<|endoftext|>"
 
 
 def test_prompt_completion_data_uses_the_plain_template(base_model, tmp_path):
