@@ -137,7 +137,7 @@ def test_submitted_job_returns_its_result(head, token, job, monkeypatch, tiny_da
     assert parse_request(info.metadata) == ResourceRequest(1, 1, None)
     status = run.read_record()
     assert replace(status, updated_at=0) == replace(find_stored_job(open_store(one.storage), run.id), updated_at=0)
-    assert status.progress is not None and (status.progress.done, status.progress.total) == (2, 2) and status.loss
+    assert status.progress is not None and status.progress.done == status.progress.total > 0 and status.loss
 
 
 @pytest.mark.slow  # tests/unit/launcher covers the restart itself

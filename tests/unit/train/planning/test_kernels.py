@@ -154,6 +154,7 @@ def test_gpu_plan_runs_and_matches_the_loss_of_stock_kernels(job, tmp_path, monk
     sharing = job(model__dtype="bfloat16", resources={"gpus_per_worker": 1}, train__prefix_sharing="on")
     assert make_plan(sharing, machines=(FULL,)).attention == VARLEN
     plan = replace(make_plan(on_gpus, machines=(FULL,)), attention=FLASH, kernels="liger", data=chosen.data)  # float32
+    monkeypatch.setattr(program, "save_probe", lambda trainer: None)  # its rows are not packed
     with fake_flash_attention() as calls:
         context = LocalContext(run_folder(on_gpus), scratch=tmp_path / "scratch")
         assert program.train(on_gpus, context, plan=plan).status == "succeeded"
