@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, cast
 
 import ray
 from ray import tune
@@ -216,7 +216,9 @@ class TuneEngine:
         strategy: Any = NodeAffinitySchedulingStrategy(largest["NodeID"], soft=True)
         task: Any = ray.remote(num_cpus=0, max_calls=1, scheduling_strategy=strategy)(call_in_workdir)
         try:
-            verification = ray.get(task.remote(os.getcwd(), _verify_here, job, run_id, self._cpus))
+            verification = cast(
+                "Verification | None", ray.get(task.remote(os.getcwd(), _verify_here, job, run_id, self._cpus))
+            )
         except RayTaskError as error:
             raise error.cause from error
         if verification is None:
