@@ -15,6 +15,7 @@ from lmray.adapters._peft import PeftAdapter
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
+    import torch
     from peft import IA3Config
 
     from lmray.adapters._targets import TargetResolver
@@ -49,12 +50,27 @@ class Ia3(PeftAdapter):
             TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING,
         )
 
-        if resolver.parts.non_language and not self.target_modules:  # `peft` looks up the outer `model_type`
-            model_type = resolver.model.config.get_text_config().model_type
+        if not self.target_modules:
+            model_config = resolver.model.config
+            if resolver.parts.non_language:  # `peft` would look up the outer `model_type`
+                model_config = model_config.get_text_config()
+            model_type = model_config.model_type
             if model_type not in TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING:
                 found = f"`peft` has no default for `{model_type}`"
-                hint = "set `target_modules: [k_proj, v_proj, down_proj]` and `feedforward_modules: [down_proj]`"
-                raise ConfigError("adapter.target_modules", found, hint=hint)
-            config.target_modules = set(TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING[model_type])
-            config.feedforward_modules = set(TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING[model_type])
+                raise ConfigError("adapter.target_modules", found, hint=_suggest_targets(resolver.model))
+            if resolver.parts.non_language:
+                config.target_modules = set(TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING[model_type])
+                config.feedforward_modules = set(TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING[model_type])
         super()._resolve_targets(config, resolver)
+
+
+def _suggest_targets(model: torch.nn.Module) -> str:
+    """The paper's layers, as far as `model` has them."""
+    names = {name.rpartition(".")[2] for name, _ in model.named_modules()}
+    targets = [name for name in ("k_proj", "v_proj", "qkv_proj", "down_proj") if name in names]
+    if not targets:
+        return "name its linear layers for keys and values, or set `adapter: lora`"
+    hint = f"set `target_modules: [{', '.join(targets)}]`"
+    if "down_proj" in targets:
+        hint += " and `feedforward_modules: [down_proj]`"
+    return hint

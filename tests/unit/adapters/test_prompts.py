@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 import torch
+import yaml
 from peft import PeftModel
 from pydantic import ValidationError
-from transformers import AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.adapters.ia3 import Ia3
 from lmray.data.batching.batch import collate
@@ -74,6 +77,18 @@ def test_loss_decreases_and_matches_peft(job, tmp_path, tiny_model):
         tuned = sum(supervised_loss(kept, batch.inputs, batch.labels_BT).item() for batch in batches)
     assert result.metrics["base.loss"] == pytest.approx(untouched / count, abs=1e-5)
     assert result.metrics["eval.loss"] == pytest.approx(tuned / count, abs=1e-5)
+
+
+@pytest.mark.parametrize("model_type", ["phi3", "qwen3_moe"])
+def test_ia3_without_default_targets_hints_at_targets_that_work(model_type):
+    with torch.device("meta"):
+        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, num_hidden_layers=1))
+    with pytest.raises(ConfigError, match=model_type) as refusal:
+        Ia3().attach(model, seed=0)
+
+    settings = yaml.safe_load("\n".join(re.findall("`(.+?)`", refusal.value.hint)))
+    adapter = Ia3(**settings)
+    assert len(adapter.trainable_parameters(adapter.attach(model, seed=0))) == 2
 
 
 def test_ia3_feedforward_modules_must_be_targets():
