@@ -43,6 +43,8 @@ def encode_prompt(folder: Path, *, has_image: bool) -> Inputs:
         ids = tokenizer.encode(PROMPT)
     else:
         turn = {"role": "user", "content": PROMPT}
+        if PROMPT not in tokenizer.apply_chat_template([turn], tokenize=False):  # LLaVA's template renders only parts
+            turn = {"role": "user", "content": [{"type": "text", "text": PROMPT}]}
         ids = tokenizer.apply_chat_template([turn], add_generation_prompt=True)["input_ids"]
     return {"input_ids": torch.tensor([ids]), "attention_mask": torch.ones(1, len(ids), dtype=torch.long)}
 

@@ -26,6 +26,7 @@ CASES += [
 ]
 REGRESSIONS = {
     "reloaded-images": "method=simpo images=trained model=idefics3 adapter=full tasks=matches",
+    "text-in-parts": "method=kto model=llava adapter=dora start=on_adapter tokens=added output=merged",
     "averaged-ranks": "method=sft model=llama adapter=adalora optimizer=schedule_free_adamw",
 }
 CASES += [pytest.param(Draw.parse(text), id=name, marks=pytest.mark.slow) for name, text in REGRESSIONS.items()]
