@@ -19,6 +19,7 @@ from lmray.train import kernel_check, program
 from lmray.train import model as models
 from lmray.train.planning import kernels
 from lmray.train.planning.plan import make_plan
+from lmray.train.probe import save_probe
 from tests.numerics.test_prefix_sharing import make_config
 from tests.support.flash_attention import fake_flash_attention
 
@@ -154,11 +155,18 @@ def test_gpu_plan_runs_and_matches_the_loss_of_stock_kernels(job, tmp_path, monk
     sharing = job(model__dtype="bfloat16", resources={"gpus_per_worker": 1}, train__prefix_sharing="on")
     assert make_plan(sharing, machines=(FULL,)).attention == VARLEN
     plan = replace(make_plan(on_gpus, machines=(FULL,)), attention=FLASH, kernels="liger", data=chosen.data)  # float32
-    monkeypatch.setattr(program, "save_probe", lambda trainer: None)  # its rows are not packed
+    training_calls = []
+
+    def save_probe_after_training(trainer):
+        training_calls.extend(calls)  # the rows of the probe are not packed
+        save_probe(trainer)
+
+    monkeypatch.setattr(program, "save_probe", save_probe_after_training)
     with fake_flash_attention() as calls:
         context = LocalContext(run_folder(on_gpus), scratch=tmp_path / "scratch")
         assert program.train(on_gpus, context, plan=plan).status == "succeeded"
-    assert running and calls and None not in calls
+    assert running and training_calls and None not in training_calls
+    assert len(calls) > len(training_calls)
     assert curve(on_gpus) == pytest.approx(curve(plain), abs=1e-4)
 
 
