@@ -14,6 +14,7 @@ from lmray.evaluate.evaluator import LAST_LOSSES
 from lmray.evaluate.result_cache import ResultCache
 from lmray.logs import get_logger
 from lmray.models.loading.load import read_stop_token_ids
+from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.train.planning.untrained_tokens import teaches_answers
 from lmray.train.trainer import Trainer
 
@@ -37,8 +38,10 @@ def report_stop_probability(trainer: Trainer, cache: ResultCache) -> dict[str, f
     if probability < MIN_PROBABILITY:
         warning = (
             f"where a validation answer ends, the model ends its turn with a probability of {probability:.2f}, so "
-            "sampled answers may run on: train longer, or on a base model set `model.chat_template=chatml_eos`"
+            "sampled answers may run on: train longer"
         )
+        if trainer.job.model.chat_template != EOS_TEMPLATE:
+            warning += f", or on a base model set `model.chat_template={EOS_TEMPLATE}`"
         logger.warning("run `%s`: %s", trainer.job.name, warning)
         trainer.warnings.append(warning)
     return {METRIC: probability}

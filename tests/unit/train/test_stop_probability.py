@@ -54,3 +54,10 @@ def test_metric_is_that_of_the_saved_adapter(tiny_model, tiny_data, tmp_path, mo
     expected = fmean(one.softmax(-1)[2].item() for one in logits)
     assert result.metrics["eval.eos_probability"] == pytest.approx(expected, rel=1e-4)
     assert any(f"{expected:.2f}" in warning for warning in result.details["warnings"])
+
+
+def test_warning_does_not_advise_the_template_in_use(tiny_model, tiny_data, tmp_path):
+    changes = {"train__max_steps": 1, "model__chat_template": "chatml_eos", "evaluate": {"tasks": ["loss"]}}
+    result = run_here(tiny_job(tiny_model, tiny_data, tmp_path, **changes), tmp_path / "scratch")
+    (warning,) = (warning for warning in result.details["warnings"] if "probability" in warning)
+    assert "chatml_eos" not in warning
