@@ -36,7 +36,8 @@ def make_chats(things) -> list[list[dict[str, str]]]:
     ]
 
 
-def test_sampled_answers_stop_after_one_sentence(tmp_path):
+def tune_base_model(tmp_path):
+    """Runs the generated training job, and returns the generated serving job."""
     try:
         find_model(MODEL, weights=False)
     except ArtifactError as error:
@@ -45,19 +46,28 @@ def test_sampled_answers_stop_after_one_sentence(tmp_path):
     path = tmp_path / "job.yaml"
     path.write_text(scaffold_train_job([str(data)], model=MODEL, name="shop").text)
     result = run_here(load(path), tmp_path / "scratch")
+    assert result.metrics["eval.eos_probability"] > 0.8
 
     path.write_text(scaffold_serve_job(["shop"], name="endpoint").text)
-    with serve_here(load(path).changed({"engine": {"name": "native"}}), FakeQueue(), follows=True) as endpoint:
-        create = endpoint.client().chat.completions.create
+    return load(path)
 
-        def ask(chat, seed):
-            return create(model="shop", messages=chat[:1], temperature=0.7, seed=seed, max_tokens=24).choices[0]
 
-        with ThreadPoolExecutor(8) as pool:
-            choices = list(pool.map(ask, make_chats(THINGS[:10]), count()))
+def assert_answers_stop(client):
+    create = client.chat.completions.create
+
+    def ask(chat, seed):
+        return create(model="shop", messages=chat[:1], temperature=0.7, seed=seed, max_tokens=24).choices[0]
+
+    with ThreadPoolExecutor(8) as pool:
+        choices = list(pool.map(ask, make_chats(THINGS[:10]), count()))
 
     stopped = [choice.message.content for choice in choices if choice.finish_reason == "stop"]
     sentences = [text for text in stopped if text.endswith(".") and text.count(".") == 1 and "\n" not in text]
-    print(f"{len(sentences)} of {len(choices)} stop", result.metrics, [choice.message.content for choice in choices])
+    print(f"{len(sentences)} of {len(choices)} stop", [choice.message.content for choice in choices])
     assert len(choices) == 40 and len(sentences) >= 38
-    assert result.metrics["eval.eos_probability"] > 0.8
+
+
+def test_sampled_answers_stop_after_one_sentence(tmp_path):
+    job = tune_base_model(tmp_path).changed({"engine": {"name": "native"}})
+    with serve_here(job, FakeQueue(), follows=True) as endpoint:
+        assert_answers_stop(endpoint.client())
