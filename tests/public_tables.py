@@ -127,7 +127,7 @@ TABLES = [
     Table("hub:samsum", "id=int, <dialogue=long, >summary=text"),
     Table("hub:billsum", "<text=long, >summary=text, title=text"),
     Table("hub:scientific_papers", "<article=long, >abstract=text, section_names=title"),
-    Table("hub:aeslc", "<email_body=long, >subject_line=title", stops=True),
+    Table("hub:aeslc", "<email_body=long, >subject_line=title"),
     Table("hub:ai2_arc", "id=id, <question=text, <choices=lettered, >answerKey=A|B|C|D"),
     Table("hub:commonsense_qa", "id=id, <question=text, question_concept=name, <choices=lettered, >answerKey=A|B|C|D"),
     Table(
@@ -276,14 +276,12 @@ TABLES = [
         "hub:snow_simplified_japanese_corpus",
         "ID=row, <original_ja=text, >simplified_ja=text, original_en=text",
         is_japanese=True,
-        stops=True,
     ),
     Table(
         "hub:amazon_reviews_multi (ja)",
         "review_id=id, product_id=id, reviewer_id=id, >stars=5, <review_body=text, <review_title=name, "
         "language=ja|, product_category=book|toy",
         is_japanese=True,
-        stops=True,
     ),
 ]
 EXPORTS = [
@@ -357,7 +355,6 @@ EXPORTS = [
         "questionID=row, <questionTitle=title, <questionText=text, questionLink=url, topic=anxiety|parenting, "
         "therapistInfo=title, therapistURL=url, >answerText=long, upvotes=4, views=int",
         ".csv",
-        stops=True,
     ),
     Table(
         "quoted: Twitter US Airline Sentiment",
@@ -386,7 +383,6 @@ EXPORTS = [
         "Component=dfs.DataNode|dfs.FSNamesystem, <Content=text, EventId=E1|E2, >EventTemplate=Sent block <*> of "
         "size <*> to <*>|Worker <*> for block <*> has ended",
         ".csv",
-        stops=True,
     ),
     Table(
         "quoted: MTSamples",
@@ -436,14 +432,12 @@ EXPORTS = [
         "建物名=name, >お問い合わせの種類=商品の交換について|その他, <お問い合わせ内容=text, 作成日時=date",
         ".csv",
         is_japanese=True,
-        stops=True,
     ),
     Table(
         "quoted: a list of faults",
         "障害番号=id, 機能=検索|登録, <障害内容=text, 原因=text, >対策=text, 横展開=要|不要, 状態=完了|対応中",
         ".csv",
         is_japanese=True,
-        stops=True,
     ),
     Table(
         "quoted: Redmine issues",
@@ -476,3 +470,141 @@ EXPORTS = [
 ]
 """Mostly exports of help desks, FAQs and logs. `quoted:` marks a header that a search found in public code or
 documentation on GitHub, without the name of the repository. Some wide headers lack a few columns."""
+
+SECOND_SAMPLE = [
+    Table("hub:anli", "uid=id, <premise=long, <hypothesis=text, >label=3, reason=text"),
+    Table(
+        "hub:cosmos_qa",
+        "id=id, <context=long, <question=text, <answer0=title, <answer1=title, <answer2=title, <answer3=title, "
+        ">label=4",
+    ),
+    Table(
+        "hub:qasc",
+        "id=id, <question=text, <choices=lettered, >answerKey=A|B|C|D, fact1=text, fact2=text, combinedfact=text, "
+        "formatted_question=@question+fact1",
+        stops=True,
+    ),
+    Table(
+        "hub:math_qa",
+        "<Problem=text, Rationale=long, <options=text, >correct=a|b|c|d|e, annotated_formula=title, "
+        "linear_formula=title, category=gain|general|physics",
+        stops=True,
+    ),
+    Table("hub:ropes", "id=int, <background=long, <situation=long, <question=text, >answers=spans", stops=True),
+    Table(
+        "hub:health_fact",
+        "claim_id=int, <claim=text, date_published=date, explanation=long, fact_checkers=name, <main_text=long, "
+        "sources=url, >label=4, subjects=name",
+    ),
+    Table("hub:medical_questions_pairs", "dr_id=9, <question_1=text, <question_2=text, >label=2"),
+    Table("hub:jfleg", "<sentence=text, >corrections=list", stops=True),
+    Table("hub:code_x_glue_cc_code_refinement", "id=row, <buggy=text, >fixed=text"),
+    Table(
+        "hub:esnli",
+        "<premise=text, <hypothesis=text, >label=3, explanation_1=text, explanation_2=empty, explanation_3=empty",
+    ),
+    Table(
+        "hub:reddit_tifu",
+        "ups=int, num_comments=int, upvote_ratio=float, score=int, <documents=long, >tldr=text, title=title",
+        stops=True,
+    ),
+    Table(
+        "hub:art",
+        "<observation_1=text, <observation_2=text, <hypothesis_1=text, <hypothesis_2=text, >label=1|2",
+        stops=True,
+    ),
+    Table(
+        "quoted: m_mmlu",
+        "<instruction=text, <option_a=name, <option_b=name, <option_c=name, <option_d=name, >answer=A|B|C|D, id=id",
+    ),
+    Table("quoted: instructions with links", "<instruction=text, >output=long, url=url"),
+    Table("quoted: DialogSum", "id=id, <dialogue=long, >summary=text, topic=name"),
+    Table(
+        "quoted: solutions with reasoning", "id=id, <question=text, reasoning_chain=long, >answer=int, is_correct=True|"
+    ),
+    Table(
+        "quoted: the complexity of queries",
+        "id=id, <text=text, domain=science|law|code, source=forum|exam, subject=physics|tax|python|biology, "
+        ">ground_truth=LOW|MEDIUM|HIGH",
+    ),
+    Table(
+        "quoted: rated tickets",
+        "id=id, language=en|es, agent=Ann|Raj|Li, <customer_message=text, >agent_response=text, rating=5, "
+        "resolution_time_minutes=int",
+        ".csv",
+    ),
+    Table(
+        "quoted: Dialogflow transcripts",
+        "session_id=id, position=6, <user_utterance=text, >agent_response=text, "
+        "source_flow_display_name=Start|Billing, source_page_display_name=Welcome|Pay, "
+        "flow_display_name=Start|Billing, page_display_name=Welcome|Pay",
+        ".csv",
+    ),
+    Table("quoted: phishing mails", "sender=id, <subject=title, <body=long, >expected=Phishing|Legitimate", ".csv"),
+    Table(
+        "quoted: routed reviews",
+        "no=row, review_id=id, service=bank|card, platform=ios|android, rating=5, <review_text=text, "
+        ">assigned_dept=payments|login|design, stopped_at_parent=2, ambiguous=2, memo=empty",
+        ".csv",
+        stops=True,
+    ),
+    Table(
+        "quoted: product reviews",
+        "<review_title=title, <review_text=text, >rating=5, review_date=date, reviewer_id=id, product_id=id",
+        ".csv",
+    ),
+    Table(
+        "hub:bsd_ja_en",
+        "id=id, tag=meeting|phone call, title=Sales plan|New hire, original_language=en|ja, no=9, "
+        "en_speaker=Mr. Sato|Ms. Ito, ja_speaker=佐藤さん|伊藤さん, <en_sentence=text, >ja_sentence=text",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: Rakuten reviews",
+        "レビュータイプ=商品レビュー|ショップレビュー, 商品名=name, レビュー詳細URL=url, >評価=5, 投稿時間=date, "
+        "<タイトル=name, <レビュー本文=text, フラグ=2, 注文番号=id, 未対応フラグ=empty",
+        ".csv",
+        is_japanese=True,
+        stops=True,
+    ),
+    Table(
+        "quoted: Google Maps reviews",
+        "レビューID=id, 施設ID=9, 施設GID=id, レビュワー評価=5, レビュワー名=name, レビュー日時=date, "
+        "<レビュー本文=text, >オーナー返信=text, レビュー表示順位=row, レビュー取得ソート=新着順|, "
+        "関連度ランク=empty, 関連度取得ソート=empty, 関連度取得日時=empty, レビュー要約=empty, レビューGID=id",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a sheet of defects",
+        "障害番号=id, 機能=受注|請求|在庫, <障害内容=text, 原因=text, >対策=text, 横展開=要|不要, 状態=完了|対応中",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a log of translations",
+        "ID=row, 日時=date, エンジン=DeepL|Gemini, <原文=text, >訳文=text, タグ=仕事|ゲーム, 解説=text",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a quiz with kana choices",
+        "<問題文=text, ID=id, テーマ=auth|net, <選択肢ア=name, <選択肢イ=name, <選択肢ウ=name, <選択肢エ=name, "
+        ">正解=1|2|3|4, 解説=text, 非表示=empty",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a quiz with choices in one cell",
+        "科目=生理学|解剖学, <問題文=text, <選択肢=title, >正解=1|2|3|4, 解説=text",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a cash book",
+        "月=9, 日=28, <摘要=name, >勘定科目=旅費交通費|消耗品費|通信費|売上高, 入金=int, 出金=int, 残高=int",
+        ".csv",
+        is_japanese=True,
+    ),
+]
+"""Collected without a look at the rules, and tried once before the rules were mended. docs/data.md has that result."""

@@ -46,7 +46,7 @@ MEANINGS: dict[Meaning, str] = {
     "choices": "choice option ending candidate",
     # What it may learn to write.
     "answer": """
-        completion answer ans response reply output solution target tgt resolution truth
+        completion answer ans response reply output solution target tgt resolution truth workaround remedy advice
         antwort respuesta réponse risposta resposta ответ 答案 答复 답변
     """,
     "answerer": "assistant bot agent gpt doctor operator chatbot",
@@ -54,18 +54,25 @@ MEANINGS: dict[Meaning, str] = {
         summary highlight abstract tldr translation translated result sql code entity correction corrected simplified
         paraphrase rewrite rewritten extraction extracted json annotation expected correct gold
     """,
-    "class": "label category class classification intent sentiment emotion polarity stance",
-    "attribute": "team queue department group topic genre type kind tag priority severity urgency spam decision",
+    "class": "label category class classification intent sentiment emotion polarity stance verdict",
+    "attribute": """
+        team queue department dept group topic theme genre type kind tag priority severity urgency spam decision
+    """,
     "rating": "rating score star grade similarity",
     # What is known about a row.
     "remark": """
         note memo remark explanation exp rationale reason reasoning cot thinking support keyword distractor test
+        justification
     """,
-    "property": "language lang locale author speaker status state level difficulty domain country location channel",
+    "property": """
+        language lang locale author speaker status state level difficulty domain country location channel gender age
+        region
+    """,
     "origin": """
         url uri link file filename path split set subset dataset dump license version model meta metadata provenance
         date time timestamp year month at by count length len size cost latency usage confidence start end offset page
         section parse toks embedding hash username person assignee reporter annotator reviewer phone address html
+        upvote downvote retweet
     """,
 }
 """The words that give a name each meaning, in the singular."""
@@ -80,6 +87,32 @@ COMPOUNDS: dict[Meaning, str] = {
 }
 """Patterns for the ends of names that mean something else than their last word."""
 MARKUP_WORDS = "html markdown md"
+LANGUAGE_WORDS = """
+    en eng english ja jp jpn japanese de german fr french es spanish pt portuguese italian ru russian zh chinese
+    ko korean ar arabic hindi vi vietnamese
+"""
+
+ROLE_WORDS = {
+    "negative": "negative negatives neg negs rejected irrelevant wrong incorrect distractor distractors",
+    "positive": "positive positives pos relevant chosen correct gold",
+    "query": "query queries anchor question prompt",
+    "document": """
+        document documents doc docs passage passages answer answers response completion
+        context contexts ctx ctxs paragraph chunk candidate candidates
+    """,
+    "text": "text texts sentence utterance content messages",
+}
+"""The names of texts in retrieval data. The first role that a name has a word of counts, and its first word wins."""
+FILLER_WORDS = "hard easy mined random user search input sample example list"
+RELEVANCE_WORDS = """
+    label labels relevance relevances relevancy score scores rel qrel relevant duplicate dup match matches similar
+    similarity sim related relatedness paraphrase grade rating judgment judgement target y selected clicked click
+    correct same positive
+"""
+RELEVANCE_FILLER_WORDS = "is has binary gold human true"
+NEGATING_WORDS = f"{ROLE_WORDS['negative']} not non bad"
+CLASS_WORDS = "label category intent class topic sentiment tag target"
+CLASS_FILLER_WORDS = "name text id"
 
 JAPANESE = {
     "question": "質問 問い 問題 設問 問い合わせ 問合せ 問合わせ 問い合せ 相談 照会 クエリ",
@@ -92,13 +125,15 @@ JAPANESE = {
     "description": "詳細 説明 摘要 症状 事象 現象 自由記述",
     "document": "文書",
     "comment": "コメント",
-    "title": "タイトル 件名 題名 見出し 表題 商品名 品名",
+    "subject": "件名",
+    "title": "タイトル 題名 見出し 表題 商品名 品名",
     "user": "ユーザー ユーザ 顧客 客様",
     "system": "システム",
     "choice": "選択肢",
     "answer": "回答 解答 答え 正解 正答 答",
     "response": "応答 返答 返信 案内文",
     "resolution": "対応 対処 対策 処置 解決策 解決方法",
+    "advice": "助言 アドバイス",
     "wrong": "不正解 誤答",
     "output": "出力 修正後 変換後 校正後",
     "assistant": "アシスタント オペレーター オペレータ",
@@ -110,12 +145,15 @@ JAPANESE = {
     "intent": "意図 インテント",
     "sentiment": "感情 極性 ポジネガ ネガポジ",
     "team": "部署 部門 チーム 担当課 窓口",
-    "type": "種別 種類 区分 ジャンル トピック タイプ",
+    "type": "種別 種類 区分 ジャンル トピック タイプ 分野 大項目 中項目 小項目",
     "tag": "タグ",
     "priority": "優先度 緊急度 重要度",
     "decision": "判定",
     "rating": "評価 評点 点数 スコア 満足度 類似度 関連度",
     "note": "備考 メモ 解説 理由 補足 キーワード",
+    "cause": "原因",
+    "gender": "性別",
+    "age": "年齢 年代",
     "status": "状況 状態 ステータス 難易度 言語",
     "person": "者 氏名 名前 姓 問い合わせ先 問い合わせ元 連絡先",
     "address": "住所 アドレス",
@@ -125,8 +163,8 @@ JAPANESE = {
     "id": "番号 連番 項番",
     "related": "関連 類似",
     "name": "名",
-    "english": "英文",
-    "japanese": "和文",
+    "english": "英文 英語",
+    "japanese": "和文 日本語",
     "order": "注文",
 }
 """Japanese has no spaces, so these are looked for within a name, the longest first."""

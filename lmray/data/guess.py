@@ -26,6 +26,8 @@ from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
 from lmray.data.readers.sources import OpenedSource, open_source
+from lmray.data.roles.answers import may_correct
+from lmray.data.roles.inputs import is_material
 from lmray.data.spec import DataSource, PromptSource
 from lmray.errors import DataError
 
@@ -35,6 +37,8 @@ IMAGE_SEARCH_ROWS = 1000
 """Number of rows in which an image is looked for."""
 MAX_SAMPLE_CHARS = 5_000_000
 """A guess stops reading here, since a row may be a book or an image."""
+SHEET_FIELD = "`sheet: NAME`"
+"""In the note of a reader that has passed over other sheets."""
 SETTINGS = ("instructions", "separator", "use")
 """The fields of mappings whose text names no column."""
 
@@ -61,9 +65,39 @@ def take_sample(rows: Iterable[DataRow]) -> list[DataRow]:
     return sample
 
 
-def guess_table(rows: Sequence[DataRow], *, image: str | None = None) -> Guess:
+def guess_table(rows: Sequence[DataRow], *, image: str | None = None, notes: Sequence[str] = ()) -> Guess:
     """How a source that begins with `rows` is read for supervised training: in a known format, or by the roles of its
-    columns. The column `image` holds images. Raises DataError for a file of a batch API."""
+    columns. The column `image` holds images, and `notes` are the reader's. Raises DataError for a batch API's file."""
+    guess = _guess_format_or_roles(rows, image)
+    if guess.is_detected or guess.doubt or image is not None:
+        return guess
+    return replace(guess, doubt=_doubt_source(guess, notes, num_rows=len(rows)))
+
+
+def _doubt_source(guess: Guess, notes: Sequence[str], *, num_rows: int) -> str | None:
+    """Why columns that were taken for want of others may not be the data that the user meant."""
+    mapping = guess.mapping
+    if may_be_cover(guess, notes, num_rows=num_rows):
+        return f"this sheet has {num_rows} row(s) without answers, and may be the workbook's cover"
+    labels = [column.name for column in guess.columns if column.kind == "label"]
+    if isinstance(mapping, Text) and mapping.column in labels:
+        return f"`{mapping.column}` holds labels, and no column holds their inputs"
+    return None
+
+
+def may_be_cover(guess: Guess, notes: Sequence[str], *, num_rows: int) -> bool:
+    """Whether the first of several sheets was read unasked, and has a few lines, or a few items with their notes."""
+    if num_rows >= HEAD_ROWS or not any(SHEET_FIELD in note for note in notes):
+        return False
+    if any(column.meaning == "question" for column in guess.columns):
+        return False
+    remarks = [column.name for column in guess.columns if column.meaning in ("body", "title", "remark")]
+    return isinstance(guess.mapping, Text) or (
+        isinstance(guess.mapping, Columns) and guess.mapping.completion in remarks
+    )
+
+
+def _guess_format_or_roles(rows: Sequence[DataRow], image: str | None) -> Guess:
     check_not_batch_file(rows[0])
     columns = [column for column in list_columns(rows) if column.name != image]
     try:
@@ -75,8 +109,18 @@ def guess_table(rows: Sequence[DataRow], *, image: str | None = None) -> Guess:
         return known
 
     guess = assign_roles(columns)
+    context = _find_trailing_context(detected, columns)
+    if context and not _may_mislead(detected, rows, [column for column in columns if column is not context]):
+        if context.width > 2 * columns[0].width:
+            return replace(guess, doubt=f"`{context.name}` may be part of the input")
+        return replace(known, warning=f"`{context.name}` is left out of the input")
     if guess.mapping is None or (isinstance(detected, Messages | Sharegpt) and not find_example(guess.mapping, rows)):
         return known  # reading the rows tells best what is wrong with them
+    if isinstance(detected, Columns | Alpaca) and not guess.doubt:
+        added = find_roles(guess.mapping, rows).keys() - find_roles(detected, rows).keys()
+        for column in columns:
+            if column.name in added and is_material(column):
+                return replace(guess, doubt=f"`{column.name}` may be part of the input, or only the example's source")
     return replace(guess, is_detected=guess.mapping == detected)
 
 
@@ -86,7 +130,20 @@ def _may_mislead(detected: Mapping, rows: Sequence[DataRow], columns: Sequence[C
         return len(columns) > 1
     if isinstance(detected, Messages | Sharegpt):  # the answers may have their own column
         return any(column.meaning in ("answer", "choices") for column in columns) and not find_example(detected, rows)
-    return isinstance(detected, Columns | Alpaca) and has_unread_input(columns, find_roles(detected, rows))
+    if not isinstance(detected, Columns | Alpaca):
+        return False
+
+    roles = find_roles(detected, rows)
+    answers = [column for column in columns if roles.get(column.name) in ("completion", "output")]
+    is_corrected = any(may_correct(column, answer) for column in columns for answer in answers)
+    return is_corrected or has_unread_input(columns, roles)
+
+
+def _find_trailing_context(detected: Mapping, columns: Sequence[Column]) -> Column | None:
+    """A context after a `prompt` and its written `completion`. In that format, the prompt is usually complete."""
+    if detected != Columns() or [column.name for column in columns[:2]] != ["prompt", "completion"]:
+        return None
+    return next((column for column in columns if column.meaning == "context" and columns[1].has_sentences), None)
 
 
 def find_example(mapping: Mapping, rows: Sequence[DataRow]) -> Example | None:
@@ -203,17 +260,19 @@ def inspect_source(
     opened, head = read_head(source, mapping, **options, split="train")
     rows = take_sample(chain(head, opened.rows))
     image = _find_image_column(head) if takes_images else None
-    guess = Guess(opened.mapping, is_detected=mapping is None) if opened.mapping else guess_table(rows, image=image)
+    if opened.mapping:
+        guess = Guess(opened.mapping, is_detected=mapping is None)
+    else:
+        guess = guess_table(rows, image=image, notes=opened.notes)
     if TOKEN_IDS_COLUMN in head[0].value and guess.doubt:
         detect(head)  # raises the error that explains token ids, unless the text is there too
     chosen = guess.mapping or detect(head).mapping  # raises the error that lists the known formats
 
     if image is not None and mapping is None and isinstance(chosen, Text):  # captions
         chosen = Columns(completion=chosen.column)
-    if isinstance(chosen, Text) and not (opened.mapping or guess.is_detected or guess.doubt):
-        guess = replace(guess, doubt=_doubt_plain_text(chosen, guess.columns, opened, num_rows=len(rows)))
+        guess = replace(guess, warning=None)
     if guess.doubt is not None:
-        hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess.columns)])
+        hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess)])
         allowed = "a `prompt`, which may be a list of columns, and a `completion`; `COLUMN.FIELD` is a nested field"
         raise DataError(head[0].where, describe_doubt(guess), allowed=allowed, hint=hint)
 
@@ -222,23 +281,18 @@ def inspect_source(
     is_detected = guess.is_detected and chosen is guess.mapping
     if image is not None and isinstance(chosen, ChatMapping) and chosen.image is None:
         chosen = chosen.model_copy(update={"image": image})
-    warning = guess.warning and f"{guess.warning}; to change that, edit and add `{format_option(chosen)}`"
+    editable = Columns(prompt=chosen.column, completion=PLACEHOLDER) if isinstance(chosen, Text) else chosen
+    warning = guess.warning and f"{guess.warning}; to change that, edit and add `{format_option(editable)}`"
     data_source = DataSource(source=source, mapping=None if is_detected else chosen, **options)
     return GuessedSource(data_source, chosen, rows, warning)
 
 
-def _doubt_plain_text(mapping: Text, columns: Sequence[Column], opened: OpenedSource, *, num_rows: int) -> str | None:
-    """Why a column that was taken for plain text, for want of others, may not be the data that the user meant."""
-    if num_rows < HEAD_ROWS and any("`sheet: NAME`" in note for note in opened.notes):
-        return f"this sheet has {num_rows} row(s) without answers, and may be the workbook's cover"
-    if any(column.name == mapping.column and column.kind == "label" for column in columns):
-        return f"`{mapping.column}` holds labels, and no column holds their inputs"
-    return None
-
-
-def _suggest_mappings(mapping: Mapping, columns: Sequence[Column]) -> str:
+def _suggest_mappings(mapping: Mapping, guess: Guess) -> str:
+    columns = guess.columns
     option = format_option(mapping)
     hint = f"{'complete' if PLACEHOLDER in option else 'check'} and add `{option}`"
+    if len(guess.rivals) > 1:
+        hint += f"; the answer may also be in {', '.join(f'`{name}`' for name in guess.rivals)}"
     texts = [column for column in columns if column.kind == "text"]
     if any(column.has_word("positive negative neg") for column in columns if column.kind in ("text", "JSON")):
         return f"{hint}; to train an embedder, add `--embed` instead"

@@ -1,5 +1,8 @@
-"""The roles that only retrieval data has: queries, documents, negatives and grades. As in `column_roles`, the guess
-refuses whenever a column that may matter would stay unread."""
+"""Fills the roles of retrieval data: queries, documents, negatives and grades.
+
+What a column holds and what its name means is judged as for any table, by `column_kinds`. A job without a mapping is
+guessed at every run, with nobody to read a warning. So the guess stops whenever a column that may matter stays unread.
+"""
 
 from __future__ import annotations
 
@@ -8,111 +11,38 @@ import re
 import shlex
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from functools import cached_property
 from typing import Any
 
 from lmray.data.base import DataRow, Mapping
-from lmray.data.column_kinds import Column, is_code, list_columns
-from lmray.data.column_names import COMPLETION_WORDS, ID_WORDS, PROMPT_WORDS, find_by_name, split_words
-from lmray.data.column_roles import PLACEHOLDER
-from lmray.data.guess import guess_mapping, try_detect
+from lmray.data.column_kinds import MAX_GRADE, SENTENCE_ENDS, Column, choose_by_name, list_columns
+from lmray.data.column_names import (
+    CLASS_FILLER_WORDS,
+    CLASS_WORDS,
+    COMPLETION_WORDS,
+    NEGATING_WORDS,
+    PROMPT_WORDS,
+    RELEVANCE_FILLER_WORDS,
+    RELEVANCE_WORDS,
+    ROLE_WORDS,
+    find_by_name,
+    split_words,
+)
+from lmray.data.column_roles import PLACEHOLDER, Guess
+from lmray.data.guess import describe_doubt, guess_mapping, try_detect
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.retrieval import Retrieval, format_mapping
 from lmray.data.mappings.text import Text
 from lmray.data.provenance import COLUMN as PROVENANCE
-from lmray.data.retrieval_cells import is_conversation, parse_labels, parse_texts
+from lmray.data.retrieval_cells import is_conversation, parse_texts
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 
-ROLE_WORDS = {
-    "negative": "negative negatives neg negs rejected irrelevant wrong incorrect distractor distractors",
-    "positive": "positive positives pos relevant chosen correct gold",
-    "query": "query queries anchor question prompt",
-    "document": """
-        document documents doc docs passage passages answer answers response completion
-        context contexts ctx ctxs paragraph chunk candidate candidates
-    """,
-    "text": "text texts sentence utterance content messages",
-}
-"""The words in the names of text columns. The first role that a name has a word of counts, and its first word wins."""
-FILLER_WORDS = "hard easy mined random user search input sample example list"
-LABEL_WORDS = """
-    label labels relevance relevances relevancy score scores rel qrel relevant duplicate dup match matches similar
-    similarity sim related relatedness paraphrase grade rating judgment judgement target y selected clicked click
-    correct same positive
-"""
-LABEL_FILLER_WORDS = "is has binary gold human true"
-NEGATING_WORDS = f"{ROLE_WORDS['negative']} not non bad"
-CLASS_WORDS = "label category intent class topic sentiment tag target"
-CLASS_FILLER_WORDS = "name text id"
 LAYOUT_COLUMNS = {"pos": "type", "positive_passages": "answers"}
 """By the column of the positives: one of FlagEmbedding's or Tevatron's layout that their own training does not need."""
-HEADER_NAMES = tuple(" ".join([*ROLE_WORDS.values(), LABEL_WORDS, CLASS_WORDS, "is_duplicate"]).split())
+HEADER_NAMES = tuple(" ".join([*ROLE_WORDS.values(), RELEVANCE_WORDS, CLASS_WORDS, "is_duplicate"]).split())
 """Names that tell a table's header from a title above it."""
-MAX_GRADE = 5
-"""The top of the widest scale that is guessed. Wider ones are more often a search engine's scores."""
 _SEPARATOR = re.compile(r"[\n|;]")
-
-
-class _Column(Column):
-    """A column whose lists are parsed, with what it may be in retrieval data."""
-
-    @cached_property
-    def labels(self) -> set[float]:
-        """Its values as numbers, if most are numbers or yes and no. The others are left to be refused as bad rows."""
-        parsed = [labels for cell in self.cells if (labels := parse_labels(cell))]
-        if len(parsed) <= 0.8 * len(self.cells):
-            return set()
-
-        # A typo or a total among labels from 0 to 1 must not stretch the scale, which would make a 1 irrelevant.
-        values = [label for labels in parsed for label in labels]
-        usual = [label for label in values if 0 <= label <= 1]
-        has_strays = len(usual) > MAX_GRADE and len(values) - len(usual) <= max(1, len(values) // 100)
-        return set(usual if has_strays else values)
-
-    @cached_property
-    def is_id(self) -> bool:
-        if self.words[:1] in ([], ["unnamed"]):  # pandas' index, but also a label whose name is missing
-            return len(self.labels) == len(self.cells)
-        is_named = self.words[-1] in ID_WORDS.split() or "index" in self.words
-        has_spaces = any(isinstance(cell, str) and " " in cell.strip() for cell in self.cells)
-        return is_named and not has_spaces and self.rank(f"{CLASS_WORDS} relevance") is None
-
-    @cached_property
-    def has_id_values(self) -> bool:
-        items = (item for cell in self.cells for item in (cell if isinstance(cell, list) else [cell]))
-        return all(map(is_code, items))
-
-    @cached_property
-    def is_text(self) -> bool:
-        return not self.labels and not self.is_id and self.kind != "date" and any(map(_has_letters, self.cells))
-
-    @cached_property
-    def role(self) -> str | None:
-        """That of a text column, if every word of its name is known: `negative_reason` holds no negatives."""
-        known = " ".join([*ROLE_WORDS.values(), FILLER_WORDS]).split()
-        if self.is_text and set(self.words) <= set(known):
-            return next((role for role, words in ROLE_WORDS.items() if self.rank(words) is not None), None)
-        return None
-
-    def is_named(self, words: str, filler: str) -> bool:
-        return self.rank(words) is not None and set(self.words) <= {*words.split(), *filler.split()}
-
-    @property
-    def is_translated(self) -> bool:
-        return self.words != split_words(self.name)
-
-    @property
-    def repeats(self) -> bool:
-        """Whether its values repeat as classes do."""
-        return 3 * self.num_distinct <= len(self.cells)
-
-    @property
-    def has_marks(self) -> bool:
-        """Whether it holds a few short values that repeat, like `✓` and `✗`, or `4/5`."""
-        are_short = all(len(str(cell)) <= MAX_GRADE for cell in self.cells)
-        return are_short and self.repeats and 0 < self.num_distinct <= MAX_GRADE + 1
 
 
 def guess_retrieval_mapping(rows: Sequence[DataRow], *, used: Collection[str] = ()) -> Mapping | None:
@@ -124,7 +54,7 @@ def guess_retrieval_mapping(rows: Sequence[DataRow], *, used: Collection[str] = 
 
     columns = _list_columns(rows)
     others = [column for column in columns if column.name not in used]
-    is_judged = _find_label(columns) or any(column.role in ("positive", "negative") for column in columns)
+    is_judged = _find_label(columns) or any(column.retrieval_role in ("positive", "negative") for column in columns)
     chat = None if is_judged else _find_chat_format(rows)
     if chat is not None:
         unread = _list_unread_by_chat(chat, rows)
@@ -151,21 +81,14 @@ def list_roles(mapping: Retrieval) -> dict[str, str]:
     return roles | dict.fromkeys(mapping.positives, "positive") | dict.fromkeys(mapping.negatives, "negative")
 
 
-def _list_columns(rows: Sequence[DataRow]) -> list[_Column]:
-    return [_Column(column.name, list(map(_parse_lists, column.values))) for column in list_columns(rows)]
+def _list_columns(rows: Sequence[DataRow]) -> list[Column]:
+    return [Column(column.name, list(map(_parse_lists, column.values))) for column in list_columns(rows)]
 
 
 def _parse_lists(cell: Any) -> Any:
     with suppress(DataError):  # reported when the data is read
         return parse_texts(cell, "")
     return cell
-
-
-def _has_letters(cell: Any) -> bool:
-    """Whether `cell` has text, which a date, a time or an amount has not."""
-    if isinstance(cell, list | dict):
-        return any(map(_has_letters, cell.values() if isinstance(cell, dict) else cell))
-    return isinstance(cell, str) and any(map(str.isalpha, cell)) and not re.match(r"\d{4}-\d\d-\d\dT", cell)
 
 
 def _find_chat_format(rows: Sequence[DataRow]) -> Mapping | None:
@@ -189,16 +112,16 @@ def _list_unread_by_chat(chat: Mapping, rows: Sequence[DataRow]) -> list[str]:
     return tracker.names
 
 
-def _assign_roles(columns: Sequence[_Column]) -> Retrieval:
+def _assign_roles(columns: Sequence[Column]) -> Retrieval:
     """The likeliest mapping, with `PLACEHOLDER` for a column that is not found."""
     negatives = _list_negatives(columns)
-    texts = [column for column in columns if column.is_text and column.name not in negatives]
+    texts = [column for column in columns if column.has_text and column.name not in negatives]
     label = _find_label(columns)
     category = _find_class(columns)
 
     query = _find_by_role(texts, "query")
     document = _find_by_role(texts, "positive") or _find_by_role(texts, "document")
-    neutral = [column for column in texts if column.role == "text"]
+    neutral = [column for column in texts if column.retrieval_role == "text"]
     if query is None and document is not None and len(neutral) == 1:
         query = neutral[0]
     elif document is None and query is not None and len(neutral) == 1:
@@ -221,80 +144,79 @@ def _assign_roles(columns: Sequence[_Column]) -> Retrieval:
     positives = _list_more_positives(document, texts)
     if negatives or positives or label is None:
         return Retrieval(**fields, positives=positives, negatives=negatives)
-    return Retrieval(**fields, label=label.name, label_range=_find_range(label.labels))
+    return Retrieval(**fields, label=label.name, label_range=_find_range(label.grades))
 
 
-def _list_negatives(columns: Sequence[_Column]) -> tuple[str, ...]:
+def _list_negatives(columns: Sequence[Column]) -> tuple[str, ...]:
     """Also those that are still blank in the first rows."""
-    blank = [_Column(column.name, ["text"]) for column in columns if not column.cells]
-    names = {column.name for column in (*columns, *blank) if column.role == "negative"}
+    blank = [Column(column.name, ["text"]) for column in columns if not column.cells]
+    names = {column.name for column in (*columns, *blank) if column.retrieval_role == "negative"}
     return tuple(column.name for column in columns if column.name in names)
 
 
-def _list_more_positives(document: _Column | None, texts: Sequence[_Column]) -> tuple[str, ...]:
+def _list_more_positives(document: Column | None, texts: Sequence[Column]) -> tuple[str, ...]:
     """The columns `positive_2`, `positive_3` and so on."""
-    if document is None or document.role != "positive":
+    if document is None or document.retrieval_role != "positive":
         return ()
     return tuple(column.name for column in texts if column is not document and column.words == document.words)
 
 
-def _find_by_role(columns: Sequence[_Column], role: str) -> _Column | None:
-    found = [column for column in columns if column.role == role]
-    return min(found, key=lambda column: (column.rank(ROLE_WORDS[role]), len(column.words)), default=None)
+def _find_by_role(columns: Sequence[Column], role: str) -> Column | None:
+    found = [column for column in columns if column.retrieval_role == role]
+    return choose_by_name(found, ROLE_WORDS[role])
 
 
-def _find_label(columns: Sequence[_Column]) -> _Column | None:
+def _find_label(columns: Sequence[Column]) -> Column | None:
     # `positive` with numbers holds ids, unless they are only 0 and 1.
     found = [
         column
         for column in columns
-        if column.labels
-        and column.is_named(LABEL_WORDS, LABEL_FILLER_WORDS)
-        and (column.rank(ROLE_WORDS["positive"]) is None or column.labels <= {0, 1})
+        if column.grades
+        and column.is_named(RELEVANCE_WORDS, RELEVANCE_FILLER_WORDS)
+        and (column.rank(ROLE_WORDS["positive"]) is None or column.is_flag)
     ]
-    return min(found, key=lambda column: (not column.labels <= {0, 1}, column.rank(LABEL_WORDS)), default=None)
+    return choose_by_name([column for column in found if column.is_flag] or found, RELEVANCE_WORDS)
 
 
-def _find_class(columns: Sequence[_Column]) -> _Column | None:
+def _find_class(columns: Sequence[Column]) -> Column | None:
     found = [column for column in columns if column.cells and column.is_named(CLASS_WORDS, CLASS_FILLER_WORDS)]
     # A `target` whose texts do not repeat is a translation or an answer.
-    found = [column for column in found if "target" not in column.words or column.labels or column.repeats]
-    return min(found, key=lambda column: (len(column.words), column.rank(CLASS_WORDS)), default=None)
+    found = [column for column in found if "target" not in column.words or column.grades or column.repeats]
+    return choose_by_name([column for column in found if len(column.words) == 1] or found, CLASS_WORDS)
 
 
-def _find_classified(candidates: Sequence[_Column], category: _Column) -> _Column | None:
+def _find_classified(candidates: Sequence[Column], category: Column) -> Column | None:
     """The column of the texts that have the classes in `category`."""
     texts = [column for column in candidates if not _names_classes(column, category)]
     return texts[0] if len(texts) == 1 else None
 
 
-def _are_classes(candidates: Sequence[_Column], category: _Column | None) -> bool:
+def _are_classes(candidates: Sequence[Column], category: Column | None) -> bool:
     return category is not None and any(_names_classes(column, category) for column in candidates)
 
 
-def _names_classes(column: _Column, category: _Column) -> bool:
+def _names_classes(column: Column, category: Column) -> bool:
     """Whether `column` has the same classes in other words, as `label_text` has those of `label`."""
     return column.is_named(CLASS_WORDS, CLASS_FILLER_WORDS) and column.has_groups_of(category)
 
 
-def _has_replies(column: _Column) -> bool:
+def _has_replies(column: Column) -> bool:
     return all(is_conversation(cell) and len(cell) > 1 and cell[-1]["role"] == "assistant" for cell in column.cells)
 
 
-def _may_be_paired(column: _Column) -> bool:
+def _may_be_paired(column: Column) -> bool:
     """Whether a column may be a query or a positive merely because it is one of two with text."""
-    if column.role is not None:
+    if column.retrieval_role is not None:
         return True
     says_otherwise = find_by_name([column.name], f"{NEGATING_WORDS} {CLASS_WORDS.removesuffix('target')}")
     # A table without a header has its first row as names.
-    is_first_row = len(split_words(column.name)) > 3 or column.name.endswith((".", "?", "!", "。", "？"))
-    has_few_words = all(isinstance(cell, str) and len(cell) < 40 and len(cell.split()) < 4 for cell in column.cells)
-    has_classes = has_few_words and column.repeats
-    is_url = all(isinstance(cell, str) and re.fullmatch(r"\w+://\S+", cell) for cell in column.cells)
-    return says_otherwise is None and not (is_first_row or column.has_id_values or has_classes or is_url)
+    is_first_row = len(split_words(column.name)) > 3 or column.name.endswith(SENTENCE_ENDS)
+    return says_otherwise is None and not (
+        is_first_row or column.has_codes or column.has_classes or column.has_addresses
+    )
 
 
-def _order_pair(pair: Sequence[_Column], query: _Column | None, document: _Column | None) -> tuple[_Column, _Column]:
+def _order_pair(pair: Sequence[Column], query: Column | None, document: Column | None) -> tuple[Column, Column]:
     """The query and the document among two columns, of which one may be known."""
     first, second = pair
     if split_words(first.name)[:1] == split_words(second.name)[:1]:  # `text_a` and `text_b`
@@ -325,7 +247,7 @@ def _find_range(labels: Collection[float]) -> tuple[float, float]:
     return float(low), float(max(high, 1))
 
 
-def _find_problem(mapping: Retrieval, columns: Sequence[_Column], used: Collection[str]) -> str | None:
+def _find_problem(mapping: Retrieval, columns: Sequence[Column], used: Collection[str]) -> str | None:
     """Why `mapping` is not certain."""
     by_name = {column.name: column for column in columns}
     if {"_id", "text"} <= by_name.keys() <= {"_id", "text", "title", "metadata"}:
@@ -342,12 +264,12 @@ def _find_problem(mapping: Retrieval, columns: Sequence[_Column], used: Collecti
         return _describe_unread(unread, may_be_graded=False) or _doubt_classes(query, category, unread)
 
     document = by_name[mapping.document]
-    if document.has_id_values and not query.has_id_values:
+    if document.has_codes and not query.has_codes:
         return f"`{document.name}` seems to hold ids, not texts"
-    is_judged = mapping.label or mapping.negatives or document.role == "positive"
+    is_judged = mapping.label or mapping.negatives or document.retrieval_role == "positive"
     if problem := _describe_unread(unread, may_be_graded=not is_judged):
         return problem
-    if mapping.label and not by_name[mapping.label].labels <= {0, 1} and (other := _find_label(unread)):
+    if mapping.label and not by_name[mapping.label].is_flag and (other := _find_label(unread)):
         return f"`{other.name}` may be the label as well as `{mapping.label}`, and would not be read"
     for name in (mapping.document, *mapping.negatives):
         if _has_joined_texts(by_name[name]):
@@ -355,62 +277,67 @@ def _find_problem(mapping: Retrieval, columns: Sequence[_Column], used: Collecti
     if mapping.label is not None and "hypothesis" in document.words:
         return f"`{mapping.label}` may be 0 for entailment; `label_range` names the worst and the best label"
     if mapping.label is not None:
-        return _doubt_scale(by_name[mapping.label], mapping.label_range, is_search=query.role != document.role)
-    if document.role != "positive" and any(map(_may_hold_negatives, document.cells)):
+        return _doubt_scale(
+            by_name[mapping.label], mapping.label_range, is_search=query.retrieval_role != document.retrieval_role
+        )
+    if document.retrieval_role != "positive" and any(map(_may_hold_negatives, document.cells)):
         return f"`{document.name}` holds lists or objects, and nothing says which of them are positives"
     return None
 
 
-def _describe_unread(unread: Sequence[_Column], *, may_be_graded: bool) -> str | None:
+def _describe_unread(unread: Sequence[Column], *, may_be_graded: bool) -> str | None:
     """`may_be_graded`: nothing has said yet that the documents are positives, so small numbers may be their grades."""
     for column in unread:
-        if column.is_text:
+        if column.has_text:
             return f"`{column.name}` holds text, and would not be read"
         if _may_be_label(column, may_be_graded=may_be_graded):
             return f"`{column.name}` may be a label, and would not be read"
     return None
 
 
-def _may_be_label(column: _Column, *, may_be_graded: bool) -> bool:
-    if column.is_text or column.is_id or column.name in ("pos_scores", "neg_scores"):
+def _may_be_label(column: Column, *, may_be_graded: bool) -> bool:
+    if column.has_text or column.is_id or column.name in ("pos_scores", "neg_scores"):
         return False
-    if not column.labels:
-        return column.has_marks or (may_be_graded and column.is_named(LABEL_WORDS, LABEL_FILLER_WORDS))
-    is_grade = min(column.labels) >= -1 and max(column.labels) <= 2 * MAX_GRADE
-    is_named = column.is_named(LABEL_WORDS, LABEL_FILLER_WORDS) or find_by_name([column.name], LABEL_WORDS) is not None
-    return column.labels <= {-1, 0, 1} or (may_be_graded and (is_grade or is_named))
+    if not column.grades:
+        return column.has_marks or (may_be_graded and column.is_named(RELEVANCE_WORDS, RELEVANCE_FILLER_WORDS))
+    is_grade = min(column.grades) >= -1 and max(column.grades) <= 2 * MAX_GRADE
+    is_named = (
+        column.is_named(RELEVANCE_WORDS, RELEVANCE_FILLER_WORDS)
+        or find_by_name([column.name], RELEVANCE_WORDS) is not None
+    )
+    return column.grades <= {-1, 0, 1} or (may_be_graded and (is_grade or is_named))
 
 
-def _doubt_classes(text: _Column, category: _Column, unread: Sequence[_Column]) -> str | None:
+def _doubt_classes(text: Column, category: Column, unread: Sequence[Column]) -> str | None:
     """A label may judge a pair of which only an id is in the row."""
     query_words = f"{ROLE_WORDS['query']} qid"
     document_words = f"{ROLE_WORDS['positive']} {ROLE_WORDS['document']} corpus pid docid docno product"
-    other_side = document_words if text.role == "query" else query_words
+    other_side = document_words if text.retrieval_role == "query" else query_words
     for column in unread:
-        if category.labels and column.rank(other_side) is not None:
+        if category.grades and column.rank(other_side) is not None:
             return f"`{category.name}` may judge a pair, of which `{column.name}` is only the id"
     num_pairs = len(set(zip(map(str, text.cells), map(str, category.cells), strict=False)))
-    if category.labels and num_pairs > 1.5 * text.num_distinct:
+    if category.grades and num_pairs > 1.5 * text.num_distinct:
         return f"the same `{text.name}` has several values of `{category.name}`, as if it judged missing documents"
-    if any(label % 1 for label in category.labels):
+    if any(label % 1 for label in category.grades):
         return f"`{category.name}` holds scores, but no column holds the documents that they are for"
     return None
 
 
-def _doubt_scale(label: _Column, scale: tuple[float, float], *, is_search: bool) -> str | None:
+def _doubt_scale(label: Column, scale: tuple[float, float], *, is_search: bool) -> str | None:
     """`is_search`: the texts are a query and a document, not two of a kind, whose `label` 0 may mean entailment."""
     low, high = scale
-    if scale == (0, 1) or label.labels == {-1, 1}:
+    if scale == (0, 1) or label.grades == {-1, 1}:
         return None
-    may_be_classes = label.rank(f"{CLASS_WORDS} labels y") is not None and not any(one % 1 for one in label.labels)
-    is_usual = low >= 0 and high - low >= 2 and high <= MAX_GRADE and len(label.labels) > 1
+    may_be_classes = label.rank(f"{CLASS_WORDS} labels y") is not None and not any(one % 1 for one in label.grades)
+    is_usual = low >= 0 and high - low >= 2 and high <= MAX_GRADE and len(label.grades) > 1
     if is_usual and (is_search or not may_be_classes):
         return None
-    found = f"`{label.name}` holds {min(label.labels):g} to {max(label.labels):g}"
+    found = f"`{label.name}` holds {min(label.grades):g} to {max(label.grades):g}"
     return f"{found}, not a relevance from 0 to 1; `label_range` names the worst and the best label"
 
 
-def _has_joined_texts(column: _Column) -> bool:
+def _has_joined_texts(column: Column) -> bool:
     is_plural = any(word.endswith("s") and word != "pos" for word in column.words)
     num_joined = sum(isinstance(cell, str) and bool(_SEPARATOR.search(cell.strip())) for cell in column.cells)
     return is_plural and 2 * num_joined > len(column.cells)
@@ -424,12 +351,12 @@ def _may_hold_negatives(cell: Any) -> bool:
     return len(items) > 1 or not keys <= {"id", "_id", "docid", "title", "text"}
 
 
-def _make_error(row: DataRow, problem: str, mapping: Retrieval, columns: Sequence[_Column]) -> DataError:
+def _make_error(row: DataRow, problem: str, mapping: Retrieval, columns: Sequence[Column]) -> DataError:
     """Its mapping reads a column that may be a label as one: pasted as it is, it trains no 0 as a positive."""
     if mapping.label is None and not (mapping.positives or mapping.negatives):
         label = next((column for column in columns if _may_be_label(column, may_be_graded=True)), None)
         if label is not None:
-            scale = _find_range(label.labels)
+            scale = _find_range(label.grades)
             if label.rank(f"{NEGATING_WORDS} distance rank") is not None:  # the lowest is the best
                 scale = scale[::-1]
             mapping = mapping.model_copy(update={"label": label.name, "label_range": scale})
@@ -439,5 +366,5 @@ def _make_error(row: DataRow, problem: str, mapping: Retrieval, columns: Sequenc
     if mapping.document == "pos" and "prompt" in row.value:
         hint += "; an instruction for queries belongs in `model.prompts`"
     allowed = "a `query` with a `document`, and `negatives: [COLUMN]` or a `label`; for classes, `document: null`"
-    found = f"the roles of the columns {', '.join(row.value)} are not certain: {problem}"
+    found = describe_doubt(Guess(mapping, columns, doubt=problem))
     return DataError(row.where, found, allowed=allowed, hint=hint)

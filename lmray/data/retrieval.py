@@ -11,10 +11,10 @@ from pathlib import Path
 from lmray.data.base import DataRow, Example
 from lmray.data.cells import find_turns
 from lmray.data.column_kinds import GUESS_ROWS, list_columns
-from lmray.data.column_names import split_words
+from lmray.data.column_names import ROLE_WORDS, split_words
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.guess import read_head, try_detect
-from lmray.data.guess_retrieval import HEADER_NAMES, ROLE_WORDS, guess_retrieval_mapping
+from lmray.data.guess_retrieval import HEADER_NAMES, guess_retrieval_mapping
 from lmray.data.mappings.beir import QRELS_COLUMNS, Beir
 from lmray.data.mappings.retrieval import Retrieval
 from lmray.data.mappings.text import Text

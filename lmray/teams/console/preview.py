@@ -43,9 +43,9 @@ ROLES = {
 
 def preview_file(path: Path, name: str, sheet: str | None = None, **options: Any) -> dict[str, Any]:
     """`columns`, `rows` of text, `num_rows` (a lower bound unless `is_counted`), `sheets`, the detected `format`,
-    the `guess` of each role's column, whether a row `has_choices`, a `doubt` about the guess, an `example` as turns,
-    and `notes` on what is not read; or `error` and `sheets`. `name` stands for the file in messages; `options` are
-    `encoding` and `header_row`."""
+    the `guess` of each role's column, whether a row `has_choices`, a `doubt` and a `warning` about the guess, an
+    `example` as turns, and `notes` on what is not read; or `error` and `sheets`. `name` stands for the file in
+    messages; `options` are `encoding` and `header_row`."""
     errors: list[DataError] = []
     sheets: list[str] = []
     notes: list[str] = []
@@ -58,7 +58,7 @@ def preview_file(path: Path, name: str, sheet: str | None = None, **options: Any
         if not head:
             hint = "it needs a row of column names, and below it one example in each row"
             raise errors[0] if errors else DataError(name, "has no rows", hint=hint)
-        guess = guess_table(head)
+        guess = guess_table(head, notes=notes)
     except DataError as error:
         return {"error": str(error), "sheets": sheets}
     columns = list(dict.fromkeys(column for row in head for column in row.value))
@@ -78,6 +78,7 @@ def preview_file(path: Path, name: str, sheet: str | None = None, **options: Any
         "guess": _fill_form(roles),
         "has_choices": isinstance(mapping, Columns) and mapping.choices is not None,
         "doubt": guess.doubt,
+        "warning": guess.warning if mapping else None,
         "example": [[turn["role"], _format_cell(turn["content"] or turn.get("tool_calls"))] for turn in turns],
         "notes": [note.removeprefix(f"{name}: ").rpartition("; ")[0] for note in notes],
     }

@@ -13,12 +13,14 @@ from lmray.data.base import ChatMapping, DataRow, Mapping
 from lmray.data.cells import list_names
 from lmray.data.detect import HEAD_ROWS, find_format
 from lmray.data.guess import (
+    SHEET_FIELD,
     GuessedSource,
     describe_columns,
     describe_doubt,
     find_example,
     find_roles,
     guess_table,
+    may_be_cover,
     read_head,
     take_sample,
 )
@@ -33,6 +35,7 @@ from lmray.errors import DataError
 from lmray.teams.fine_tuning.request import DataColumns, FineTuningRequest
 
 COLUMNS_HINT = 'name them: `"lmray": {"columns": {"prompt": "COLUMN", "completion": "COLUMN"}}`'
+SHEET_HINT = '`"lmray": {"sheet": "NAME"}`'
 
 
 def make_source(
@@ -57,7 +60,7 @@ def make_sources(
         if mapping is None and sources and _is_like(sources[0], rows):
             mapping = sources[0].mapping
         if mapping is None:
-            mapping = _guess(rows, warn, has_completions=request.method.type != "reinforcement")
+            mapping = _guess(rows, opened.notes, warn, has_completions=request.method.type != "reinforcement")
         sources.append(GuessedSource(DataSource(source=location, mapping=mapping, **reading), mapping, rows))
 
     has_labels = False
@@ -104,9 +107,11 @@ def _map_columns(columns: DataColumns) -> Mapping | None:
     return Columns(prompt=prompt, completion=completion, system=system) if columns.prompt else None
 
 
-def _guess(rows: Sequence[DataRow], warn: Callable[[str], None], *, has_completions: bool) -> Mapping:
+def _guess(
+    rows: Sequence[DataRow], notes: Sequence[str], warn: Callable[[str], None], *, has_completions: bool
+) -> Mapping:
     """The detected format, else the likeliest columns, as `lmray new train` reads a file."""
-    guess = guess_table(rows)
+    guess = guess_table(rows, notes=notes)
     mapping = guess.mapping
     if not has_completions:
         with suppress(DataError):
@@ -120,10 +125,14 @@ def _guess(rows: Sequence[DataRow], warn: Callable[[str], None], *, has_completi
     if mapping is None:
         raise _make_columns_error(rows)
     has_one_input = isinstance(mapping, Columns) and len(mapping.input_columns) == 1
-    if guess.doubt and (has_completions or not has_one_input):
-        raise DataError(rows[0].where, describe_doubt(guess), hint=_suggest_columns(guess.mapping, rows))
+    sheets = [note.replace(SHEET_FIELD, SHEET_HINT) for note in notes if SHEET_FIELD in note]
+    if guess.doubt and (has_completions or not has_one_input or may_be_cover(guess, notes, num_rows=len(rows))):
+        hint = "; ".join([*sheets, _suggest_columns(guess.mapping, rows)])
+        raise DataError(rows[0].where, describe_doubt(guess), hint=hint)
     if mapping is not guess.mapping or not guess.is_detected:
         warn(f"the format is a guess, {describe_columns(mapping, rows[0])}; if it is wrong, {COLUMNS_HINT}")
+    if guess.warning and mapping is guess.mapping:
+        warn(guess.warning)
     return mapping
 
 

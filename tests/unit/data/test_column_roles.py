@@ -17,7 +17,7 @@ from lmray.data.guess_retrieval import guess_retrieval_mapping
 from lmray.data.spec import DataSource
 from lmray.errors import DataError
 from lmray.evaluate.task_choice import choose_tasks
-from tests.public_tables import EXPORTS, TABLES, Table
+from tests.public_tables import EXPORTS, SECOND_SAMPLE, TABLES, Table
 
 CERTAIN = [
     "Q&A ID=row, カテゴリ名=経理|総務, <質問内容=text, >回答=text, 公開状況=公開|",
@@ -73,23 +73,62 @@ CERTAIN = [
     "<症状=text, 区分=甲|乙, >処置内容=text",
     "<product=name, >description=text",
     "<article=long, >headline=title",
+    "<件名=title, <問い合わせ内容=text, >回答=text",
+    "<text=text, <text_pair=text, >label=2",
+    ">label=2, <sentence1=text, <sentence2=text",
+    "<question=text, >answer=sql, <evidence=text",
+    "<件名=title, <本文=text, >判定結果=可|不可",
+    "<sentence=text, <aspect=food|service, >gold=pos|neg",
+    "<instruction=text, text=@instruction+instruction, >output=text",
+    "<prompt=text, >completion=text, <context=long, <input=text",
+    "article=long, <prompt=@article, >completion=text",
+    "<instruction=text, >output=long, final_answer=name",
+    "<text=text, >label=a|b, true_label=@label",
 ]
+WARNED = {
+    "subject=title, <body=long, >summary=text": "subject",
+    "<sentence=text, word=name, >translation=text": "word",
+    "title=title, <question=text, >answer=text": "title",
+    "<question=text, >answer=text, description=text": "description",
+    "<question=text, >answer=text, evidence=text": "evidence",
+    "<question=text, >answer=text, label=billing|login|other": "label",
+    "<question=text, >answer=text, category=4": "category",
+    "<question=text, >answer=text, question_en=text, answer_en=text": "answer_en",
+    "<質問=text, >回答=text, 質問2=text": "質問2",
+    "<prompt=text, >completion=text, context=text": "context",
+    "<text=text, >label=a|b, translation=text": "translation",
+    ">label=a|b, <text=text, summary=text": "summary",
+    "<text=text, text_stemmed=text, >label=a|b": "text_stemmed",
+    "<text=text, >category=a|b, team=c|d": "team",
+    "<text=text, >category=a|b, sarcastic=2": "sarcastic",
+    "<description=text, >category=a|b, resolution=Fixed|Duplicate": "resolution",
+    "<review=text, >summary=title, rating=5": "rating",
+    "<source=text, >translation=text, score=float": "score",
+    "<title=title, >body=long": "body",
+    "<topic=name, >essay=long": "essay",
+    "<code=long, >explanation=text": "explanation",
+    "<en=text, >ja=text, corpus=a|b": "ja",
+    "<essay=long, >gender=f|m": "gender",
+    "~text=text, id=id, lang=en|de": "lang",
+    "~text=text, author=name": "author",
+    "~text=text, chapter=5, page=int": "chapter",
+}
+"""Tables that are read without a mapping, each with a column that its warning must name."""
 UNCERTAIN = [
     "Summary=title, Description=text, Issue Type=Bug|Task, Resolution=Fixed|Duplicate",
     "message=text, category=a|b, reply_to=name",
     "問い合わせ内容=text, 担当部署=甲|乙, 回答方法=電話|メール",
     "text=text, replies=int",
     "subject=title, notes=long, team=a|b",
-    "text=text, label=a|b, translation=text",
     "it's: $HOME #1=text, yes=a|b, {x}.y=c|d",
     "text=text, team=a|b, priority=high|low",
     "text=text, toxic=2, insult=2",
     "text=text, toxicity=float",
     "text=text, language=en|de",
     "text=text, summary=text, category=a|b",
-    "text=text, target=climate|taxes, stance=for|against",
+    "<text=text, <target=climate|taxes, >stance=for|against",
     "problem=text, solution=long, answer=int",
-    "input=text, output=text, expected_output=text",
+    "<input=text, output=text, >expected_output=text",
     "prompt=text, response_a=text, response_b=text, winner=a|b",
     "question=text, answer=empty, category=a|b",
     "text=empty, owner=name, label=a|b",
@@ -104,46 +143,82 @@ UNCERTAIN = [
     "tweet_id=row, author_id=id, inbound=bool, created_at=date, text=text",
     "age=int, sex=m|f, income=int, label=2",
     "question=text, topic=a|b, explanation=long",
-    "text=text, category=a|b, sarcastic=2",
+    "<question=text, <answer=text, >is_correct=bool",
+    "<prompt=text, <response=text, >label=safe|unsafe",
+    "<question=text, <student_answer=text, >score=5",
+    "<question=text, >answer=name, <story=long",
+    "<issue=text, category=a|b, >fix=text",
+    "<context=long, >question=text",
+    "<en=text, <de=text, >quality=good|bad",
     "17=int, The parcel came late.=text, 1=2",
+    "<text=text, label=a|b, >true_label=a|b",
+    "<text=text, category=a|b, >expected=a|b",
+    "<question=text, answer=text, >correction=text",
+    "<質問=text, 回答=text, >模範回答=text",
+    "<instruction=text, output=text, >corrected_output=text",
+    "<prompt=text, <completion=text, >is_correct=bool",
+    "<prompt=text, >completion=text, <context=long",
+    "<instruction=text, <code=long, >output=text",
+    "<instruction=text, >response=text, <code=text",
+    "<question=text, >answer=text, <article=long",
+    ">label=2, <query=text, <product=text",
+    "topic=a|b, formal_sentence=text, casual_sentence=text",
+    "<instruction=text, <text=long, >output=text",
+    "<prompt=text, <article=long, >completion=text",
 ]
 OWN_TABLES = [
     Table(header, header, is_japanese=not header.isascii(), stops=header in UNCERTAIN)
-    for header in (*CERTAIN, *UNCERTAIN)
+    for header in (*CERTAIN, *WARNED, *UNCERTAIN)
 ]
+OTHER_HINTS = ("hub:wiki_qa", "hub:qasc", "quoted: Rakuten", "quoted: CFPB", "quoted: routed", "Aditya10507/")
+"""The hints for these tables need editing: the first three add an input, and the others choose another label."""
 
 
 def paste_mappings(message, path):
     options = re.findall(r"`(--mapping .*?)`", message)
     assert options
+    sources = []
     for option in options:
         _, text = shlex.split(option)
         mapping = decode(DataSource, Document("hint", {"source": path, "mapping": parse_value(text, "hint")})).mapping
         pasted = inspect_source(path, mapping=mapping)
         assert "COLUMN" in text or all(map(pasted.mapping.to_example, pasted.rows))
+        sources.append(pasted)
+    return sources
+
+
+def check_roles(table, mapping, rows):
+    roles = {name.partition(".")[0]: role for name, role in find_roles(mapping, rows).items()}
+    learned = [name for name, role in roles.items() if role in ("completion", "output", "chosen", "column")]
+    assert learned == table.list_marked(">") + table.list_marked("~")
+    assert roles.keys() - {*learned, "rejected"} == set(table.list_marked("<"))
 
 
 def guess_rows(rows):
     return guess_table([DataRow(f"a:{number}", row) for number, row in enumerate(rows)])
 
 
-@pytest.mark.parametrize("table", [*TABLES, *EXPORTS, *OWN_TABLES], ids=lambda table: table.source)
+@pytest.mark.parametrize("table", [*TABLES, *EXPORTS, *SECOND_SAMPLE, *OWN_TABLES], ids=lambda table: table.source)
 def test_a_table_is_read_rightly_or_stops_with_a_mapping_that_works(tmp_path, table):
     path = str(table.write(tmp_path))
     if table.stops:
         with pytest.raises(DataError) as stop:
             inspect_source(path)
-        paste_mappings(stop.value.hint, path)
+        pasted = paste_mappings(stop.value.hint, path)[0]
+        if table.source.startswith(OTHER_HINTS):
+            answer = table.list_marked(">")[0]
+            assert f"`{answer}`" in str(stop.value) or pasted.mapping.completion == answer
+        elif table.list_marked(">"):
+            check_roles(table, pasted.mapping, pasted.rows)
         return
 
     guessed = inspect_source(path)
     if guessed.warning:
         paste_mappings(guessed.warning, path)
     examples = [guessed.mapping.to_example(row) for row in guessed.rows]
-    roles = {name.partition(".")[0]: role for name, role in find_roles(guessed.mapping, guessed.rows).items()}
-    learned = [name for name, role in roles.items() if role in ("completion", "output", "chosen", "column")]
-    assert learned == table.list_marked(">") + table.list_marked("~")
-    assert roles.keys() - {*learned, "rejected"} == set(table.list_marked("<"))
+    check_roles(table, guessed.mapping, guessed.rows)
+    if table.header in WARNED:
+        assert f"`{WARNED[table.header]}`" in guessed.warning
     assert (examples[0].text is not None) == bool(table.list_marked("~"))
     if examples[0].text is None:
         is_json = table.header.endswith((">output=object", ">entities=entities"))
@@ -181,6 +256,7 @@ def test_a_logged_call_of_an_unknown_shape_is_not_trained_as_json():
         "<件名=title, >問い合わせ内容=text",
         "<質問=text, >分類の説明=text",
         "<質問=text, >回答=text, 評価数=int",
+        "No.=id, <質問=text, >回答=text",
         ">回答文=text, <質問文=text",
     ],
 )

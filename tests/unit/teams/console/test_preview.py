@@ -9,9 +9,14 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.data.base import DataRow
+from lmray.data.guess import inspect_source
+from lmray.errors import DataError
 from lmray.teams.console import preview, team_routes
 from lmray.teams.console.preview import preview_file
 from lmray.teams.console.sheet import list_prompts
+from lmray.teams.fine_tuning.request import FineTuningRequest
+from lmray.teams.programs.sources import make_source
+from tests.public_tables import Table
 from tests.unit.teams.console.endpoints import HOSTILE, make_tickets, make_workbook
 
 TURNS = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "ho"}]
@@ -48,6 +53,31 @@ def test_formats_and_roles(tmp_path, row, format, guess):
     found = preview_file(path, "a.jsonl")
     assert (found["format"], found["guess"], found["num_rows"]) == (format, guess, 2)
     assert all(isinstance(cell, str) for cell in found["rows"][0]), "the page shows cells as text"
+
+
+@pytest.mark.parametrize(
+    "cover",
+    [[["Help desk"], ["Made in May."], ["Internal."]], [["項目", "内容"], ["作成", "総務部"], ["版", "第二版"]]],
+)
+def test_a_cover_sheet_is_doubted_by_the_command_the_console_and_the_api(tmp_path, cover):
+    path = tmp_path / "a.xlsx"
+    path.write_bytes(make_workbook(front=cover, tickets=make_tickets()))
+    doubt = preview_file(path, "a.xlsx")["doubt"]
+    with pytest.raises(DataError) as command:
+        inspect_source(str(path))
+    with pytest.raises(DataError) as api:
+        make_source(str(path), FineTuningRequest(model="m", training_file="file-1"))
+    assert doubt in command.value.found and doubt in api.value.found
+    assert "`tickets`" in api.value.hint and '{"sheet": ' in api.value.hint
+    assert preview_file(path, "a.xlsx", "front")["doubt"] is None
+
+
+def test_the_console_and_the_api_warn_of_a_label_that_is_passed_over(tmp_path):
+    path = Table("", "text=text, category=a|b, team=c|d").write(tmp_path)
+    warnings = []
+    make_source(str(path), FineTuningRequest(model="m", training_file="file-1"), warnings.append)
+    warning = preview_file(path, "a.jsonl")["warning"]
+    assert "`team`" in warning and warning in warnings
 
 
 def test_long_cells_and_long_files_are_cut(tmp_path, monkeypatch):

@@ -181,7 +181,7 @@ def test_an_uncertain_table_fails_with_columns_that_can_be_sent(endpoint):
 
 def test_suggested_columns_keep_the_system_message(endpoint):
     row = {"system_prompt": "Be brief.", "question": "Which box?", "context": "Box 1 is late."}
-    rows = [row | {"answer": f"Box {n}.", "reply": f"It is box {n}."} for n in range(4)]
+    rows = [row | {"answer": f"Box {n}.", "expected_answer": f"It is box {n}."} for n in range(4)]
     assert '"system": "system_prompt"' in check(endpoint, to_jsonl(rows)).error.message
 
 

@@ -1,0 +1,1 @@
+"""The steps by which `column_roles` gives the columns of a table their roles."""
