@@ -13,14 +13,15 @@ import hashlib
 import json
 from array import array
 from collections.abc import Mapping, Sequence
-from typing import Any
-
-import numpy as np
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
 from lmray.data.chat.turn_weights import Turn
 from lmray.data.reasoning import split_reasoning
 from lmray.models.vision.image import Image
+
+if TYPE_CHECKING:
+    import numpy as np
 
 # Why a row is dropped. These are keys in `plan.json`.
 CONTINUED = "continued by a longer row"
@@ -60,6 +61,8 @@ class ConversationIndex:
 
     def export(self) -> dict[str, np.ndarray]:
         """All hashes, for `merge`."""
+        import numpy as np
+
         return {f"conversations.{name}": np.array(getattr(self, name)) for name in _ARRAYS}
 
     def merge(self, shard: Mapping[str, np.ndarray], first: int) -> None:
@@ -70,6 +73,8 @@ class ConversationIndex:
 
     def find_redundant(self) -> dict[str, np.ndarray]:
         """The indices of the examples to drop, by reason."""
+        import numpy as np
+
         if not self.indices:
             return {}
         indices, lengths, prefixes, contents, flawed = (np.asarray(getattr(self, name)) for name in _ARRAYS)
@@ -91,6 +96,8 @@ class ConversationIndex:
 
 def is_among(values: np.ndarray, others: np.ndarray) -> np.ndarray:
     """Like `np.isin`, without its hash table, which takes 60 bytes an element."""
+    import numpy as np
+
     if not len(others):
         return np.zeros(len(values), dtype=bool)
     others = np.sort(others)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 from pydantic import Field
-from tokenizers import AddedToken
 
 from lmray.config import Config
 
@@ -43,6 +42,8 @@ class Vocabulary(Config):
 
     def apply(self, tokenizer: Any) -> list[str]:
         """Modifies `tokenizer`; returns the tokens that are missing or got another id."""
+        from tokenizers import AddedToken
+
         tokens = self.added_tokens
         for token in tokens:
             tokenizer.add_tokens([AddedToken(token.content, **{name: getattr(token, name) for name in FLAGS})])

@@ -84,7 +84,7 @@ def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
     gpus = [torch.cuda.get_device_properties(index) for index in range(count)]
     return Machine(
         platform.node(),
-        len(os.sched_getaffinity(0)),
+        count_usable_cores(),
         count,
         read_total_memory(limits),
         min((gpu.total_memory for gpu in gpus), default=None),
@@ -94,6 +94,13 @@ def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
         libraries=list_installed(),
         torch_gpus=torch.backends.cuda.is_built(),
     )
+
+
+def count_usable_cores() -> int:
+    """The cores that this process may run on. macOS has no CPU affinity, so there these are all."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 def read_total_memory(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> int:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
 from lmray.config import HoldsPath
 from lmray.errors import ArtifactError
-from lmray.models.loading.opened import OpenedModel
-from lmray.models.loading.source import find_model
 from lmray.rewards.base import Reward, RewardFn, RewardInput, score_in_batches
+
+if TYPE_CHECKING:
+    from lmray.models.loading.opened import OpenedModel
 
 
 class Model(Reward):
@@ -28,6 +29,8 @@ class Model(Reward):
         self._open(storage)
 
     def _open(self, storage: str | None) -> OpenedModel:
+        from lmray.models.loading.source import find_model
+
         opened = find_model(self.source, storage=storage, weights=False).open()
         if opened.saved.task != "reward":
             allowed = "a sequence classifier with one output and a chat template"

@@ -16,7 +16,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-import numpy as np
 from pydantic import BeforeValidator, Field
 
 from lmray.config import HoldsPath
@@ -80,6 +79,7 @@ class LmEval(Task):
                 raise ConfigError(WHERE, f"`{name}` has images or audio", allowed="text benchmarks", hint=hint)
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
+        import numpy as np
         import torch
         from lm_eval import evaluator
         from lm_eval.models.huggingface import HFLM

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
-
-from tokenizers import Tokenizer, normalizers
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from lmray.errors import ArtifactError
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.models.spec import Role
+
+if TYPE_CHECKING:
+    from tokenizers import Tokenizer
 
 Ids = list[int]
 
@@ -138,6 +139,8 @@ class TextEncoder:
 
 def _copy_with_lowercasing(backend: Tokenizer) -> Tokenizer:
     """Lowercasing the text itself would hide the special tokens in it. The original is saved with a trained model."""
+    from tokenizers import Tokenizer, normalizers
+
     copy: Any = Tokenizer.from_str(backend.to_str())
     copy.encode_special_tokens = backend.encode_special_tokens
     own = [] if copy.normalizer is None else [copy.normalizer]

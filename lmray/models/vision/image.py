@@ -7,11 +7,12 @@ import warnings
 from dataclasses import dataclass, field
 from io import BytesIO
 from pathlib import Path
-
-import PIL.Image
-from PIL import ExifTags, ImageOps
+from typing import TYPE_CHECKING
 
 from lmray.errors import DataError
+
+if TYPE_CHECKING:
+    import PIL.Image
 
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP")
 _TRANSPOSING_ORIENTATIONS = (5, 6, 7, 8)
@@ -46,13 +47,16 @@ class Image:
         """The file's bytes. Raises DataError if the file is gone or has changed."""
         if isinstance(self.source, bytes):
             return self.source
-        data = _read_file(self.source, str(self.source), DEFAULT_LIMITS)
+        data = read_image_bytes(self.source, str(self.source), DEFAULT_LIMITS)
         if hashlib.sha256(data).hexdigest() != self.digest:
             raise DataError(str(self.source), "has changed since the data was read", hint="run the job again")
         return data
 
     def decode(self) -> PIL.Image.Image:
         """The pixels in RGB: upright, and on white where they are transparent."""
+        import PIL.Image
+        from PIL import ImageOps
+
         image = ImageOps.exif_transpose(PIL.Image.open(BytesIO(self.read_bytes()), formats=FORMATS))
         if image.mode.startswith("I"):  # 16 bits, which a conversion would clip
             image = image.point(lambda value: value / 257).convert("L")
@@ -63,7 +67,10 @@ class Image:
 
 def read_image(source: Path | bytes, where: str, limits: ImageLimits = DEFAULT_LIMITS) -> Image:
     """Checks a file or its bytes. Raises DataError, naming `where`, if it is missing, too large or damaged."""
-    data = _read_file(source, where, limits) if isinstance(source, Path) else source
+    import PIL.Image
+    from PIL import ExifTags
+
+    data = read_image_bytes(source, where, limits) if isinstance(source, Path) else source
     name = f"image {source}" if isinstance(source, Path) else "the image"
     _check_bytes(len(data), name, where, limits)
     try:
@@ -87,7 +94,7 @@ def read_image(source: Path | bytes, where: str, limits: ImageLimits = DEFAULT_L
     return Image(hashlib.sha256(data).hexdigest(), *((height, width) if is_transposed else (width, height)), source)
 
 
-def _read_file(path: Path, where: str, limits: ImageLimits) -> bytes:
+def read_image_bytes(path: Path, where: str, limits: ImageLimits) -> bytes:
     try:
         if not path.is_file():
             raise DataError(where, f"image {path} does not exist", hint="paths are relative to the data file")
