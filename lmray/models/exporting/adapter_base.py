@@ -15,13 +15,14 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from lmray.artifacts.artifact import Artifacts
 from lmray.logs import get_logger
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.loading.chat_folder import METADATA_SUFFIXES
 from lmray.models.loading.hub_models import list_shards
-from lmray.models.loading.source import ResolvedModel
+from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_model
 from lmray.models.saved import ADAPTER_CONFIG, BASE_NAME_KEY, BASE_SOURCE_FILE, CHAT_SETTINGS_FILE, CONFIG, SavedBase
-from lmray.storage.files import move_folder, read_json, sha256_json, write_json
+from lmray.storage.files import move_folder, read_json, sha256_json, write_atomic, write_json
 
 MAX_COPIED_BYTES = 4 * 2**30
 """Larger weights are linked, so that exporting an adapter does not fill a disk. Smaller ones are not, because writing
@@ -57,6 +58,30 @@ def name_base(adapter: Path, base: SavedBase, model: ResolvedModel | None, *, co
             hint = "`--format hf` writes a model that needs no other"
             logger.warning("%s, and the adapter names it as its base model; hint: %s", obstacle, hint)
     write_json(adapter / ADAPTER_CONFIG, config | names)
+
+
+def find_base_config(
+    artifacts: Artifacts, base: SavedBase, scratch: Path, *, for_merge: bool, trust_remote_code: bool
+) -> Path | None:
+    """A folder from which the architecture of `base` can be built, without its added tokens; None if it is unknown.
+    The folder may be `scratch`. Unlike `find_base`, this neither copies nor merges an artifact's weights, and does
+    not verify the model. Raises what `find_model` raises."""
+    if for_merge and base.merge_source is not None:
+        base = SavedBase(base.merge_source)
+    if base.source is None:
+        return None
+    if Path(base.source, CONFIG).is_file():
+        return Path(base.source)
+    if not base.source.startswith(ARTIFACT_PREFIX):
+        return find_model(base.source, base.revision, trust_remote_code=trust_remote_code, weights=False).folder
+
+    parent = artifacts.find(base.source.removeprefix(ARTIFACT_PREFIX))
+    if (parents_base := SavedBase.needed_by(parent)) is not None:
+        return find_base_config(artifacts, parents_base, scratch, for_merge=True, trust_remote_code=trust_remote_code)
+    for name in parent.files:
+        if name.endswith(METADATA_SUFFIXES):
+            write_atomic(scratch / name, artifacts.read_file(parent, name) or b"")
+    return scratch
 
 
 def _find_obstacle(source: str, model: ResolvedModel | None) -> str | None:

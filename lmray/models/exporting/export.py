@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
 from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.errors import ArtifactError, LmrayError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.models.exporting.adapter_base import name_base
+from lmray.models.exporting.adapter_base import find_base_config, name_base
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.fidelity import Fidelity, Sequences, check_fidelity
 from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapter
@@ -21,7 +22,7 @@ from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.progress import track_writing
-from lmray.models.loading.source import ResolvedModel, find_base, open_saved_model
+from lmray.models.loading.source import ARTIFACT_PREFIX, find_base, open_saved_model
 from lmray.models.pooling.spec import save_prompts
 from lmray.models.saved import SavedBase, SavedModel
 from lmray.storage.files import move_folder, write_json
@@ -83,10 +84,8 @@ def export(
         elif format == "gguf-lora":
             _write_gguf_adapter(open_saved_model(saved), artifact, written, gguf_type)
         elif format == "peft":
-            adapter = artifacts.checkout(artifact)
-            base = _find_base_if_available(artifacts, artifact, trust_remote_code)
-            _copy_files(match_adapter_to_base(adapter, base.folder) if base else adapter, written, artifact, progress)
-            name_base(written, saved.base, base, copy_into=target.absolute().parent if copy_base else None)
+            copy_into = target.absolute().parent if copy_base else None
+            _write_adapter(artifacts, artifact, written, copy_into, progress, trust_remote_code=trust_remote_code)
         elif saved.is_adapter or dtype != "auto":
             _write_full_model(open_saved_model(saved, for_merge=True), artifact, written, dtype, progress)
         else:
@@ -108,12 +107,32 @@ def _copy_files(folder: Path, target: Path, artifact: Artifact, progress: Progre
         shutil.copytree(folder, target)
 
 
-def _find_base_if_available(artifacts: Artifacts, artifact: Artifact, trust_remote_code: bool) -> ResolvedModel | None:
-    """An adapter can be exported without its base model, unless its weights need other names."""
-    try:
-        return find_base(artifacts, artifact, trust_remote_code=trust_remote_code)
-    except LmrayError:
-        return None
+def _write_adapter(
+    artifacts: Artifacts,
+    artifact: Artifact,
+    target: Path,
+    copy_into: Path | None,
+    progress: ProgressCallback,
+    *,
+    trust_remote_code: bool,
+) -> None:
+    """Writes the adapter for PEFT to `target`, which lies in a temporary folder. `copy_into`: see `name_base`."""
+    base = SavedBase.from_artifact(artifact)
+    model = None
+    folder = None
+    with suppress(LmrayError):  # an adapter can be exported without its base model, unless its weights need other names
+        if copy_into is None and str(base.source).startswith(ARTIFACT_PREFIX):
+            scratch = target.with_name("base")
+            folder = find_base_config(artifacts, base, scratch, for_merge=False, trust_remote_code=trust_remote_code)
+        else:
+            model = find_base(artifacts, artifact, trust_remote_code=trust_remote_code)
+            folder = model.folder
+
+    adapter = artifacts.checkout(artifact)
+    if folder is not None:
+        adapter = match_adapter_to_base(adapter, folder)
+    _copy_files(adapter, target, artifact, progress)
+    name_base(target, base, model, copy_into=copy_into)
 
 
 def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:
