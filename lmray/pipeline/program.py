@@ -102,6 +102,7 @@ class _Pipeline:
         check_gates(self._job, self._tree, [name for name in self._order if name not in complete])
         text = yaml.safe_dump(dump(self._job), sort_keys=False, allow_unicode=True)
         write_owner_if_new(self._ctx.folder)
+        (self._ctx.folder / RESULT).unlink(missing_ok=True)  # lists and reports would take it for this attempt's
         write_atomic(self._ctx.folder / JOB, text)
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
             while self._start_ready_steps(threads):

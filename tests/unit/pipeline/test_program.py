@@ -13,6 +13,7 @@ from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import ServeJob
 from lmray.runs.archive import RESTART_HINT
+from lmray.runs.listing import find_run
 from lmray.serve.first_promotion import initialize_stages
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.waiting import wait_until
@@ -93,6 +94,15 @@ def test_completed_steps_and_passed_gates_are_not_repeated(fake, make, stages):
     assert fake(make(stricter)).status == "succeeded"
     again = fake(make(stricter))
     assert (again.status, fake.ran) == ("already-done", [])
+
+
+def test_a_pipeline_that_runs_again_has_not_succeeded_yet(fake, make):
+    job = make(STEPS)
+    fake(job)
+    states = []
+    fake.before["train"] = lambda: states.append(find_run(open_store(job.storage), job.name).state)
+    fake(make(with_rate(0.1)))
+    assert states in (["running"], ["unfinished"])
 
 
 def test_changed_step_reruns_with_its_dependents(fake, make):
