@@ -12,29 +12,96 @@ from typing import TYPE_CHECKING, Any
 from lmray.deprecations import Finder
 
 if TYPE_CHECKING:
-    from lmray.job import load as load
-    from lmray.on_ray.jobs.submission import submit as submit
-    from lmray.on_ray.tune.schedulers import SizeScheduler as SizeScheduler
-    from lmray.on_ray.tune.staged_searcher import StagedSearcher as StagedSearcher
-    from lmray.on_ray.tune.trainable import trainable as trainable
-    from lmray.runner.run import run as run
+    from lmray.api.data import dataset
+    from lmray.api.jobs import check, new_job, run, submit
+    from lmray.api.model import Model, open_model
+    from lmray.api.results import JobResult, Plan
+    from lmray.api.submitted import SubmittedJob
+    from lmray.job import (
+        EvaluateJob,
+        FederateJob,
+        GenerateJob,
+        Job,
+        PipelineJob,
+        ServeJob,
+        SweepJob,
+        SynthesizeJob,
+        TrainJob,
+        load,
+    )
+    from lmray.on_ray.tune.schedulers import SizeScheduler
+    from lmray.on_ray.tune.staged_searcher import StagedSearcher
+    from lmray.on_ray.tune.trainable import trainable
 
 __version__ = "0.3.0"
-__all__ = ["SizeScheduler", "StagedSearcher", "__version__", "load", "run", "submit", "trainable"]
+__all__ = [
+    "EvaluateJob",
+    "FederateJob",
+    "GenerateJob",
+    "Job",
+    "JobResult",
+    "Model",
+    "PipelineJob",
+    "Plan",
+    "ServeJob",
+    "SizeScheduler",
+    "StagedSearcher",
+    "SubmittedJob",
+    "SweepJob",
+    "SynthesizeJob",
+    "TrainJob",
+    "__version__",
+    "check",
+    "dataset",
+    "load",
+    "new_job",
+    "open_model",
+    "run",
+    "submit",
+    "trainable",
+]
 
 _MODULES = {
+    "EvaluateJob": "lmray.job",
+    "FederateJob": "lmray.job",
+    "GenerateJob": "lmray.job",
+    "Job": "lmray.job",
+    "JobResult": "lmray.api.results",
+    "Model": "lmray.api.model",
+    "PipelineJob": "lmray.job",
+    "Plan": "lmray.api.results",
+    "ServeJob": "lmray.job",
     "SizeScheduler": "lmray.on_ray.tune.schedulers",
     "StagedSearcher": "lmray.on_ray.tune.staged_searcher",
+    "SubmittedJob": "lmray.api.submitted",
+    "SweepJob": "lmray.job",
+    "SynthesizeJob": "lmray.job",
+    "TrainJob": "lmray.job",
+    "check": "lmray.api.jobs",
+    "dataset": "lmray.api.data",
     "load": "lmray.job",
-    "run": "lmray.runner.run",
-    "submit": "lmray.on_ray.jobs.submission",
+    "new_job": "lmray.api.jobs",
+    "open_model": "lmray.api.model",
+    "run": "lmray.api.jobs",
+    "submit": "lmray.api.jobs",
     "trainable": "lmray.on_ray.tune.trainable",
 }
+_TUNE_NAMES = ("SizeScheduler", "StagedSearcher", "trainable")
+"""The client cannot import these."""
 
 sys.meta_path.insert(0, Finder())
 
 
 def __getattr__(name: str) -> Any:
+    if name in _TUNE_NAMES:
+        import_module("lmray.config.installation").require_full_install(f"lmray.{name}", instead="")
     if name in _MODULES:
         return getattr(import_module(_MODULES[name]), name)
     raise AttributeError(f"module 'lmray' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    names = {*globals(), *__all__}
+    if import_module("lmray.config.installation").is_client_only():  # `help(lmray)` imports every listed name
+        names -= set(_TUNE_NAMES)
+    return sorted(names)

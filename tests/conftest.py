@@ -141,7 +141,7 @@ def _skip_slow_side_work(tmp_path_factory):
         patch.setenv("LMRAY_REHEARSAL", "0")  # some tests plan for large models, or stop a run of endless steps
         for name, value in NO_CLOUD.items():  # no test asks a cloud, nor one's machines for credentials
             patch.setenv(name, value)
-        for name in ("LMRAY_STORE", "LMRAY_CACHE"):
+        for name in ("LMRAY_STORE", "LMRAY_CACHE", "LMRAY_CLUSTER_FILE"):
             patch.setenv(name, str(tmp_path_factory.mktemp("shared") / name.lower()))
         yield
 
@@ -206,6 +206,12 @@ def _isolate_store_and_cache(tmp_path_factory, monkeypatch, request):
         root = tmp_path_factory.getbasetemp() / "isolated" / uuid.uuid4().hex
     monkeypatch.setenv("LMRAY_STORE", str(root / "store"))
     monkeypatch.setenv("LMRAY_CACHE", str(root / "cache"))
+
+
+@pytest.fixture(autouse=True)
+def _isolate_saved_cluster(tmp_path_factory, monkeypatch):
+    """No test follows the cluster that the user, or an earlier test, has saved with `lmray connect`."""
+    monkeypatch.setenv("LMRAY_CLUSTER_FILE", str(tmp_path_factory.getbasetemp() / "clusters" / uuid.uuid4().hex))
 
 
 @pytest.fixture(scope="session")

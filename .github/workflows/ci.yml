@@ -42,6 +42,21 @@ jobs:
           name: site
           path: build/site
 
+  client-on-macos:
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    runs-on: macos-15
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: python -m venv "$RUNNER_TEMP/client" && echo "$RUNNER_TEMP/client/bin" >> "$GITHUB_PATH"
+      - run: pip install ./client --constraint constraints.txt
+      - run: lmray doctor && lmray show configs/train/demo.yaml
+        working-directory: ${{ runner.temp }}
+      - run: python -m tests.architecture.client_steps
+
   drawn:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04

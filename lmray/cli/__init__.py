@@ -19,4 +19,17 @@ def main(argv: Sequence[str] | None = None) -> None:
     with exit_on_error(argv):
         from lmray.cli.app import app
 
-        app(args=None if argv is None else list(argv), prog_name="lmray")
+        try:
+            app(args=None if argv is None else list(argv), prog_name="lmray")
+        except ModuleNotFoundError as error:
+            _raise_if_client_only(error)
+            raise
+
+
+def _raise_if_client_only(error: ModuleNotFoundError) -> None:
+    from lmray.config.installation import is_client_only, make_full_install_error
+
+    library = (error.name or "").partition(".")[0]
+    if library != "lmray" and is_client_only():
+        instead = "if the command has `--address`, run it on a cluster, which `lmray connect http://HOST:8265` saves"
+        raise make_full_install_error("this command", instead=instead, missing=library) from error

@@ -15,6 +15,7 @@ from lmray.cli import (
     audit,
     chat,
     check,
+    connect,
     curve,
     doctor,
     endpoints,
@@ -30,10 +31,14 @@ from lmray.cli import (
     ui,
 )
 from lmray.cli.remote import Paths, add_address, add_address_to_group, add_runtime_env_to_group
+from lmray.cli.targets import add_target_to_group
 from lmray.errors import ConfigError, did_you_mean
 
 EVALUATE_PATHS = Paths(sent=("data", "votes"), fetched=("out",), models=("targets", "model"))
-ARTIFACT_PATHS = {"add": Paths(on_cluster=("source",), models=("base",)), "export": Paths(on_cluster=("target", "job"))}
+ARTIFACT_PATHS = {
+    "add": Paths(on_cluster=("source",), models=("base",)),
+    "export": Paths(on_cluster=("job",), exported="target"),
+}
 app = typer.Typer(
     help="Fine-tune, tune hyperparameters, evaluate and serve LLMs on Ray, through one job API.",
     no_args_is_help=True,
@@ -61,11 +66,13 @@ def _root(
 
 app.add_typer(new.app, name="new")
 app.command("run")(run.run)
+app.command("connect")(connect.connect)
+app.command(connect.DESCRIBE_CLUSTER, hidden=True)(connect.describe_cluster)
 app.command("submit")(submit.submit)
 app.add_typer(jobs.app, name="jobs")
 app.add_typer(endpoints.app, name="endpoints")
 app.add_typer(add_address_to_group(keys.app), name="keys")
-app.add_typer(add_address_to_group(runs.app), name="runs")
+app.add_typer(add_address_to_group(runs.app, {"download": Paths(downloaded="out")}), name="runs")
 app.command("report")(add_address(report.report, Paths(fetched=("out",))))
 app.command("check")(add_address(check.check, Paths(job="config")))
 app.command("show", help=check.SHOW_HELP)(check.show)
@@ -80,6 +87,7 @@ app.command("ui")(ui.ui)
 app.command("gc")(gc.gc)
 app.command("doctor")(doctor.doctor)
 add_runtime_env_to_group(app, without=[ui.ui])  # the console only reads its cluster
+add_target_to_group(app)
 
 
 @app.command()
@@ -111,8 +119,10 @@ def bench(
     ],
 ) -> None:
     """Run a benchmark; all but `endpoint` need a clone. `lmray bench NAME -- --help` lists its options."""
+    from lmray.config.installation import require_full_install
     from lmray.config.shipped import find_shipped_folder
 
+    require_full_install("lmray bench", instead="")
     folder = find_shipped_folder("benchmarks")
     scripts = (path for path in folder.glob("*.py") if "__main__" in path.read_text(encoding="utf-8"))
     names = sorted(path.stem.replace("_", "-") for path in scripts)

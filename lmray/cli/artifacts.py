@@ -21,6 +21,7 @@ from lmray.cli.output import (
     print_stderr,
 )
 from lmray.cli.owners import confirm_promotion
+from lmray.cli.targets import print_store
 from lmray.errors import ConfigError
 from lmray.units import human_bytes
 
@@ -70,6 +71,8 @@ def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
             lines.append([cells[column] or "-" for column in COLUMNS])
 
     text = format_table(COLUMNS, lines) if rows else "no artifacts yet"
+    if not rows:
+        print_store(store)
     emit({"artifacts": rows}, text, as_json=as_json)
 
 
@@ -219,7 +222,12 @@ def remove(
 def export(
     artifact: ArtifactArgument,
     target: Annotated[
-        Path | None, typer.Argument(metavar="FOLDER", help="Folder to write to. It must be new or empty.")
+        Path | None,
+        typer.Argument(
+            metavar="FOLDER",
+            help="Folder to write to. It must be new or empty. From a cluster, a relative one is downloaded, "
+            "up to 8 GiB, and an absolute one is the cluster's.",
+        ),
     ] = None,
     format: Annotated[
         str | None,
@@ -260,127 +268,32 @@ def export(
         raise ConfigError("lmray artifacts export", problem, allowed="FOLDER, or --push hf:OWNER/NAME")
     if private and push is None:
         raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
-    if trust_remote_code and (quantize is not None or (format or "").startswith("gguf")):
-        problem = "a model that needs its own code can be neither quantized nor written as GGUF"
-        hint = "if only the job needs such code, as for its teacher, give `--job job.yaml` instead (not for GGUF)"
-        raise ConfigError("--trust-remote-code", problem, allowed="--format hf or peft, without --quantize", hint=hint)
-    registry = _open_registry(store)
-    version = registry.find(artifact)
-    if quantize is not None or job is not None:
-        from lmray.cli.quantize import check_quantize_options, export_compressed
+    from lmray.runner.downloads import DOWNLOAD
+    from lmray.runner.export import ExportOptions, export_for_download, export_to_folder, export_to_hub
 
-        others = {"--format": format, "--dtype": dtype, "--gguf-type": gguf_type}
-        if check_quantize_options(quantize, job, push, others):
-            assert quantize is not None and target is not None
-            value = export_compressed(registry, version, target, quantize, job_file=job, compare=compare)
-            emit(value, str(target), as_json=as_json)
-            return
-        format = "gguf"
-        gguf_type = str(quantize)
-    if push is not None:
-        url = _publish(
-            registry,
-            version,
-            push,
-            format,
-            private=private,
-            dtype=dtype,
-            gguf_type=gguf_type,
-            compare=compare,
-            trust_remote_code=trust_remote_code,
-        )
-        emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
-        return
-    assert target is not None
-    value = _write_folder(
-        registry,
-        version,
-        target,
-        format or "hf",
+    options = ExportOptions(
+        format=format,
         dtype=dtype,
         gguf_type=gguf_type,
+        quantize=quantize,
+        job=job,
         compare=compare,
         trust_remote_code=trust_remote_code,
     )
+    registry = _open_registry(store)
+    version = registry.find(artifact)
+    if push is not None:
+        with clean_stdout(True):
+            url = export_to_hub(registry, version, push, options, private=private)
+        emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
+        return
+
+    assert target is not None
+    if (download := DOWNLOAD.get()) is not None:
+        value = export_for_download(registry, version, download, options) | {"folder": str(target)}
+    else:
+        value = export_to_folder(registry, version, target, options)
     emit(value, str(target), as_json=as_json)
-
-
-def _write_folder(
-    registry: Artifacts,
-    version: Artifact,
-    target: Path,
-    format: str,
-    *,
-    dtype: str,
-    gguf_type: str,
-    compare: bool,
-    trust_remote_code: bool,
-) -> dict[str, Any]:
-    """Writes `version` to `target`, and returns what the command prints as JSON."""
-    from lmray.audit.log import record
-    from lmray.cli.quantize import find_gguf_sequences
-    from lmray.metrics.display import display_progress
-    from lmray.models.exporting.export import export as write
-
-    print_stderr(f"writing {version.ref} as {format} to {target}")
-    sequences = find_gguf_sequences(registry, version, gguf_type, compare=compare)
-    with display_progress() as progress:
-        fidelity = write(
-            registry,
-            version,
-            target,
-            format,
-            dtype=dtype,
-            gguf_type=gguf_type,
-            compare=compare,
-            sequences=sequences,
-            trust_remote_code=trust_remote_code,
-            progress=progress,
-        )
-    record(registry.store, "artifact.export", version.ref, folder=str(target.absolute()), format=format)
-    value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format}
-    if fidelity is not None:
-        print_stderr(f"{gguf_type} against the original: {fidelity}")
-        value["quantization"] = asdict(fidelity)
-    return value
-
-
-def _publish(
-    registry: Artifacts,
-    version: Artifact,
-    repository: str,
-    format: str | None,
-    *,
-    private: bool,
-    dtype: str,
-    gguf_type: str,
-    compare: bool,
-    trust_remote_code: bool,
-) -> str:
-    """Pushes `version` to the Hub, and returns its URL."""
-    from lmray.audit.log import record
-    from lmray.cli.quantize import find_gguf_sequences
-    from lmray.metrics.display import display_progress
-    from lmray.models.exporting.publish import publish
-
-    print_stderr(f"publishing {version.ref} as {repository}")
-    sequences = find_gguf_sequences(registry, version, gguf_type, compare=compare)
-    with clean_stdout(True), display_progress() as progress:
-        url = publish(
-            registry,
-            version,
-            repository,
-            format,
-            private=private,
-            dtype=dtype,
-            gguf_type=gguf_type,
-            compare=compare,
-            sequences=sequences,
-            trust_remote_code=trust_remote_code,
-            progress=progress,
-        )
-    record(registry.store, "artifact.export", version.ref, repository=repository, private=private)
-    return url
 
 
 def _warn_of_endpoints(registry: Artifacts, version: Artifact, stage: str) -> dict[str, list[str]]:

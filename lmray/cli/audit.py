@@ -15,6 +15,7 @@ import typer
 
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, emit, format_table, print_stderr
+from lmray.cli.targets import print_store
 from lmray.errors import ConfigError, LmrayError
 
 app = typer.Typer(help="Audit log: who changed what and when, and usage per key and model. Alone: `list`.")
@@ -63,7 +64,10 @@ def list_(
         and _matches(action, entry.action, *entry.action.split("."))
         and _matches(target, entry.target, entry.target.partition("@")[0])
     )
-    _print_rows("entries", COLUMNS, list(islice(matches, last))[::-1], as_csv=as_csv, as_json=as_json)
+    rows = list(islice(matches, last))[::-1]
+    if not rows:
+        print_store(store)
+    _print_rows("entries", COLUMNS, rows, as_csv=as_csv, as_json=as_json)
 
 
 @app.command()
@@ -91,6 +95,8 @@ def usage(
         and _matches(model, item.model, item.model.partition("@")[0])
         and _matches(endpoint, name)
     ]
+    if not rows:
+        print_store(store)
     _print_rows("usage", USAGE_COLUMNS, rows, as_csv=as_csv, as_json=as_json)
 
 
@@ -113,6 +119,8 @@ def verify(
     if problems:
         hint = "compare it with a backup of the store; new entries are still recorded"
         raise LmrayError(f"{opened.location}/{LOG}", "is not intact:\n  " + "\n  ".join(problems), hint=hint)
+    if not head.sequence:
+        print_store(store)
     print_stderr(f"{head.sequence} entries are intact" + (f", and match {len(anchors)} anchor(s)" if anchors else ""))
     emit({"verified": True, "entries": head.sequence, "anchor": str(head)}, str(head), as_json=as_json)
 

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -79,16 +80,31 @@ def chat(
 
 def _read_image_part(path: Path, where: str) -> dict[str, Any]:
     """The file as a content part with a `data:` URL. Raises DataError unless it is a valid image."""
+    path = path.expanduser()
+    if not path.is_file():
+        raise DataError(where, f"{path} is not a file", hint="give the path of an image on this machine")
+    data, media_type = _read_checked_image(path, where) if find_spec("PIL") else _read_unchecked_image(path, where)
+    return {"type": "image_url", "image_url": {"url": f"data:{media_type};base64,{base64.b64encode(data).decode()}"}}
+
+
+def _read_checked_image(path: Path, where: str) -> tuple[bytes, str | None]:
     import PIL.Image
 
     from lmray.models.vision.image import read_image
 
-    path = path.expanduser()
-    if not path.is_file():
-        raise DataError(where, f"{path} is not a file", hint="give the path of an image on this machine")
     data = read_image(path, where).read_bytes()
-    media_type = PIL.Image.open(BytesIO(data)).get_format_mimetype()
-    return {"type": "image_url", "image_url": {"url": f"data:{media_type};base64,{base64.b64encode(data).decode()}"}}
+    return data, PIL.Image.open(BytesIO(data)).get_format_mimetype()
+
+
+def _read_unchecked_image(path: Path, where: str) -> tuple[bytes, str]:
+    """The client has no Pillow. It goes by the file's name, and the endpoint checks the content."""
+    from lmray.models.vision.image import DEFAULT_LIMITS, FORMATS, read_image_bytes
+
+    image_format = path.suffix.removeprefix(".").upper().replace("JPG", "JPEG")
+    if image_format not in FORMATS:
+        hint = "convert it to PNG or JPEG, with that suffix"
+        raise DataError(where, f"{path} is not named like an image", allowed=", ".join(FORMATS), hint=hint)
+    return read_image_bytes(path, where, DEFAULT_LIMITS), f"image/{image_format.lower()}"
 
 
 def _open_backend(

@@ -79,6 +79,7 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
     from lmray.models.rope import get_max_positions
     from lmray.protocol.sampling_defaults import read_sampling_defaults
     from lmray.resources.cuda import check_cuda
+    from lmray.resources.hardware import count_usable_cores
 
     source, ref = _split_target(target)
     model = _open_target(source, ref, trust_remote_code=trust_remote_code)
@@ -98,7 +99,7 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
     max_length = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
     config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
     stops = get_stop_token_ids(loaded, tokenizer)
-    engine = config.start(loaded, stop_token_ids=stops, threads=len(os.sched_getaffinity(0)), tokenizer=tokenizer)
+    engine = config.start(loaded, stop_token_ids=stops, threads=count_usable_cores(), tokenizer=tokenizer)
     with asyncio.Runner() as runner:
         try:
             if model.adapter is not None:

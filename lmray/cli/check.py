@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import sys
-from functools import partial
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args, get_origin
@@ -40,27 +39,19 @@ def check(
         bool, typer.Option("--full", help="Prepare all of large training data, as a run does, instead of a sample.")
     ] = False,
     as_json: AsJson = False,
+    # For `lmray.check` on a cluster, which needs the text and the values of one check.
+    with_lines: Annotated[bool, typer.Option("--with-lines", hidden=True)] = False,
 ) -> None:
     """Validate a job and print its plan. Trains nothing and writes no run."""
-    from lmray.cli.preflight import CHECKS, check_engines, wants_cluster
-    from lmray.data.parallel import use_pool
-    from lmray.data.sampling import sample_large_data
     from lmray.job import load
-    from lmray.on_ray.auto_gpus import resolve_auto_gpus
-    from lmray.runner.kinds import open_data_pool
-    from lmray.runs.owner import name_owner_in_refusals
+    from lmray.runner.checks import check_job
 
     with clean_stdout(as_json):
         job = load(config, *(overrides or ()))
-        job = resolve_auto_gpus(job, on_cluster=wants_cluster(cluster))
-        with (
-            suggest_retraining(job, make_checked_command(config, overrides or ())),
-            use_pool(partial(open_data_pool, job) if full else None),
-            sample_large_data(enabled=not full),
-            name_owner_in_refusals(job),
-        ):
-            report = CHECKS[job.kind](job, cluster=wants_cluster(cluster), examples=examples)
-        report.lines += check_engines(job, cluster=wants_cluster(cluster))
+        with suggest_retraining(job, make_checked_command(config, overrides or ())):
+            report = check_job(job, cluster=cluster, examples=examples, full=full)
+    if with_lines:
+        report.value["lines"] = report.lines
     emit(report.value, "\n".join(report.lines), as_json=as_json)
     if not as_json:
         _print_examples(report.examples)

@@ -27,6 +27,7 @@ from lmray.metrics.events import read_events
 from lmray.runner.run import run
 from lmray.serve.client import stream_chat
 from lmray.storage.store import open_store, run_folder
+from lmray.storage.target import format_local_option
 from lmray.units import human_seconds
 
 COLUMNS = (("json_match", "JSON match"), ("json_name_match", "name match"))
@@ -159,6 +160,7 @@ def _query(url: str, model: str) -> str:
 
 def _format_summary(trained: Result, merged: Path, seconds: float) -> str:
     name = str(trained.artifact).partition("@")[0]
+    local = format_local_option()
     return f"""
 done in {human_seconds(seconds)}
   report   {trained.run}/report.html
@@ -170,6 +172,6 @@ next
   lmray run configs/serve/demo.yaml                     start the endpoint again, until Ctrl-C
   lmray chat http://127.0.0.1:8000 --model {name}
   lmray run configs/sweep/demo.yaml                     sweep rank, alpha and learning rate
-  lmray artifacts show {name}
-  lmray check configs/train/demo.yaml                   print a job's plan without running it
+  lmray artifacts show {name}{local}
+  lmray check configs/train/demo.yaml{local:<19}print a job's plan without running it
 """

@@ -14,6 +14,7 @@ import typer
 
 from lmray.cli.output import AsJson, clean_stdout, emit
 from lmray.errors import LmrayError
+from lmray.redaction import redact_urls
 
 CheckOutcome = tuple[str, bool, str]
 """Name of the check, whether it passed, and details."""
@@ -32,12 +33,21 @@ def doctor(as_json: AsJson = False) -> None:
 
 
 def run_checks() -> Iterator[CheckOutcome]:
+    from lmray.config.installation import is_client_only
     from lmray.config.places import cache_root, store_place, store_root
+    from lmray.resources.hardware import count_usable_cores
 
     yield "python", sys.version_info >= (3, 11), platform.python_version()
+    if is_client_only():
+        yield "install", True, "the client without PyTorch: jobs run on a cluster"
+        yield "ray", *_check_package("ray")
+        yield "cluster", *_run_probe(_probe_dashboard)
+        yield "cache", *_check_writable(cache_root())
+        return
+
     for package in PACKAGES:
         yield package, *_check_package(package)
-    yield "cores", True, f"{len(os.sched_getaffinity(0))} of {os.cpu_count()} usable"
+    yield "cores", True, f"{count_usable_cores()} of {os.cpu_count()} usable"
     yield "memory", *_check_memory()
     for name, probe in (("gpus", _probe_gpus), ("precision", _probe_precision), ("cluster", _probe_cluster)):
         yield name, *_run_probe(probe)
@@ -104,6 +114,17 @@ def _probe_cluster() -> str:
 
     with connect_ray() as resources:
         return f"{address}: {len(resources.nodes)} node(s), {resources.cpus:g} CPUs, {resources.gpus:g} GPUs"
+
+
+def _probe_dashboard() -> str:
+    from lmray.storage.target import find_target, get_named_cluster
+
+    address = find_target("cluster").address or get_named_cluster(os.environ)
+    if address is None:
+        return "none yet: `lmray connect http://HOST:8265` saves one"
+    from lmray.on_ray.jobs.client import connect
+
+    return f"{redact_urls(connect(address).get_address())} responds"
 
 
 def _probe_bucket() -> str:

@@ -26,9 +26,17 @@ def list_(address: Address = None, as_json: AsJson = False) -> None:
 
     endpoints = list_endpoints(address)
     rows = [
-        (one.name, one.status, one.url or "-", one.driver or "-", ", ".join(one.models) or "-") for one in endpoints
+        (
+            one.name,
+            one.status,
+            one.url or "-",
+            one.driver or "-",
+            one.lmray_version or "-",
+            ", ".join(one.models) or "-",
+        )
+        for one in endpoints
     ]
-    table = format_table(("name", "status", "url", "driver", "models"), rows)
+    table = format_table(("name", "status", "url", "driver", "lmray", "models"), rows)
     emit({"endpoints": [asdict(endpoint) for endpoint in endpoints]}, table, as_json=as_json)
 
 
@@ -84,12 +92,22 @@ def stop(name: Name, address: Address = None, as_json: AsJson = False) -> None:
     emit({"name": name, "status": "stopped"}, "stopped", as_json=as_json)
 
 
+@app.command(hidden=True)
+def control(action: str, name: str) -> None:
+    """Pass an action to an endpoint's driver. `update` and `stop` run this on the cluster."""
+    from lmray.on_ray.serve.control import main
+
+    main(action, name)
+
+
 def _print_status(endpoint: EndpointStatus, *, as_json: bool) -> None:
     no_driver = "none: a Serve config deploys it" if endpoint.has_serve_config else "none: an update starts one"
     facts = {"name": endpoint.name, "status": endpoint.status}
     if endpoint.phase is not None:
         facts["phase"] = endpoint.phase
     facts |= {"url": endpoint.url or "-", "driver": endpoint.driver or no_driver}
+    if endpoint.lmray_version is not None:
+        facts["lmray"] = endpoint.lmray_version
     sections = ["\n".join(f"{key:<7} {value}" for key, value in facts.items())]
 
     deployments = dict(endpoint.models)

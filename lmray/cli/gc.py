@@ -26,6 +26,7 @@ DEFAULT_DAYS = 30.0
 LABELS = {
     "jobs": "job record(s) with files and logs",
     "inputs": "uploaded input(s)",
+    "snapshots": "data snapshot(s)",
     "submissions": "finished submission(s) of Ray",
     "cache_entries": "cache entries",
 }

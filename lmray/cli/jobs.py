@@ -18,7 +18,9 @@ from lmray.cli.output import CLIENT, Address, AsJson, emit, format_table, print_
 from lmray.cli.remote import run_on_cluster
 from lmray.cli.run import print_result_and_exit
 from lmray.cli.submit import print_logs, print_submitted
+from lmray.cli.targets import print_store
 from lmray.errors import CapacityError, ConfigError, RemoteError
+from lmray.storage.target import STORE_VARIABLE, get_named_cluster
 from lmray.units import human_seconds
 
 if TYPE_CHECKING:
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from lmray.on_ray.jobs.submission import Run
     from lmray.storage.store import Store
 
-COLUMNS = ("id", "state", "kind", "name", "started", "seconds", "loss", "left", "owner", "doing")
+COLUMNS = ("id", "state", "kind", "name", "started", "seconds", "loss", "left", "owner", "lmray", "doing")
 MAX_RECORDS = 200
 """How many of the store's latest records a list reads."""
 MAX_FINISHED = 20
@@ -76,6 +78,8 @@ def list_(
         _note_outage(failure, store)
 
     rows = merge_jobs(infos, published, stored, shows_control_jobs=everything)
+    if not rows:
+        print_store(store)
     emit({"jobs": rows}, format_table(COLUMNS, [_format_row(row) for row in rows]), as_json=as_json)
 
 
@@ -167,6 +171,7 @@ def stop(id: Id, address: Address = None, store: StoreOption = None, as_json: As
         if _needs_cluster_store(address, store):
             run_on_cluster(_make_arguments("stop", {"--json": as_json}, job.id), address)
         give_up_resumed(_open_store(store), resumed)
+        print_store(store)
     emit({"id": job.id, "status": final_status}, final_status, as_json=as_json)
 
 
@@ -208,6 +213,7 @@ def resume(
         flags = {"--lost": lost, "--stopped": stopped, "--json": as_json}
         run_on_cluster(_make_arguments("resume", flags, id), address)
 
+    print_store(store)
     if id is None:
         _resume_lost(_open_store(store), address, as_json=as_json)
         return
@@ -241,8 +247,7 @@ def _needs_cluster_store(address: str | None, store: str | None) -> bool:
         return False
     if address is not None:
         return True
-    configured = os.environ.get("RAY_API_SERVER_ADDRESS") or os.environ.get("RAY_ADDRESS", "")
-    return "://" in configured and not os.environ.get("LMRAY_STORE")
+    return "://" in (get_named_cluster(os.environ) or "") and not os.environ.get(STORE_VARIABLE)
 
 
 def _make_arguments(command: str, flags: dict[str, bool], id: str | None = None) -> list[str]:
@@ -270,6 +275,8 @@ def _find_job(
         if is_down and must_be_sure and _needs_cluster_store(address, store):
             raise
         if (record := _find_stored(store, id)) is None:
+            if not is_down:
+                print_store(store)
             raise
         if is_down and (address is not None or _needs_cluster_store(address, store)):
             _note_outage(error, store)
@@ -347,11 +354,13 @@ def _stop_stored(record: JobRecord, address: str | None, store: str | None, *, i
     if record.has_ended and record.state != "lost":
         if record.resumes and not record.has_job_file:  # `--lost` would bring back the job that it resumed
             give_up_resumed(_open_store(store), record.resumes)
+            print_store(store)
         print_stderr(f"job {record.id} has already ended")
         return record.state
     if not give_up(_open_store(store), record):
         hint = f"`lmray jobs status {record.id}` shows its state"
         raise ConfigError(f"job `{record.id}`", "has changed meanwhile, and is not stopped", hint=hint)
+    print_store(store)
     return "stopped"
 
 
@@ -398,21 +407,21 @@ def _format_row(row: dict[str, Any]) -> list[object]:
         doing = row["waits"]
     elif row["doing"]:
         doing = f"{row['doing']} {row['step']}/{row['steps'] or '?'}"
-    cells = row | {"left": left, "owner": format_owner(row["owner"]), "doing": doing}
+    cells = row | {"left": left, "owner": format_owner(row["owner"]), "lmray": row["lmray_version"], "doing": doing}
     return ["-" if cells[key] is None else cells[key] for key in COLUMNS]
 
 
 def _format_status(row: dict[str, Any]) -> str:
     """Has one word for the state. Ray's status and message would add others, so the message is shown only where
     nothing else explains a failure."""
-    hidden = {"status", "attempts", "resumed_as"}
+    hidden = {"status", "attempts", "resumed_as", "lmray_version"}
     has_error = row["why"] is not None and not row["why"].endswith("see its result")
     if row["state"] != "failed" or has_error:
         hidden.add("message")
     if row["waits"]:
         hidden.add("why")
 
-    facts = {"id": row["id"], "state": row["state"]} | row
+    facts = {"id": row["id"], "state": row["state"]} | row | {"lmray": row["lmray_version"]}
     lines = [f"{key:<8} {value}" for key, value in facts.items() if value not in (None, "") and key not in hidden]
     lines += [_format_attempt(number, attempt) for number, attempt in enumerate(row["attempts"], 1)]
     return "\n".join(lines)

@@ -12,6 +12,7 @@ import typer
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, emit, format_table, print_stderr
 from lmray.cli.remote import StoreAddress, call_on_cluster, check_cluster_path
+from lmray.cli.targets import print_store
 from lmray.errors import ConfigError, did_you_mean
 
 if TYPE_CHECKING:
@@ -126,6 +127,8 @@ def list_(
     if keys:
         head = ("endpoint", "name", "status", "team", "created", "expires", "settings")
         text = format_table(head, [_format_row(*item) for item in keys])
+    elif as_json:
+        print_store(store)
     emit({"keys": [_describe(*item) for item in keys]}, text, as_json=as_json)
 
 
@@ -175,6 +178,10 @@ def _add_key(key: StoredKey, endpoint: str, location: str | None) -> dict[str, A
 
     key_store.add(key)
     print_stderr(note)
+    print_stderr(
+        "note: set `http.require_api_key: true` in the endpoint's job, so that neither an empty store nor an older "
+        "lmray starts it without its keys"
+    )
     return _describe(endpoint, key)
 
 

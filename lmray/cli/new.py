@@ -6,30 +6,34 @@ import os
 import shlex
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from lmray.cli.output import CLIENT, clean_stdout, print_stderr
 from lmray.cli.remote import JOB_PATH_VARIABLE, Paths, add_address, find_path_from_stdout
+from lmray.cli.stdout_file import find_stdout_path
 from lmray.errors import ConfigError
+from lmray.runner.scaffold import (
+    DEFAULT_EMBEDDER,
+    DEFAULT_MODEL,
+    DEFAULT_TEACHER,
+    DEFAULT_VISION_MODEL,
+    scaffold_training,
+)
+from lmray.storage.target import format_local_option
 
 if TYPE_CHECKING:
     from lmray.config.writer import Scaffold
-    from lmray.pipeline.scaffold import PipelineInputs
-    from lmray.resources.hardware import Machine
 
-DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-DEFAULT_VISION_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
+
 MODEL_HELP = f"Base model: a Hub id, or a folder. Default: {DEFAULT_MODEL}; for images, {DEFAULT_VISION_MODEL}."
-DEFAULT_EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
 EMBED_HELP = f"Train an embedder, by default {DEFAULT_EMBEDDER}, or the reranker that --model names."
 MAPPING_HELP = (
     "The columns of DATA, as in a job: '{prompt: COLUMN, completion: COLUMN}', or with --embed "
     "'{name: retrieval, query: COLUMN, document: COLUMN}'. Default: guessed."
 )
 GENERATE_HELP = "For a column of labels: train the model to write them in a chat, instead of for /v1/decisions."
-DEFAULT_TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TEACHER_HELP = f"The model that writes new rows. Default: {DEFAULT_TEACHER}; with --model, that model."
 app = typer.Typer(
     no_args_is_help=True, help="Generate a job file for your own data or artifacts, or from another tool's config."
@@ -72,84 +76,23 @@ def train(
 
     Example: lmray new train faq.csv > job.yaml
     """
-    data = data or []
-    documents = documents or []
-    unlabeled = unlabeled or []
-    if not (data or documents or unlabeled):
-        raise ConfigError(
-            "DATA", "is missing", hint="name a file of examples, `--documents FOLDER` or `--unlabeled FILE`"
-        )
-    if teacher is not None and not (documents or unlabeled):
-        raise ConfigError("--teacher", "has nothing to work on", hint="add `--documents FOLDER` or `--unlabeled FILE`")
-    if embed and unlabeled:
-        raise ConfigError("--unlabeled", "does not apply with `--embed`", hint="pass the texts as `--documents`")
-    if embed and generate:
-        raise ConfigError("--generate", "does not apply with `--embed`", hint="leave it out")
-    if mapping is not None and not (data or unlabeled):
-        raise ConfigError("--mapping", "does not apply to `--documents`", hint="leave it out, or name a table too")
-    options: dict[str, Any] = {"sheet": sheet, "header_row": header_row, "encoding": encoding}
-    with clean_stdout(True):
-        from lmray.config import Document, decode
-        from lmray.config.reader import parse_value
-        from lmray.data.spec import DataSource
-        from lmray.pipeline.scaffold import PipelineInputs
-        from lmray.train.scaffold import derive_name
+    from lmray.config.reader import parse_value
 
-        fields = {"source": "DATA", "mapping": mapping and parse_value(mapping, "--mapping"), **options}
-        source = decode(DataSource, Document("command line", fields))  # refuses an unknown encoding too
-        if source.mapping is not None:
-            _check_mapping(source.mapping.name, embed=embed, generates=generate or bool(documents or unlabeled))
-            options["mapping"] = source.mapping
-        name = name or derive_name([*data, *documents, *unlabeled][0])
-        scaffold = _scaffold_training(
-            PipelineInputs(data, documents, unlabeled, options), model, teacher, name, embed=embed, generate=generate
+    with clean_stdout(True):
+        scaffold = scaffold_training(
+            data or [],
+            model=model,
+            name=name,
+            embed=embed,
+            mapping=mapping and parse_value(mapping, "--mapping"),
+            generate=generate,
+            documents=documents or [],
+            unlabeled=unlabeled or [],
+            teacher=teacher,
+            reading={"sheet": sheet, "header_row": header_row, "encoding": encoding},
+            on_cluster=CLIENT.get() is not None,
         )
     _print_scaffold(scaffold, "job.yaml")
-
-
-def _check_mapping(name: str, *, embed: bool, generates: bool) -> None:
-    if name in ("retrieval", "beir") and not embed:
-        raise ConfigError("--mapping", f"`{name}` is for embedders and rerankers", hint="add `--embed`")
-    if name == "decision" and generates:
-        hint = "name the columns as `--mapping '{prompt: COLUMN, completion: COLUMN}'`"
-        raise ConfigError("--mapping", "`decision` does not apply to a model that writes its answers", hint=hint)
-
-
-def _scaffold_training(
-    inputs: PipelineInputs, model: str | None, teacher: str | None, name: str, *, embed: bool, generate: bool
-) -> Scaffold:
-    from lmray.pipeline.scaffold import scaffold_embed_pipeline, scaffold_pipeline
-    from lmray.train.scaffold import scaffold_train_job
-    from lmray.train.scaffold_embed import scaffold_embed_job
-
-    if embed and inputs.documents:
-        return scaffold_embed_pipeline(
-            inputs, model=model or DEFAULT_EMBEDDER, teacher=teacher or DEFAULT_TEACHER, name=name
-        )
-    if embed:
-        return scaffold_embed_job(
-            inputs.labeled, model=model or DEFAULT_EMBEDDER, name=name, machines=_find_machines(), **inputs.options
-        )
-    if inputs.documents or inputs.unlabeled:
-        return scaffold_pipeline(
-            inputs, model=model or DEFAULT_MODEL, teacher=teacher or model or DEFAULT_TEACHER, name=name
-        )
-    models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
-    return scaffold_train_job(
-        inputs.labeled, **models, name=name, generate=generate, machines=_find_machines(), **inputs.options
-    )
-
-
-def _find_machines() -> tuple[Machine, ...]:
-    """With `--address`, the nodes that a worker with `gpus_per_worker: auto` can get, with their speed; else none."""
-    if CLIENT.get() is None:
-        return ()
-    from lmray.on_ray.preflight import find_cluster_machines, find_cluster_nodes
-    from lmray.resources.spec import Resources
-
-    on_gpu = any(node.gpus for node in find_cluster_nodes())
-    resources = Resources.model_validate({"gpus_per_worker": int(on_gpu)})
-    return find_cluster_machines(on_gpu=on_gpu, speed_in="auto", resources=resources)
 
 
 @app.command()
@@ -201,10 +144,10 @@ def sweep(
     Example: lmray new sweep job.yaml > sweep.yaml
     """
     with clean_stdout(True):
-        from lmray.cli.preflight import check_train
         from lmray.job import TrainJob, load
         from lmray.on_ray.auto_gpus import resolve_auto_gpus
         from lmray.on_ray.preflight import find_cluster_nodes
+        from lmray.runner.checks import check_train
         from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
 
         on_cluster = CLIENT.get() is not None
@@ -276,14 +219,15 @@ def _print_scaffold(scaffold: Scaffold, default_file: str, *, has_data: bool = T
     if CLIENT.get() is None:
         file = find_stdout_file()
         first = "" if file else f"write this to a file with `> {default_file}`, then "
-        print_stderr(f"next       {first}lmray check {file or default_file}, then lmray run {file or default_file}")
+        check = f"lmray check {file or default_file}{format_local_option()}"
+        print_stderr(f"next       {first}{check}, then lmray run {file or default_file}")
     else:
         command = f"lmray submit {default_file} --upload" if has_data else f"lmray submit {default_file}"
-        print_stderr(f"next       with this in {default_file}: {command}, with the same --address")
+        print_stderr(f"next       with this in {default_file}: {command}, with the same --address if you gave one")
     print(scaffold.text, end="", flush=True)
 
 
 def find_stdout_file() -> str | None:
-    """Shell-quoted path of the file that stdout is redirected to. None for a terminal or pipe, or without `/proc`."""
-    path = Path("/proc/self/fd/1").resolve()
-    return shlex.quote(os.path.relpath(path)) if path.is_file() else None
+    """Shell-quoted path of the file that stdout is redirected to. None for a terminal or pipe."""
+    path = find_stdout_path()
+    return shlex.quote(os.path.relpath(path)) if path else None

@@ -7,20 +7,73 @@ import base64
 import io
 import json
 import os
+import shutil
+import signal
 import sys
-from collections.abc import Sequence
-from contextlib import redirect_stdout
+import time
+from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
 
 from lmray.cli import main as run_command
-from lmray.cli.output import CLIENT, Client, configure_streams
+from lmray.cli.output import CLIENT, Client, configure_streams, print_stderr
 from lmray.cli.remote import CONFIRMED_VARIABLE, OUTPUTS_VARIABLE, TERMINAL_VARIABLE
+from lmray.errors import LmrayError
+from lmray.launcher.command_line import DESTINATION_VARIABLE
+
+Reply = dict[str, Any]
 
 
-def answer(arguments: Sequence[str]) -> dict[str, Any]:
-    """Runs the command. The reply has its exit code, its stdout, the files that the client expects, and the question
-    at which it ended, if any."""
+def answer(arguments: Sequence[str], send: Callable[[Reply], None] = lambda reply: None) -> Reply:
+    """Runs the command, and passes its reply to `send`. The reply has its exit code, its stdout, the files that the
+    client expects, and the question at which it ended, if any."""
+    if DESTINATION_VARIABLE in os.environ:
+        return _answer_with_parcel(arguments, send)
+
+    reply = _run(arguments)
+    for path in _list_outputs():  # for a client of an earlier release
+        reply["files"][path.name] = base64.b64encode(path.read_bytes()).decode()
+        path.unlink()
+    send(reply)
+    return reply
+
+
+def _answer_with_parcel(arguments: Sequence[str], send: Callable[[Reply], None]) -> Reply:
+    """After `send`, it keeps the command's files until the client stops it; see `lmray.on_ray.jobs.download`."""
+    from lmray.on_ray.jobs.download import open_outbox
+    from lmray.runner.downloads import DOWNLOAD, Download
+
+    with open_outbox() as outbox:
+        token = DOWNLOAD.set(Download(outbox.files, os.environ[DESTINATION_VARIABLE]))
+        try:
+            reply = _run(arguments)
+        finally:
+            DOWNLOAD.reset(token)
+
+        outputs = _list_outputs()
+        for path in outputs:
+            shutil.move(path, outbox.files / path.name)
+        try:
+            if outputs or not reply["exit_code"]:
+                # Pages are redacted. A run's other files may hold credentials, and must stay out of the log.
+                reply["parcel"] = outbox.seal(may_inline=bool(outputs))
+        except LmrayError as error:
+            print_stderr(f"error: {error}")
+            reply |= {"exit_code": error.exit_code, "stdout": ""}
+
+        with suppress(KeyboardInterrupt):
+            send(reply)
+            time.sleep(reply.get("parcel", {}).get("wait_s", 0))
+    return reply
+
+
+def _list_outputs() -> list[Path]:
+    names = json.loads(os.environ.get(OUTPUTS_VARIABLE, "[]"))
+    return [Path(name) for name in names if Path(name).is_file()]
+
+
+def _run(arguments: Sequence[str]) -> Reply:
     client = Client(confirmed=os.environ.get(CONFIRMED_VARIABLE), has_terminal=TERMINAL_VARIABLE in os.environ)
     stdout = io.StringIO()
     exit_code = 0
@@ -33,15 +86,10 @@ def answer(arguments: Sequence[str]) -> dict[str, Any]:
     finally:
         CLIENT.reset(token)
 
-    files = {}
-    for name in json.loads(os.environ.get(OUTPUTS_VARIABLE, "[]")):
-        if Path(name).is_file():
-            files[name] = base64.b64encode(Path(name).read_bytes()).decode()
-            Path(name).unlink()
     return {
         "exit_code": exit_code,
         "stdout": stdout.getvalue(),
-        "files": files,
+        "files": {},
         "question": client.question,
         "declined": client.declined,
     }
@@ -50,9 +98,14 @@ def answer(arguments: Sequence[str]) -> dict[str, Any]:
 def main(id: str, *arguments: str) -> None:
     configure_streams()
     print(id, flush=True)
-    reply = answer(arguments)
-    sys.stderr.flush()
-    print(id, json.dumps(reply), flush=True)
+    if DESTINATION_VARIABLE in os.environ:
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a stop removes the files
+
+    def send(reply: Reply) -> None:
+        sys.stderr.flush()
+        print(id, json.dumps(reply), flush=True)
+
+    answer(arguments, send)
 
 
 if __name__ == "__main__":

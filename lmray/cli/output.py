@@ -30,7 +30,7 @@ Address = Annotated[
     str | None,
     typer.Option(
         help="Address of the cluster's dashboard, like http://HOST:8265. Default: RAY_API_SERVER_ADDRESS, then "
-        "RAY_ADDRESS, then this machine."
+        "RAY_ADDRESS, then the cluster of `lmray connect`, then this machine."
     ),
 ]
 Overrides = Annotated[

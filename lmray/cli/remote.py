@@ -15,7 +15,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
@@ -23,8 +23,10 @@ import typer
 
 from lmray.cli.output import Address, can_ask, clean_stdout, confirm, print_stderr
 from lmray.cli.retraining import RUNTIME_ENV_FILE, make_submit_command
+from lmray.cli.stdout_file import find_stdout_path
 from lmray.errors import ConfigError
-from lmray.launcher.command_line import COMMAND_VARIABLE
+from lmray.launcher.command_line import COMMAND_VARIABLE, DESTINATION_VARIABLE
+from lmray.storage.target import find_target
 from lmray.units import human_bytes
 
 CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
@@ -41,7 +43,8 @@ StoreAddress = Annotated[
     typer.Option(
         "--address",
         metavar="URL",
-        help="Run this on the cluster with the dashboard at http://HOST:8265, on its store. Default: on this machine.",
+        help="Run this on the cluster with the dashboard at http://HOST:8265, on its store. "
+        "Default: the cluster of `lmray connect`, else this machine.",
     ),
 ]
 RuntimeEnvFile = Annotated[
@@ -50,7 +53,7 @@ RuntimeEnvFile = Annotated[
         "--runtime-env",
         metavar="FILE",
         help="Ray runtime environment (YAML) with the packages or the image to use on the cluster. "
-        "Default: LMRAY_RUNTIME_ENV.",
+        "Default: LMRAY_RUNTIME_ENV, else that of `lmray connect`.",
     ),
 ]
 
@@ -63,6 +66,10 @@ class Paths:
     """Inputs. A relative path is this machine's, and its files are sent along; an absolute one is the cluster's."""
     fetched: tuple[str, ...] = ()
     """Outputs, which are written on this machine."""
+    downloaded: str | None = None
+    """A folder of this machine that the command adds files to. Its `force` lets them replace others."""
+    exported: str | None = None
+    """A new folder. A relative path is this machine's, and is downloaded; an absolute one is the cluster's."""
     on_cluster: tuple[str, ...] = ()
     """Too large to travel, so they are paths on the cluster."""
     models: tuple[str, ...] = ()
@@ -84,6 +91,9 @@ class Transfer:
     variables: dict[str, str] = field(default_factory=dict)
     local_names: dict[str, str] = field(default_factory=dict)
     """What the command's stdout should call an input, by its name on the cluster."""
+    folder: Path | None = None
+    """Where the files go that the command prepares as its `lmray.runner.downloads.Download`."""
+    overwrites: bool = False
 
 
 def add_address(function: Callable[..., None], paths: Paths | None = None) -> Callable[..., None]:
@@ -101,6 +111,8 @@ def add_address(function: Callable[..., None], paths: Paths | None = None) -> Ca
                 options = ["--upload"] if transfer.inputs else []
                 submit = make_submit_command(str(values[paths.job]), values.get("overrides") or (), address, options)
                 transfer.variables[COMMAND_VARIABLE] = submit.encode()
+            if paths is not None and paths.downloaded is not None:  # the command adds the name of the job file
+                transfer.variables[COMMAND_VARIABLE] = make_submit_command("", (), address, []).encode()
             run_on_cluster(arguments, address, transfer)
         if has_context:
             values["context"] = context
@@ -111,7 +123,7 @@ def add_address(function: Callable[..., None], paths: Paths | None = None) -> Ca
     parameters.append(inspect.Parameter("address", keyword, default=None, annotation=StoreAddress))
     if not has_context:
         parameters.append(inspect.Parameter("context", keyword, annotation=typer.Context))
-    _set_parameters(command, parameters)
+    set_parameters(command, parameters)
     return command
 
 
@@ -146,7 +158,7 @@ def add_runtime_env(function: Callable[..., None]) -> Callable[..., None]:
             RUNTIME_ENV_FILE.reset(token)
 
     option = inspect.Parameter("runtime_env", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=RuntimeEnvFile)
-    _set_parameters(command, [*signature.parameters.values(), option])
+    set_parameters(command, [*signature.parameters.values(), option])
     return command
 
 
@@ -164,7 +176,7 @@ def add_runtime_env_to_group(group: typer.Typer, *, without: Sequence[Callable[.
             add_runtime_env_to_group(subgroup.typer_instance, without=without)
 
 
-def _set_parameters(command: Callable[..., None], parameters: Sequence[inspect.Parameter]) -> None:
+def set_parameters(command: Callable[..., None], parameters: Sequence[inspect.Parameter]) -> None:
     command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # Typer reads it
     command.__annotations__ = {one.name: one.annotation for one in parameters}
 
@@ -179,21 +191,21 @@ def run_on_cluster(arguments: Sequence[str], address: str | None, transfer: Tran
 def call_on_cluster(arguments: Sequence[str], address: str | None, transfer: Transfer | None = None) -> str:
     """Runs `lmray ARGUMENTS` on the cluster, and returns its stdout. Its messages are printed, and its question is
     asked here. If it fails, prints its stdout too and exits with its exit code."""
-    from lmray.storage.files import write_atomic
-
     transfer = transfer or Transfer()
-    reply = _execute(arguments, address, transfer, confirmed=None)
-    # A command that needs a confirmation ends at its question. Run again, it goes on if the question is the same.
-    while reply["question"] is not None:
-        confirm(reply["question"], declined=reply.get("declined", "nothing was removed"))
-        reply = _execute(arguments, address, transfer, confirmed=reply["question"])
+    execute = functools.partial(_execute_confirmed, arguments, address, transfer)
+    if transfer.folder is not None:
+        from lmray.runner.downloads import run_download
 
-    for name, path in transfer.outputs.items():
-        if name in reply["files"]:
-            write_atomic(path, base64.b64decode(reply["files"][name]))
+        reply = run_download(execute, address, transfer.folder, overwrite=transfer.overwrites)
+    elif transfer.outputs:
+        reply = execute({DESTINATION_VARIABLE: os.getcwd()})
+        _write_outputs(reply, address, transfer.outputs)
+    else:
+        reply = execute({})
+
     if reply["exit_code"]:
         sys.stdout.write(reply["stdout"])
-        if address is not None:
+        if address not in (None, find_target("store").address):
             print_stderr(f"note: this ran on the cluster, with its files and store; a hint needs `--address {address}`")
         raise typer.Exit(reply["exit_code"])
 
@@ -201,6 +213,32 @@ def call_on_cluster(arguments: Sequence[str], address: str | None, transfer: Tra
     for name in sorted(transfer.local_names, key=len, reverse=True):  # one name may end with another
         stdout = stdout.replace(name, transfer.local_names[name])
     return stdout
+
+
+def _execute_confirmed(
+    arguments: Sequence[str], address: str | None, transfer: Transfer, variables: Mapping[str, str]
+) -> dict[str, Any]:
+    transfer = replace(transfer, variables={**transfer.variables, **variables})
+    reply = _execute(arguments, address, transfer, confirmed=None)
+    # A command that needs a confirmation ends at its question. Run again, it goes on if the question is the same.
+    while reply["question"] is not None:
+        confirm(reply["question"], declined=reply.get("declined", "nothing was removed"))
+        reply = _execute(arguments, address, transfer, confirmed=reply["question"])
+    return reply
+
+
+def _write_outputs(reply: Mapping[str, Any], address: str | None, outputs: Mapping[str, Path]) -> None:
+    from lmray.on_ray.jobs.download import receive_files
+    from lmray.storage.files import write_atomic
+
+    with tempfile.TemporaryDirectory() as folder:
+        if "parcel" in reply:
+            receive_files(reply["parcel"], address, Path(folder))
+        for name, path in outputs.items():
+            if Path(folder, name).is_file():
+                write_atomic(path, Path(folder, name).read_bytes())
+            elif name in reply["files"]:  # from an image with an earlier release
+                write_atomic(path, base64.b64decode(reply["files"][name]))
 
 
 def _execute(
@@ -258,39 +296,53 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
     for name in paths.fetched:
         if values[name] is not None:
             path = Path(values[name])
+            if path.is_dir():
+                raise ConfigError(f"--{name}", f"`{path}` is a folder", allowed="the path of a file")
             transfer.outputs[path.name] = path
             placed[name] = path.name
+
+    if paths.downloaded is not None:
+        transfer.folder = values[paths.downloaded]
+        transfer.overwrites = values["force"]
+    if paths.exported is not None and values[paths.exported] is not None:
+        transfer.folder = _choose_export_folder(values[paths.exported])
     return placed
+
+
+def _choose_export_folder(folder: Path) -> Path | None:
+    """`folder` if it is this machine's. Raises an LmrayError if it cannot take an export."""
+    from lmray.runner.downloads import check_empty
+
+    if str(folder).startswith(("/", "~", "hf:")):
+        print_stderr(f"note: {folder} is a folder of the cluster; a relative path downloads to this machine")
+        return None
+    if ":/" in str(folder):  # a path has lost the second slash of a URL
+        raise ConfigError("FOLDER", "is a URL", allowed="a folder, or --push hf:OWNER/NAME")
+    check_empty(folder)
+    return folder
 
 
 def _add_job(file: Path, overrides: Sequence[str], transfer: Transfer) -> str:
     """Adds the job in `file` to `transfer`, with its data and plug-ins. Returns its file's name on the cluster."""
     from lmray.job import load
-    from lmray.launcher.input_files import collect_job_files, format_job
     from lmray.launcher.job_files import JOB_FILE
-    from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
-    from lmray.on_ray.jobs.data_upload import plan_upload
+    from lmray.on_ray.jobs.data_upload import pack_job
 
     with clean_stdout(True):  # a plug-in may print when it is imported
         job = load(file, *overrides)
-    for name, source in collect_job_files(job).files.items():
-        transfer.contents[name] = source.read_bytes() if isinstance(source, Path) else source
-
-    try:
-        job, uploads = plan_upload(job)
-        transfer.inputs |= uploads
-    except ConfigError as error:  # such a job is submitted without --upload, from a folder that the cluster shares
-        job = make_paths_absolute(job, folder=Path.cwd())
-        print_stderr(f"note: the cluster must see the job's data under this machine's paths: {error.found}")
-    transfer.contents[JOB_FILE] = format_job(job).encode()
+    for name, source in pack_job(job).items():
+        if isinstance(source, Path):
+            transfer.inputs[name] = source
+        else:
+            transfer.contents[name] = source
     transfer.variables[JOB_PATH_VARIABLE] = find_path_from_stdout(file)
     return JOB_FILE
 
 
 def find_path_from_stdout(file: Path) -> str:
     """The path of `file` from the folder of the file that stdout goes to, as `extends` needs it; else absolute."""
-    target = Path("/proc/self/fd/1").resolve()
-    if target.is_file():
+    target = find_stdout_path()
+    if target is not None:
         return os.path.relpath(file.resolve(), target.parent)
     return str(file.resolve())
 
@@ -298,7 +350,7 @@ def find_path_from_stdout(file: Path) -> str:
 def check_cluster_path(where: str, text: str) -> None:
     """Raises ConfigError for a relative path, which on the cluster would lie in a temporary folder of Ray's."""
     if not text.startswith(("/", "~")) and "://" not in text:
-        found = f"`{text}` is relative, and with --address it is a path on the cluster"
+        found = f"`{text}` is relative, and on a cluster (--address, or `lmray connect`) it is a path there"
         raise ConfigError(where, found, hint="give the absolute path of a place that the cluster's head sees")
 
 

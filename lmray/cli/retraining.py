@@ -21,6 +21,7 @@ from lmray.cli.output import CLIENT
 from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.launcher.command_line import COMMAND_KEY, COMMAND_VARIABLE, CommandLine
 from lmray.redaction import REDACTED, redact_urls
+from lmray.storage.target import needs_local_option
 
 if TYPE_CHECKING:
     from lmray.data.spec import DataSpec
@@ -189,6 +190,8 @@ def _format_promotion(artifact: str, storage: str | None, command: CommandLine) 
         words += ["--store", storage]
     if "--address" in command.options:  # `--runtime-env` may follow
         words += command.options[command.options.index("--address") :]
+    elif not storage and needs_local_option():
+        words.append("--local")
     return shlex.join(words)
 
 

@@ -26,6 +26,7 @@ from lmray.cli.output import (
 )
 from lmray.cli.owners import confirm_restart
 from lmray.cli.retraining import describe_finished_federation, explain_new_labels, make_run_command, suggest_retraining
+from lmray.cli.targets import note_local_work
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -60,6 +61,7 @@ def run(
     arguments = (config, tuple(overrides or ()), restart, as_json, command)
     if current is None:
         tree = _read_job_tree(*arguments[:2])
+        note_local_work(tree.get("storage"))
         if can_ask() and not yes:
             confirm_restart(tree, restart=restart)
         run_supervised(run_job_file, arguments, tree, as_json=as_json)
@@ -133,9 +135,11 @@ def run_supervised(
 ) -> None:
     """Calls `work`, which runs the job file `content` and prints its result; in a supervised driver if the job is
     local. If it runs several jobs, each keeps its own record."""
+    from lmray.config.installation import require_full_install
     from lmray.launcher.tracker import JobTracker
     from lmray.runner.select import can_run_in_driver
 
+    require_full_install("running a job on this machine")
     if not (_can_supervise() and can_run_in_driver(content)):
         work(*arguments)
         return
@@ -241,11 +245,11 @@ def make_stopped_result(job: Any) -> Result:
 
 
 def print_result_and_exit(result: Result, *, as_json: bool) -> NoReturn:
-    emit(result.to_json(), "\n".join(_format_result(result)), as_json=as_json)
+    emit(result.to_json(), "\n".join(format_result(result)), as_json=as_json)
     raise typer.Exit(EXIT_CODES[result.status])
 
 
-def _format_result(result: Result) -> list[str]:
+def format_result(result: Result) -> list[str]:
     from lmray.units import human_seconds
 
     lines = [f"{result.status} in {human_seconds(result.seconds)}"]
@@ -264,7 +268,7 @@ def _format_result(result: Result) -> list[str]:
         return [*lines, _format_steps(result.details["steps"])]
     deltas = result.details.get("deltas", {})
     if deltas and "targets" in result.details:
-        from lmray.evaluate.comparison import comparison_rows
+        from lmray.evaluate.metric_table import comparison_rows
 
         return [*lines, format_table(*comparison_rows(result.details))]
     width = max(map(len, result.metrics), default=0)
@@ -279,7 +283,7 @@ def _format_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Any
     names = [name for name in deltas if name in metrics and name.replace("eval.", "base.", 1) in metrics]
     if set(names) <= {"eval.loss", "eval.perplexity"}:
         return []
-    from lmray.evaluate.comparison import comparison_rows
+    from lmray.evaluate.metric_table import comparison_rows
 
     names += [f"{name}_chance" for name in names if f"{name}_chance" in metrics]
     base = {name: metrics[name.replace("eval.", "base.", 1)] for name in names}
@@ -300,7 +304,7 @@ def _format_steps(steps: Mapping[str, Any]) -> str:
 
 
 def _format_delta(delta: Mapping[str, float]) -> str:
-    from lmray.evaluate.page import format_delta
+    from lmray.evaluate.metric_table import format_delta
 
     return f"  ({format_delta(delta)} vs. base, 95% CI)"
 

@@ -1,9 +1,12 @@
-"""`lmray runs`: lists, shows and removes the runs of a store."""
+"""`lmray runs`: lists, shows, downloads and removes the runs of a store."""
 
 from __future__ import annotations
 
+import os
+import shlex
 import time
 from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -11,13 +14,14 @@ import typer
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, Yes, confirm_removal, emit, format_table, format_yaml, print_stderr
 from lmray.cli.owners import CONFIRM_RESTART, confirm_archiving
+from lmray.cli.targets import print_store
 from lmray.errors import CapacityError
 from lmray.units import human_bytes
 
 if TYPE_CHECKING:
     from lmray.runs.listing import RunSummary
 
-app = typer.Typer(help="List, show and remove the runs of a store.", no_args_is_help=True)
+app = typer.Typer(help="List, show, download and remove the runs of a store.", no_args_is_help=True)
 MAX_LISTED = 5
 COLUMNS = ("name", "kind", "state", "step", "loss", "size", "when", "owner")
 
@@ -31,6 +35,8 @@ def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
     runs = list_runs(open_store(store))
     rows = [[_format_cells(run)[key] for key in COLUMNS] for run in runs]
     text = format_table(COLUMNS, rows) if runs else "no runs yet"
+    if not runs:
+        print_store(store)
     emit({"runs": [_to_json(run) for run in runs]}, text, as_json=as_json)
 
 
@@ -51,6 +57,67 @@ def show(
     for key in ("bytes", "time"):
         del display[key]
     emit(value, format_yaml(display), as_json=as_json)
+
+
+@app.command()
+def download(
+    run: Annotated[str, typer.Argument(metavar="RUN", help="Name of a run.")],
+    paths: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[PATH ...]",
+            help="Files, folders or patterns in the run folder; `.` is all. Default: the files outside subfolders.",
+        ),
+    ] = None,
+    *,
+    out: Annotated[Path, typer.Option(metavar="FOLDER", help="Folder of this machine to write to.")],
+    force: Annotated[bool, typer.Option("--force", help="Replace files that have other content.")] = False,
+    store: StoreOption = None,
+    as_json: AsJson = False,
+) -> None:
+    """Copy files of a run to this machine; from a cluster, up to 8 GiB at once.
+
+    best.yaml or job.yaml comes with its uploaded data and plug-ins, so that it runs again."""
+    from lmray.launcher import run_download
+    from lmray.metrics.display import display_progress
+    from lmray.runner.downloads import DOWNLOAD, suggest_direct_access
+    from lmray.storage.parcel import stage_files
+    from lmray.storage.store import open_store
+
+    opened = open_store(store)
+    available = run_download.list_run_files(opened, run)
+    files = run_download.select_files(run, available, paths or ())
+    job_file = next((name for name in run_download.JOB_FILES if name in files), None)
+    inputs = run_download.find_job_inputs(opened, run, available, job_file) if job_file else {}
+    files = inputs | files
+    num_bytes = sum(file.num_bytes for file in files.values())
+
+    with display_progress() as progress:
+        if (to_client := DOWNLOAD.get()) is not None:
+            hint = f"name fewer files; {suggest_direct_access(opened.location)}"
+            to_client.check_size(f"run `{run}`", num_bytes, hint=hint)
+            run_download.copy_files(opened, files, to_client.folder, progress)
+        else:
+            with stage_files(out, overwrite=force) as staged:
+                run_download.copy_files(opened, files, staged, progress)
+
+    others = {path: file for path, file in available.items() if path not in files}
+    if others and not paths:
+        print_stderr(f"note: these come only if you name them: {' '.join(run_download.list_entries(others))}")
+    if job_file and inputs:
+        print_stderr(f"note: `{_format_submit_command(out / job_file)}` submits it with its data")
+    value = {"run": run, "folder": str(out), "files": sorted(files), "bytes": num_bytes}
+    emit(value, "\n".join(str(out / path) for path in sorted(files)), as_json=as_json)
+
+
+def _format_submit_command(job_file: Path) -> str:
+    """The command that submits `job_file` to the cluster that it came from."""
+    from lmray.launcher.command_line import COMMAND_VARIABLE, CommandLine
+
+    options = []
+    if COMMAND_VARIABLE in os.environ:
+        options = CommandLine.decode(os.environ[COMMAND_VARIABLE]).options
+    return shlex.join(["lmray", "submit", str(job_file), "--upload", *options])
 
 
 @app.command()

@@ -38,6 +38,7 @@ def submit(
     from lmray.job import load
 
     job = load(config, *(overrides or ()))
+    from lmray.on_ray.jobs.cluster_version import warn_of_other_version
     from lmray.on_ray.jobs.submission import submit as submit_job
 
     options: dict[str, Any] = {"restart": True} if restart else {}
@@ -57,6 +58,7 @@ def submit(
     with submit_as(make_submit_command(config, overrides or (), address, typed)):
         run = submit_job(job, address=address, **options)
     print_submitted(run, address)
+    warn_of_other_version(run.client)
     if follow:
         print_logs(run)
     if wait or follow:

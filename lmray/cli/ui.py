@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import shlex
 import threading
 import webbrowser
 from collections.abc import Sequence
@@ -14,10 +16,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from lmray.cli.artifacts import StoreOption
+from lmray.cli.connect import DESCRIBE_CLUSTER
 from lmray.cli.new import DEFAULT_MODEL
 from lmray.cli.output import Overrides, print_stderr
 from lmray.cli.run import run_to_completion
-from lmray.errors import CapacityError, ConfigError
+from lmray.errors import CapacityError, ConfigError, RemoteError
+from lmray.storage.target import format_local_option
 
 if TYPE_CHECKING:
     from lmray.job import ServeJob
@@ -26,6 +30,8 @@ NAME = "console"
 """The endpoint's name, under which the store keeps its files and jobs from one start to the next."""
 HOST = "127.0.0.1"
 PORTS = range(8000, 8100)
+HEAD_PORT = 8100
+"""The port that is suggested for a console on the head: outside PORTS, so that a tunnel can take it here too."""
 POLL_S = 0.5
 MODEL_HELP = f"A base model to offer: a Hub id, or a folder. May be repeated. Default: {DEFAULT_MODEL}."
 
@@ -53,7 +59,11 @@ def ui(
             raise ConfigError("--views-only" if views_only else "--address", found, hint=hint)
         _serve_views(store, address, _find_free_port() if port is None else port, opens_browser=browser)
         return
+    from lmray.config.installation import require_full_install
+
+    require_full_install("lmray ui")
     job = make_console_job(models or [DEFAULT_MODEL], port=port, store=store, overrides=overrides or ())
+    command = f"lmray ui{format_local_option()}"  # by the shell's variables, which change below
     os.environ["RAY_ADDRESS"] = "local"  # on a cluster, loopback would be another machine's
     with ExitStack() as stack:
         _lock_store(job, stack)
@@ -61,7 +71,7 @@ def ui(
         stack.callback((stopped := threading.Event()).set)
         threading.Thread(target=announce_when_ready, args=(get_url(job), stopped, browser), daemon=True).start()
         run_to_completion(job)
-    print_stderr("stopped; `lmray ui` brings back your files, jobs and models")
+    print_stderr(f"stopped; `{command}` brings back your files, jobs and models")
 
 
 def _has_only_runs(location: str) -> bool:
@@ -73,6 +83,15 @@ def _has_only_runs(location: str) -> bool:
 
 
 def _serve_views(location: str | None, address: str | None, port: int, *, opens_browser: bool) -> None:
+    from lmray.config.installation import require_full_install
+
+    notice = None
+    if address is not None and location is None:
+        location, way = _find_cluster_store(address)
+        require_full_install("lmray ui", instead=way)
+        if location is None:
+            notice = f"This is this machine's store. For the cluster's runs and models, {way}"
+
     import uvicorn
 
     from lmray.on_ray.console import make_views_app
@@ -82,14 +101,49 @@ def _serve_views(location: str | None, address: str | None, port: int, *, opens_
     check_port(HOST, port)
     store = open_store(location, retry=None)
     stopped = threading.Event()
-    app = make_views_app(store, address)
+    app = make_views_app(store, address, notice=notice)
     print_stderr(f"showing {store.location}; `lmray ui --model MODEL` also fine-tunes and serves")
+    if notice is not None:
+        print_stderr(notice)
     threading.Thread(target=app.state.store_routes.index.list_runs, daemon=True).start()
     arguments = (f"http://{HOST}:{port}", stopped, opens_browser, "/console/")
     threading.Thread(target=announce_when_ready, args=arguments, daemon=True).start()
     with suppress(KeyboardInterrupt):
         uvicorn.run(app, host=HOST, port=port, log_level="warning")
     stopped.set()
+
+
+def _find_cluster_store(address: str) -> tuple[str | None, str]:
+    """The cluster's store if the console is to show it, and how to open a console that does."""
+    from lmray.config.installation import is_client_only
+    from lmray.config.places import store_place
+    from lmray.on_ray.jobs.command import execute_command
+
+    facts = {}
+    try:
+        reply = execute_command([DESCRIBE_CLUSTER], address, show=print_stderr)
+        if not reply["exit_code"]:
+            facts = json.loads(reply["stdout"])
+    except RemoteError as error:  # the console also shows the jobs of a cluster that is down
+        print_stderr(f"warning: {error.where}: {error.found}")
+    if not facts:
+        return None, "add `--store` with its store, which the cluster did not name"
+
+    location = facts["store"]
+    is_bucket = "://" in location
+    # Two machines may have different folders under one path, such as the default store of equally named users.
+    witness = facts.get("latest_record")
+    is_mounted = not is_bucket and witness is not None and os.path.isfile(f"{location}/{witness}")
+    if is_client_only() or not (is_bucket or is_mounted):
+        command = f"lmray ui --store {shlex.quote(location)} --address http://{HOST}:8265 --port {HEAD_PORT}"
+        tunnel = f"ssh -L {HEAD_PORT}:{HOST}:{HEAD_PORT} HEAD"
+        return None, f"run `{command}` in `{tunnel}`, and open http://{HOST}:{HEAD_PORT}"
+
+    way = f"run `lmray ui --store {shlex.quote(location)} --address {address}`"
+    # A bucket is opened only when the user names it: this machine may have no credentials.
+    if location == store_place().rstrip("/") or (is_mounted and not os.environ.get("LMRAY_STORE")):
+        return location, way
+    return None, f"{way} with the bucket's credentials" if is_bucket else way
 
 
 def make_console_job(

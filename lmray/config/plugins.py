@@ -21,6 +21,7 @@ from importlib.metadata import EntryPoint, EntryPoints, entry_points
 from typing import Any, Literal
 
 from lmray.components import PLUGIN_TYPES, ComponentType
+from lmray.config.installation import describe_full_install, is_client_only
 from lmray.config.places import list_job_folders
 from lmray.config.plugin_source import find_source, follow_imports, get_root, hash_sources, imports_plugin_api
 from lmray.errors import ConfigError, did_you_mean
@@ -249,6 +250,9 @@ def _import_class(name: str, reference: str) -> Any:
         folders = " or ".join(map(str, list_job_folders()))
         hint = f"put `{module.replace('.', '/')}.py` into {folders}, or install its package" if is_missing else None
         hint = f"name the module without `.py`: `{module[:-3]}:{path}`" if module.endswith(".py") else hint
+        if hint is None and isinstance(error, ModuleNotFoundError) and is_client_only():
+            hint = "import that inside the functions that use it, which run on the cluster"
+            hint += f"; or {describe_full_install()}"
         found = f"the plug-in `{name}` failed to import{place}: {type(error).__name__}: {error}"
         raise ConfigError("plug-in", found, hint=hint or f'`python -c "import {module}"` shows the traceback') from None
     if (cls := _find_imported(reference)) is None:

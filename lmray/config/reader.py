@@ -58,6 +58,11 @@ def read_document(path: str | Path) -> Document:
     return _read(find_job(Path(path), path), children=())
 
 
+def extend_document(document: Document) -> Document:
+    """Merges a job that has no file over its parents, which it names from the working directory."""
+    return _resolve_extends(document, Path("job.yaml"), children=())
+
+
 def parse_value(text: str, origin: str) -> Any:
     """The value of a command-line override `key=TEXT`, read as YAML would read it. Raises ConfigError at `origin`."""
     try:

@@ -114,7 +114,7 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
 def _splits_by_label(targets: Sequence[str]) -> bool:
     """Whether a target was trained with a stratified split. A plain split would hold some of its training rows."""
     trained = sorted(set(targets) - {BASE})
-    stratified = [target for target in trained if any(origin.get("stratify") for origin in _list_origins(target))]
+    stratified = [target for target in trained if any(origin.get("stratify") for origin in list_origins(target))]
     if not stratified:
         return False
 
@@ -200,10 +200,10 @@ def _can_read(mapping: Mapping, row: DataRow) -> bool:
 
 
 def _list_mappings(target: str) -> list[Any]:
-    return [mapping for origin in _list_origins(target) for mapping in origin.get("mappings", [])]
+    return [mapping for origin in list_origins(target) for mapping in origin.get("mappings", [])]
 
 
-def _list_origins(target: str) -> list[dict[str, Any]]:
+def list_origins(target: str) -> list[dict[str, Any]]:
     """What `target` records of its training data; for a merged or exported model, what its parents record."""
     folder = Path(target).expanduser()
     if is_saved_folder(folder):
@@ -213,7 +213,7 @@ def _list_origins(target: str) -> list[dict[str, Any]]:
     with suppress(ArtifactError):  # a parent may have been removed
         artifact = Artifacts(open_store()).find(target)
         parents = () if artifact.origin.get("mappings") else artifact.parents
-        return [dict(artifact.origin), *chain.from_iterable(map(_list_origins, parents))]
+        return [dict(artifact.origin), *chain.from_iterable(map(list_origins, parents))]
     return []
 
 

@@ -9,16 +9,8 @@ from typing import Any
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.judge_report import render_judge_section
-from lmray.evaluate.page import (
-    INTERVALS,
-    format_delta,
-    format_metric,
-    format_name,
-    get_change_style,
-    render_completions,
-    render_confusions,
-    select_table_metrics,
-)
+from lmray.evaluate.metric_table import format_delta, format_metric, format_name, list_compared_metrics
+from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
 from lmray.metrics.names import get_metric
 from lmray.metrics.page import Cell, number_cell, render_heading, render_page, render_paragraph, render_table
 from lmray.storage.files import write_atomic
@@ -46,7 +38,7 @@ def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
     labels = [reference, *(label for label in targets if label != reference)]
     yield render_heading("Metrics")
     rows = []
-    for name in _list_metrics(targets):
+    for name in list_compared_metrics(targets):
         cells = (_cell(name, targets[label], deltas.get(label, {}).get(name)) for label in labels)
         rows.append((Cell(format_name(name.partition(".")[2]), title=get_metric(name).help), *cells))
     yield render_table(rows, ("held out", *map(number_cell, labels)))
@@ -57,32 +49,12 @@ def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
         yield render_paragraph("±: standard error over the examples.", "quiet")
 
 
-def _list_metrics(targets: Mapping[str, Mapping[str, float]]) -> list[str]:
-    return select_table_metrics({name: value for metrics in targets.values() for name, value in metrics.items()})
-
-
 def _cell(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | None) -> Cell:
     text = format_metric(name, metrics)
     if delta is None:
         return number_cell(text)
     style = get_change_style(name, low=delta["low"], high=delta["high"])
     return number_cell(text, note=format_delta(delta), note_style=style)
-
-
-def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
-    """Header and rows of the same table as plain text: one row per metric, with each other target's difference from the
-    reference and its 95 % confidence interval."""
-    targets = details["targets"]
-    reference = details["reference"]
-    header = ["", reference]
-    names = _list_metrics(targets)
-    rows = [[format_name(name), format_metric(name, targets[reference])] for name in names]
-    for label, deltas in details["deltas"].items():
-        header += [label, "difference, 95 %"]
-        for name, row in zip(names, rows, strict=True):
-            delta = deltas.get(name)
-            row += [format_metric(name, targets[label]), format_delta(delta) if delta else ""]
-    return header, rows
 
 
 def _render_completions(completions: Mapping[str, Sequence[CompletionRecord]], run: Path) -> Iterator[str]:

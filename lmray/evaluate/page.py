@@ -10,6 +10,7 @@ from pathlib import Path
 from lmray.data.reasoning import split_reasoning
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.decision_report import render_decisions
+from lmray.evaluate.metric_table import format_name
 from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.metrics.names import get_metric
 from lmray.metrics.page import number_cell, render_heading, render_preformatted, render_table
@@ -19,34 +20,6 @@ INTERVALS = "95 % confidence interval from a paired bootstrap over the examples"
 MAX_CONFUSIONS = 5
 MAX_SHOWN_IMAGES = 8
 """The most images shown per prompt; it bounds the size of a report."""
-
-
-def format_delta(delta: Mapping[str, float]) -> str:
-    """Format as `+0.25 [+0.1, +0.4]`; `delta` holds the fields of `lmray.evaluate.confidence.MetricDelta`."""
-    return f"{delta['delta']:+.3g} [{delta['low']:+.3g}, {delta['high']:+.3g}]"
-
-
-def select_table_metrics(metrics: Mapping[str, float]) -> list[str]:
-    """The metrics that get a table row; standard errors and chance appear next to their metric."""
-    chances = {f"{name}_chance" for name in metrics}
-    return [name for name in metrics if not name.endswith("_stderr") and name not in chances]
-
-
-def format_name(name: str) -> str:
-    """A metric's name, marked if a model gave the score."""
-    return f"{name} (model-judged)" if name.endswith(("judge_score", "judge_win_rate")) else name
-
-
-def format_metric(name: str, metrics: Mapping[str, float]) -> str:
-    """Format as `0.75`, or `0.75 ± 0.02` or `0.75 (chance 0.25)` if the standard error or chance is known."""
-    if name not in metrics:  # a judge's consistency, for a target without judged pairs
-        return "-"
-    text = f"{metrics[name]:.4g}"
-    if (error := metrics.get(f"{name}_stderr")) is not None:
-        text += f" ± {error:.2g}"
-    if (chance := metrics.get(f"{name}_chance")) is not None:
-        text += f" (chance {chance:.3g})"
-    return text
 
 
 def get_change_style(name: str, *, low: float, high: float) -> str:

@@ -115,7 +115,7 @@ class GenerateWorker:
     async def _run_rows(self, rows: Mapping[int, PromptRow], salt: str) -> list[OutputRow]:
         """Tokenizes all prompts first, so that the engine receives them together. The prefix cache is salted per shard,
         so that completions do not depend on earlier shards."""
-        encoded = {row: _tokenize_prompt(self._prepared.tokenizer, item.prompt) for row, item in rows.items()}
+        encoded = {row: tokenize_prompt(self._prepared.tokenizer, item.prompt) for row, item in rows.items()}
         return await gather_or_cancel(self._run_row(row, item, encoded[row], salt) for row, item in rows.items())
 
     async def _run_row(self, row: int, item: PromptRow, ids: tuple[int, ...] | DataError, salt: str) -> OutputRow:
@@ -213,7 +213,7 @@ def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, t
     return engine.start_on(placement, model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
 
 
-def _tokenize_prompt(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tuple[int, ...] | DataError:
+def tokenize_prompt(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tuple[int, ...] | DataError:
     """The prompt's token ids, or the tokenization error. Plain text gets the tokenizer's special tokens."""
     try:
         if prompt.text is not None:

@@ -17,8 +17,10 @@ from lmray.redaction import REDACTED, redact
 
 COMMAND_KEY = "lmray.command"
 """Holds the encoded command in a submission's metadata."""
+DESTINATION_VARIABLE = "LMRAY_DOWNLOAD_TO"
+"""Set for a remote command whose files the client downloads: the client's folder, for messages and the audit log."""
 COMMAND_VARIABLE = "LMRAY_COMMAND_LINE"
-"""Holds the encoded command for `lmray check --address`."""
+"""Holds the encoded command for `lmray check` and `lmray runs download` on a cluster."""
 _SECRET_FIELD = re.compile(r"(api[_-]?key|secret|password|(access|api|auth|hf)[_-]token)['\"]?\s*[=:]", re.IGNORECASE)
 """Marks a secret in the settings of a plug-in or an engine. lmray's own fields take secrets from files."""
 

@@ -104,6 +104,15 @@ def list_input_keys(store: Store, record: JobRecord) -> list[str]:
     return sorted({_get_input_key(digest) for digest in manifest["files"].values()})
 
 
+def find_inputs(store: Store, record: JobRecord) -> dict[str, str]:
+    """The key of each plug-in file and uploaded input of `record`, by its path from the job's working directory."""
+    manifest = _read_manifest(store, record)
+    if manifest is None:
+        return {}
+    start = f"{manifest['folder']}/"
+    return {place.removeprefix(start): _get_input_key(digest) for place, digest in manifest["files"].items()}
+
+
 def _read_manifest(store: Store, record: JobRecord) -> dict[str, Any] | None:
     """None if it is missing or corrupt."""
     try:

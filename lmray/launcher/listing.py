@@ -169,6 +169,7 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
         "kind": record.kind or metadata.get("lmray.kind", "-"),
         "name": record.name or metadata.get("lmray.name", "-"),
         "owner": record.owner or _get_submitter(info),
+        "lmray_version": record.lmray_version or metadata.get("lmray.version"),
         "needs": request.describe(None) if request and request.workers else None,
         "started": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(started)) if started else "-",
         "seconds": round((ended or time.time()) - started) if started else 0,

@@ -12,6 +12,7 @@ from dataclasses import asdict, fields
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from lmray import __version__
 from lmray.launcher.state import DriverAttempt, Ended, JobRecord, transition
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressState
@@ -33,7 +34,15 @@ logger = get_logger(__name__)
 def make_record(id: str, *, retries: int = 0) -> JobRecord:
     """The record of a job of this process."""
     host = socket.gethostname()
-    return JobRecord(id, time.time(), retries=retries, host=host, pid=os.getpid(), pid_namespace=_get_pid_namespace())
+    return JobRecord(
+        id,
+        time.time(),
+        retries=retries,
+        host=host,
+        pid=os.getpid(),
+        pid_namespace=_get_pid_namespace(),
+        lmray_version=__version__,
+    )
 
 
 def encode_record(record: JobRecord) -> bytes:

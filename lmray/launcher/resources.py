@@ -11,6 +11,7 @@ from typing import Any
 
 from lmray.job import Resources
 from lmray.resources.capacity import NodeCapacity, check_worker_capacity, choose_cpus_per_worker
+from lmray.resources.hardware import count_usable_cores
 from lmray.storage.store import open_store
 
 CPU_QUOTA_FILE = Path("/sys/fs/cgroup/cpu.max")
@@ -42,7 +43,7 @@ def check_workers_fit(resources: Resources, machines: Sequence[NodeCapacity]) ->
 
 
 def count_local_cores() -> float:
-    return min(len(os.sched_getaffinity(0)), _read_cpu_quota(CPU_QUOTA_FILE))
+    return min(count_usable_cores(), _read_cpu_quota(CPU_QUOTA_FILE))
 
 
 def _read_cpu_quota(path: Path) -> float:

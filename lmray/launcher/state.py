@@ -82,6 +82,8 @@ class JobRecord:
     resumed_as: str = ""
     """The id under which the job is submitted again. Written before that happens, as a claim."""
     resumed_at: float = 0.0
+    lmray_version: str = ""
+    """The lmray that runs the job. Empty in the record of an earlier release."""
 
     @property
     def has_ended(self) -> bool:

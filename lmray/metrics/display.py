@@ -1,4 +1,4 @@
-"""Progress displays on stderr: bars on a terminal, plain lines elsewhere."""
+"""Progress displays: bars on a terminal and in a notebook, plain lines on stderr elsewhere."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
+from html import escape
+from importlib import import_module
 from typing import Protocol, TextIO
 
 from rich.console import Console
@@ -95,6 +97,59 @@ class BarDisplay:
         self._progress.stop()
 
 
+class NotebookDisplay:
+    """One progress bar per task, in one output of the running cell that is updated in place. It needs no widgets."""
+
+    def __init__(self, *, clock: Callable[[], float] = time.monotonic):
+        self._clock = clock
+        self._started = clock()
+        self._due = 0.0
+        self._tasks: dict[str, tuple[ProgressState, float]] = {}
+        """The last state of each task, with the time that had elapsed by then."""
+        self._handle = None
+
+    def show(self, state: ProgressState) -> None:
+        now = self._clock()
+        previous = self._tasks.get(state.what)
+        is_complete = state.done == state.total
+        if is_complete and previous is not None and previous[0] == state:
+            return
+
+        self._tasks[state.what] = (state, now - self._started)
+        if previous is None or is_complete or now >= self._due:  # Jupyter drops a cell's output if it comes too fast
+            self._due = now + POLL_S
+            self._draw()
+
+    def close(self) -> None:
+        if self._tasks:
+            self._draw()
+
+    def _draw(self) -> None:
+        lines = []
+        bars = []
+        for state, elapsed_s in self._tasks.values():
+            if state.done or state.total:
+                lines.append(state.format_line(elapsed_s))
+            elif len(self._tasks) == 1:  # a wait has no count, and has ended once another task has begun
+                lines.append(f"{state.what} {state.facts}")
+            else:
+                continue
+            bar = f'<progress value="{state.done:d}" max="{state.total:d}"></progress> ' if state.total else ""
+            bars.append(f"<div>{bar}<code>{escape(lines[-1])}</code></div>")
+
+        content = {"text/plain": "\n".join(lines), "text/html": "".join(bars)}
+        if self._handle is None:
+            self._handle = import_module("IPython.display").display(content, raw=True, display_id=True)
+        else:
+            self._handle.update(content, raw=True)
+
+
+def is_in_notebook() -> bool:
+    """Whether this process is a Jupyter kernel. IPython in a terminal is none."""
+    get_shell = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    return get_shell is not None and hasattr(get_shell(), "kernel")
+
+
 class _ListenedDisplay:
     """Passes what `display` shows on to `listener`: every POLL_S, when a task is complete, and the last state."""
 
@@ -120,7 +175,13 @@ class _ListenedDisplay:
 def make_display(stream: TextIO | None = None, *, clock: Callable[[], float] = time.monotonic) -> ProgressDisplay:
     """The display that suits `stream` (default: stderr)."""
     target: TextIO = stream or sys.stderr
-    display = BarDisplay(target) if target.isatty() else LineDisplay(target, clock=clock)
+    if stream is None and is_in_notebook():
+        display = NotebookDisplay(clock=clock)
+    elif target.isatty():
+        display = BarDisplay(target)
+    else:
+        display = LineDisplay(target, clock=clock)
+
     listener = PROGRESS_LISTENER.get()
     return display if listener is None else _ListenedDisplay(display, listener)
 

@@ -33,9 +33,9 @@ Address = Callable[[], str | None]
 """Returns the address of the cluster's dashboard; None if there is no cluster."""
 
 
-def make_views_app(store: Store, address: str | None) -> FastAPI:
-    """The console of a store and a cluster, without keys and without a model."""
-    app = make_store_app(store, RayCluster(lambda: address))
+def make_views_app(store: Store, address: str | None, *, notice: str | None = None) -> FastAPI:
+    """The console of a store and a cluster, without keys and without a model. Each view begins with `notice`."""
+    app = make_store_app(store, RayCluster(lambda: address), notice=notice)
     add_audit(app, store, STANDALONE_ENDPOINT)
     return app
 

@@ -23,6 +23,7 @@ import yaml
 from lmray.errors import ConfigError, did_you_mean
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.redaction import redact
+from lmray.storage.target import find_saved_cluster
 from lmray.units import human_bytes
 
 RuntimeEnv = dict[str, Any]
@@ -61,9 +62,10 @@ def use_runtime_env(source: RuntimeEnvSource) -> Iterator[None]:
         _SELECTED.reset(token)
 
 
-def resolve_runtime_env(source: RuntimeEnvSource | None = None) -> RuntimeEnv:
+def resolve_runtime_env(source: RuntimeEnvSource | None = None, *, address: str | None = None) -> RuntimeEnv:
     """`source`, else that of `use_runtime_env`, else that of the job which this process belongs to, else the file
-    `$LMRAY_RUNTIME_ENV`; empty without any. Raises ConfigError if it is invalid."""
+    `$LMRAY_RUNTIME_ENV`, else the one that is saved for the cluster at `address`; empty without any. Raises ConfigError
+    if it is invalid."""
     if source is not None:
         return load_runtime_env(source)
     if (selected := _SELECTED.get()) is not None:
@@ -72,6 +74,9 @@ def resolve_runtime_env(source: RuntimeEnvSource | None = None) -> RuntimeEnv:
         return inherited
     if path := os.environ.get(FILE_VARIABLE):
         return load_runtime_env(path)
+    saved = find_saved_cluster(address) if address else None
+    if saved is not None and saved.runtime_env:
+        return load_runtime_env(saved.runtime_env)
     return {}
 
 
@@ -146,7 +151,7 @@ def _read_file(path: Path, where: str) -> RuntimeEnv:
         with open(path, "rb") as file:  # of a stream, YAML's errors quote no line, which might hold a secret
             fields = yaml.safe_load(file)
     except OSError as error:
-        hint = f"correct --runtime-env or {FILE_VARIABLE}"
+        hint = f"correct --runtime-env or {FILE_VARIABLE}, or run `lmray connect URL` again"
         raise ConfigError(where, f"cannot be read: {error.strerror}", allowed=example, hint=hint) from None
     except yaml.YAMLError as error:
         raise ConfigError(where, f"is not valid YAML: {error}", allowed=example) from None

@@ -107,6 +107,8 @@ class EndpointStatus:
     phase: str | None = None
     """What its start or update is doing, such as `router: loading`; None if there is none."""
     adapters: Mapping[str, AdapterStatus] = field(default_factory=dict)
+    lmray_version: str | None = None
+    """The lmray that its driver runs; None if that is unknown."""
 
 
 def list_endpoints(
@@ -128,6 +130,7 @@ def list_endpoints(
         for name, endpoint in found.items():
             if endpoint.driver is not None:
                 endpoint = _add_driver_report(endpoint, jobs_by_id[endpoint.driver], fetch)
+                endpoint = replace(endpoint, lmray_version=_fetch_version(jobs_by_id[endpoint.driver], fetch))
             adapters = _fetch_adapters(applications.get(name, {}), fetch)
             if endpoint.status == "running" and not all(adapter.version for adapter in adapters.values()):
                 endpoint = replace(endpoint, status="unhealthy")
@@ -208,6 +211,15 @@ def _add_driver_report(endpoint: EndpointStatus, job: Mapping[str, Any], fetch: 
         models[report["model"]] = replace(models[report["model"]], phase=report["phase"])
     status = "deploying" if endpoint.status == "running" else endpoint.status  # Ray Serve knows of no update yet
     return replace(endpoint, status=status, models=models, phase=format_phase(report["phase"], report["model"]))
+
+
+def _fetch_version(job: Mapping[str, Any], fetch: Fetch) -> str | None:
+    """The lmray that runs `job`, by its record; else the one that has submitted it."""
+    if job["submission_id"]:
+        record = fetch_record(job["submission_id"], job.get("driver_node_id"), fetch)
+        if record is not None and record.lmray_version:
+            return record.lmray_version
+    return (job["metadata"] or {}).get("lmray.version")
 
 
 def fetch_driver_report(name: str, job: Mapping[str, Any], fetch: Fetch) -> dict[str, Any]:

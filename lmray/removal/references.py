@@ -29,6 +29,7 @@ from lmray.launcher.state import JobRecord
 from lmray.removal.reader import Stamp, StoreReader, explain_read_errors
 from lmray.runs.listing import RUNS_FOLDER, parse_file
 from lmray.storage.file_store import FileStore
+from lmray.storage.snapshots import find_snapshots
 
 REFERENCING_FILES = ("result.json", "plan.json", "job.yaml")
 """Files of a run that may reference artifacts."""
@@ -121,7 +122,24 @@ class References:
         for key, content in self._reader.read(keys).items():
             if self._reader.parse(key, content).get("files"):
                 needed.add(key.split("/")[1])
+
+        # Once its run is removed, only the job says which snapshot a version was trained on.
+        keys = [f"{job_files.FOLDER}/{name}/{job_files.JOB_FILE}" for name in sorted(makers - needed)]
+        for key, content in self._reader.read(keys).items():
+            if find_snapshots(content.decode(errors="replace")):
+                needed.add(key.split("/")[1])
         return needed | {reference.holder for reference, _ in self._read_team_work()}
+
+    def list_needed_snapshots(self) -> set[str]:
+        """The digests of the snapshots that a run or an open job names, or the job that made a deployed version."""
+        keys = [key for key in self._run_stamps if key.rpartition("/")[2] in ("job.yaml", "plan.json")]
+        contents = self._reader.read_listed(keys)
+        makers = self._list_makers(self._list_deployed())
+        contents |= self._reader.read(f"{job_files.get_files_prefix(job)}/{job_files.JOB_FILE}" for job in makers)
+
+        documents: list[object] = [self._reader.parse(key, content) for key, content in contents.items()]
+        documents += [document for _, document in self._open_work]
+        return {digest for _, text in _list_strings(documents) for digest in find_snapshots(text)}
 
     @cached_property
     def versions(self) -> dict[str, Artifact]:

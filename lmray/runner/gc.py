@@ -15,6 +15,7 @@ from lmray.logs import get_logger
 from lmray.removal.reader import StoreReader, explain_read_errors
 from lmray.removal.references import References
 from lmray.runs.listing import RUNS_FOLDER, is_running
+from lmray.storage import snapshots
 from lmray.storage.cache_gc import HUB_MODELS, CacheEntry, CacheSurvey, choose_unused, remove_entries, survey_cache
 from lmray.storage.file_store import FileStore
 from lmray.storage.store import Store
@@ -32,6 +33,7 @@ STORE_KINDS = {
     "jobs": ("job records and logs", GC),
     "job-files": ("job records and logs", GC),
     "job-inputs": ("uploaded inputs", GC),
+    snapshots.FOLDER: ("data snapshots", GC),
     "endpoints": ("teams' files", "DELETE /v1/files/ID"),
     "audit": ("audit log", None),
 }
@@ -65,6 +67,7 @@ class GarbageCollection:
             self._jobs = plan_job_removal(store, self._sizes, before=before, in_use=in_use, stored=references.jobs)
         needed_ids = {job.id for job in self._jobs.kept} | list_watched_submissions(ended_at, self._sizes, team_ids)
         self._submissions = choose_submissions(ended_at, before=before, needed=needed_ids)
+        self._snapshots = self._choose_snapshots(references)
 
         needed = team_ids | {job.name for job in list_needed(self._jobs.kept)}
         needed |= {ref.partition("@")[2] for ref in references.served}
@@ -78,12 +81,18 @@ class GarbageCollection:
             "store": {"location": self._store.location, "kinds": _describe_store(self._versions, self._sizes)},
             "caches": [_describe_cache(cache) for cache in self._caches.values()],
             "has_cluster": self._cluster is not None,
-            "garbage": _describe_garbage(self._jobs, self._submissions, entries),
+            "garbage": _describe_garbage(self._jobs, self._submissions, entries, self._snapshots),
         }
 
     def remove(self) -> dict[str, dict[str, int]]:
         """Removes the garbage, but for what has come into use since, and describes what went."""
-        jobs = remove_jobs(self._store, self._jobs, in_use=References(self._reader).list_needed_jobs())
+        references = References(self._reader)
+        needed_jobs = references.list_needed_jobs()
+        unused = {key: size for key, size in self._choose_snapshots(references).items() if key in self._snapshots}
+        if unused:
+            self._store.remove(*unused)
+
+        jobs = remove_jobs(self._store, self._jobs, in_use=needed_jobs)
         if self._cluster is None:
             submissions = []
             entries = remove_entries(self._entries[""])
@@ -94,10 +103,19 @@ class GarbageCollection:
             submissions = self._cluster.remove_submissions(ids, before=self._before)
             entries = self._cluster.remove_cache_entries(self._entries)
 
-        removed = _describe_garbage(jobs, submissions, entries)
-        if jobs.files or jobs.inputs or submissions:
+        removed = _describe_garbage(jobs, submissions, entries, unused)
+        if jobs.files or jobs.inputs or submissions or unused:
             record(self._store, "store.gc", self._store.location, removed=removed)
         return removed
+
+    def _choose_snapshots(self, references: References) -> dict[str, int]:
+        """The size of each file of the unused snapshots, by its key."""
+        if not any(map(snapshots.find_snapshots, self._sizes)):  # which spares reading every run
+            return {}
+        needed = references.list_needed_snapshots()
+        stamps = self._reader.list(snapshots.FOLDER)
+        keys = snapshots.choose_unused(stamps, before=self._before, needed=needed)
+        return {key: int(stamps[key][-1]) for key in keys}
 
     def _choose_entries(self, cache: CacheSurvey, needed: set[str], references: References) -> list[CacheEntry]:
         mirror = None if isinstance(self._store, FileStore) else self._store.root.name
@@ -140,14 +158,18 @@ def _measure_store(store: Store) -> dict[str, int]:
 
 
 def _describe_garbage(
-    jobs: JobGarbage, submissions: Sequence[str], entries: Sequence[CacheEntry]
+    jobs: JobGarbage, submissions: Sequence[str], entries: Sequence[CacheEntry], snapshot_files: Mapping[str, int]
 ) -> dict[str, dict[str, int]]:
-    return {
+    garbage = {
         "jobs": {"count": len(jobs.records), "bytes": sum(jobs.files.values())},
         "inputs": {"count": len(jobs.inputs), "bytes": sum(jobs.inputs.values())},
         "submissions": {"count": len(submissions)},
         "cache_entries": {"count": len(entries), "bytes": sum(entry.num_bytes for entry in entries)},
     }
+    if snapshot_files:
+        folders = {PurePosixPath(key).parent for key in snapshot_files}
+        garbage["snapshots"] = {"count": len(folders), "bytes": sum(snapshot_files.values())}
+    return garbage
 
 
 def _describe_store(versions: Iterable[Artifact], sizes: Mapping[str, int]) -> list[dict[str, Any]]:

@@ -9,6 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 
+UPLOAD_FOLDER = r"uploads/[0-9a-f]{16}"
+"""Where `lmray submit --upload` puts a source of data. A sweep keeps a copy beside its `best.yaml`."""
+
 
 def _match_any(*patterns: str) -> str:
     return f"(?:{'|'.join(patterns)})"
@@ -29,7 +32,7 @@ _RECORD = _match_any(
     r"(attempts|curve|data|diverged|error|example_metrics|exempt_from_removal|judge|losses|memory|plan)\.json",
     r"(owner|probe|progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
     r"measured(-[^/]+)?\.json|(answers-[^/]+|judge-replies|masks)\.jsonl|events\.jsonl(\.\d+-\w+)?",
-    r"(job|best)\.yaml|(report|comparison|sheet)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
+    r"(job|best)\.yaml|(report|comparison|sheet|summary)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
     r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
 )
 _IN_SUBFOLDER = _match_any(
@@ -39,6 +42,7 @@ _IN_SUBFOLDER = _match_any(
     r"(answers|data)/(part-\d+\.(jsonl|parquet)|(manifest|run)\.json|(train|dropped)\.jsonl|report\.html)",
     r"(steps|trackers)/[^/]+\.json|shards/\d+\.[\w.]+|thumbnails/\w+\.(png|jpeg)|search/state\.safetensors",
     r"tensorboard/events\.out\.tfevents\.[^/]+",
+    rf"{UPLOAD_FOLDER}/.+",
     # Plug-ins and libraries choose the names in these folders, and a run deletes most of them as it goes.
     r"((rejected-)?checkpoint-\d+|best-\d+|ray-train|wandb)/.+|(rounds|left)/\d+[./-].+",
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import unicodedata
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,7 @@ from lmray.models.saved import SavedBase, SavedModel
 from lmray.serve.access import check_port
 from lmray.serve.engine_choice import find_availability
 from lmray.serve.first_promotion import describe_failed_gate, is_unused_stage
+from lmray.serve.key_store import list_key_stores
 from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.serve.unmerged import find_reason_to_merge
@@ -55,6 +57,7 @@ http:
   route_prefix: $route_prefix  # its API is at `v1` below this path
 """
 REQUIRE_KEY = "  require_api_key: true  # other machines reach this host; `lmray keys create` gives it a key\n"
+KEEP_KEYS = "  require_api_key: true  # the endpoint has keys, and must never start without them\n"
 TAIL = """\
   separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
 autoscaling: {max_replicas: 1}  # each replica holds a full copy of the model
@@ -82,7 +85,7 @@ def scaffold_serve_job(
     entries = [_make_entry(group, saved, is_named=bool(names)) for group in groups]
     unused = [ref for ref in served if is_unused_stage(registry, ref)]
 
-    values: dict[str, Any] = {"name": name}
+    values: dict[str, Any] = {"name": name, "has_keys": _has_keys(registry, name)}
     if address is None:
         values["port"] = _find_free_port()
     else:
@@ -105,6 +108,12 @@ def scaffold_serve_job(
         summary.append("           without a GPU llama.cpp, which quantizes the model to 8 bits; `native` does not")
     text = _render(values, entries, initializes=bool(unused), allows_llama_cpp=allows_llama_cpp)
     return Scaffold(text, tuple(summary))
+
+
+def _has_keys(registry: Artifacts, endpoint: str) -> bool:
+    """Revoked keys count too: an endpoint whose keys are all revoked admits nobody."""
+    name = unicodedata.normalize("NFC", endpoint)
+    return any(keys.endpoint == name and keys.stamp() is not None for keys in list_key_stores(registry.store))
 
 
 def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
@@ -229,6 +238,8 @@ def _render(
 
 
 def _choose_http(values: Mapping[str, Any]) -> str:
+    if values["has_keys"]:
+        return (SHARED_ADDRESS if "host" in values else FREE_PORT) + KEEP_KEYS
     if "host" not in values:
         return FREE_PORT
     return SHARED_ADDRESS if is_loopback(values["host"]) else SHARED_ADDRESS + REQUIRE_KEY

@@ -9,7 +9,7 @@ import shutil
 import stat
 import time
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from huggingface_hub import constants as hub_constants
 
 from lmray.config.places import cache_root
 from lmray.logs import get_logger
-from lmray.storage.cache_use import list_in_use
+from lmray.storage.cache_use import list_in_use, list_own_entries, release_own_entries
 from lmray.storage.files import ABANDONED_AFTER_S, WRITER_LOCK, make_temporary_path
 
 EMBEDDED_IMAGES = "embedded_images"
@@ -118,6 +118,23 @@ def remove_entries(entries: Iterable[CacheEntry]) -> list[CacheEntry]:
         except OSError as error:  # another user's
             logger.warning("%s stays in the cache: %s", entry.name, error)
     return removed
+
+
+@contextmanager
+def discard_new_models() -> Iterator[None]:
+    """Removes the artifacts and models that the block adds to the cache, unless another process uses them by then. For
+    a process that needs nothing of the cache afterwards."""
+    root = cache_root()
+    patterns = {pattern: kind for kind in ("artifacts", "converted models") for pattern in KINDS[kind]}
+    earlier = {path for pattern in patterns for path in root.glob(pattern)}
+    try:
+        yield
+    finally:
+        added = set(list_own_entries()) - earlier
+        release_own_entries()
+        for pattern, kind in patterns.items():
+            paths = added.intersection(root.glob(pattern))
+            remove_entries(CacheEntry(kind, path.relative_to(root).as_posix(), *_measure(path)) for path in paths)
 
 
 def _remove_if_unused(root: Path, entry: CacheEntry) -> bool:

@@ -92,6 +92,11 @@ def list_own_entries() -> list[Path]:
     return _USE_LIST.list_entries()
 
 
+def release_own_entries() -> None:
+    """Withdraws the marks of this process, which must have finished with all its entries."""
+    _USE_LIST.close()
+
+
 def list_in_use(root: Path) -> set[str]:
     """The entries, as paths below the cache `root`, that living processes have marked."""
     names = set[str]()

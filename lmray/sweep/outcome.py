@@ -6,6 +6,7 @@ import csv
 import io
 import json
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -16,13 +17,15 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from lmray.config import dump
+from lmray.config.paths import list_paths
 from lmray.config.search import Space
 from lmray.errors import LmrayError
-from lmray.job import SweepJob
+from lmray.job import SweepJob, TrainJob
 from lmray.logs import get_logger
 from lmray.metrics.plots import set_fonts
 from lmray.redaction import redact_urls
-from lmray.storage.files import write_atomic, write_json
+from lmray.runs.layout import UPLOAD_FOLDER
+from lmray.storage.files import replace_folder, write_atomic, write_json
 from lmray.storage.sheets import escape_formula
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.failures import summarize_failures
@@ -47,7 +50,9 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     best = pick_best(job, trials)
     metric, mode = next(iter(job.objectives.items()))
     if best is not None:
-        text = yaml.safe_dump(dump(make_best_job(job, best)), sort_keys=False, allow_unicode=True)
+        best_job = make_best_job(job, best)
+        keep_uploads(best_job, folder)
+        text = yaml.safe_dump(dump(best_job), sort_keys=False, allow_unicode=True)
         write_atomic(folder / "best.yaml", text)
     margin = get_margin(job)
     content = {
@@ -69,6 +74,15 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     write_atomic(folder / "trials.csv", format_csv(job, trials))
     plot_sweep(folder / "sweep.png", job, trials)
     write_report(folder / "report.html", job, trials)
+
+
+def keep_uploads(job: TrainJob, folder: Path) -> None:
+    """Copies the data that `--upload` sent for `job` into `folder`, where a job file finds it by the same relative
+    paths. The working directory vanishes with the submission."""
+    for _, text, _ in list_paths(job):
+        match = re.match(f"{UPLOAD_FOLDER}/", text)
+        if match is not None and Path(match[0]).is_dir() and not (folder / match[0]).exists():
+            replace_folder(Path(match[0]), folder / match[0])
 
 
 def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:

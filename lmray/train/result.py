@@ -14,6 +14,7 @@ from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
 from lmray.artifacts.evaluations import is_score
 from lmray.config import dump
 from lmray.context import Result, RunContext
+from lmray.data.chat.template import SYSTEM
 from lmray.errors import ArtifactError
 from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json
@@ -315,6 +316,9 @@ def _collect_details(
         "datasets": trainer.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
         "stratify": job.data.eval is not None and job.data.eval.stratify,
+        # A detected format has no mapping, and whoever prompts the model must know these two facts about it.
+        "plain_text": not trainer.prepared.examples.has_chats,
+        "has_system_messages": SYSTEM in trainer.prepared.examples.features,
     }
     if job.kept == "adapter" and not drops_quantization(job):
         origin["quantization"] = job.model.quantization

@@ -19,6 +19,7 @@ from lmray.components import COMPONENT_TYPES
 from lmray.errors import ConfigError
 
 HEAVY = {"torch", "transformers", "peft", "datasets", "pandas", "pyarrow", "scipy", "matplotlib"}
+HEAVY |= {"PIL", "tokenizers", "safetensors", "huggingface_hub"}  # which the client lacks too
 CONFIGS = Path("configs")
 PLACES = {
     "methods": ("train/demo", "method"),
@@ -165,6 +166,7 @@ def submit() -> None:
         patch("lmray.on_ray.jobs.submission.connect", return_value=client),
         patch("lmray.on_ray.private.request_dashboard", return_value=Mock(ok=False)),
         patch("lmray.on_ray.jobs.submission.Run.status", return_value="pending"),
+        patch("lmray.on_ray.jobs.cluster_version.fetch_version", return_value=None),
     ):
         paths = list(CONFIGS.glob("*/demo.yaml"))
         for path in paths:

@@ -21,7 +21,7 @@ from tests.architecture.markup import join_blocks, render_table, to_line
 INTRO = """# Python API
 
 The public names, which stay stable between releases. `python -m tests.architecture.generated` writes this page from the
-code. [Scripting](commands.md#python-api) shows how to run a job from Python, and [extending lmray](extending.md) how to
+code. [The guide](python-guide.md) shows how to run a job from Python, and [extending lmray](extending.md) how to
 write a plug-in.
 """
 ENTRY_POINTS = """## Entry points
@@ -36,7 +36,8 @@ These names are stable too, since scripts and manifests refer to them.
 """
 NOTES = {
     "lmray": "`lmray.__version__` is the release. `import lmray` loads neither PyTorch nor Ray.",
-    "lmray.job": "`load` is `lmray.load`. `KINDS` maps the `kind` of a job file to its subclass of `Job`:",
+    "lmray.job": "`load` and these classes are also names of `lmray`. "
+    "`KINDS` maps the `kind` of a job file to its subclass of `Job`:",
     "lmray.plugins": "The base classes of plug-ins come first, then the types that their hooks take and return. A "
     "subclass must implement the members marked as required. A tensor's suffix gives its shape: B sequences, T tokens, "
     "E examples, N supervised tokens, P pairs or prompts, K completions of a prompt; O outputs, I inputs, r rank.",
@@ -58,8 +59,9 @@ def list_public_names() -> dict[str, list[str]]:
     """By module. Of the plug-ins' names, the base classes come first."""
     bases = [kind.base.rpartition(".")[2] for kind in PLUGIN_TYPES.values()]
     errors = [name for name in _list_defined("lmray.errors") if name.endswith("Error")]
+    skipped = {"__version__", "Job", *(cls.__name__ for cls in KINDS.values())}  # these stand below `lmray.job`
     return {
-        "lmray": sorted(set(lmray.__all__) - {"__version__"}, key=lambda name: (name[0].isupper(), name)),
+        "lmray": sorted(set(lmray.__all__) - skipped, key=lambda name: (name[0].isupper(), name)),
         "lmray.job": ["Job"],
         "lmray.context": ["Result"],
         "lmray.on_ray.jobs": ["Run", "submit"],

@@ -6,13 +6,11 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 
 from tests.architecture.source import ROOT, files, name_of
-
-BUILD = "import os, sys, hatchling.build as backend; print(getattr(backend, sys.argv[1])(sys.argv[2]))"
+from tests.client import unpack_wheel
 
 
 @pytest.fixture(scope="module")
@@ -20,11 +18,7 @@ def wheel(tmp_path_factory) -> Path:
     """The wheel that pip makes of this tree, unpacked."""
     pytest.importorskip("hatchling", reason="needs hatchling, the build backend, which the extra `dev` brings")
     folder = tmp_path_factory.mktemp("wheel")
-    command = [sys.executable, "-c", BUILD, "build_wheel", str(folder)]
-    built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert built.returncode == 0, built.stderr
-    with ZipFile(folder / built.stdout.split()[-1]) as archive:
-        archive.extractall(folder / "unpacked")
+    unpack_wheel(ROOT, folder / "unpacked")
     return folder / "unpacked"
 
 
@@ -36,6 +30,14 @@ def test_a_wheel_holds_the_package_and_the_job_files(wheel):
     benchmark = ("benchmarks/endpoint.py", "benchmarks/machine.py", "benchmarks/gateway/")
     expected |= {f"lmray/{name}" for name in names if name.startswith(benchmark)}
     assert {name for name in found if ".dist-info/" not in name} == expected
+
+
+def test_a_source_archive_holds_the_files_of_the_wheel():
+    """`python -m build` and `uv build` make the wheel from that archive."""
+    sdist = pytest.importorskip("hatchling.builders.sdist", reason="needs hatchling, which the extra `dev` brings")
+    found = {file.distribution_path for file in sdist.SdistBuilder(str(ROOT)).recurse_included_files()}
+    expected = {name for name in map(name_of, files()) if name.startswith(("lmray/", "configs/", "benchmarks/"))}
+    assert expected - found == set()
 
 
 def test_an_installed_lmray_finds_its_job_files_from_any_folder(wheel, tmp_path):

@@ -72,6 +72,7 @@ JOB_SAYS = (
     "train_job.model.trust_remote_code",
     "self.trust_remote_code",
     "args.trust_remote_code",
+    "options.trust_remote_code",
     "saved.trust_remote_code",
     "self.saved.trust_remote_code",
 )

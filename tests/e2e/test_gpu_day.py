@@ -133,13 +133,19 @@ def start_day(root, hub, *, has_vllm):
             command = [sys.executable, "-m", "start_gpu_node", f"127.0.0.1:{day.ports['port']}", name]
             stack.callback(kill_tree, psutil.Popen(command, env=day.nodes, cwd=root, start_new_session=True))
             wait_until(lambda count=count: day.count_nodes() == count, f"node {name}")
+        day.run(f"echo {TOKEN} > ~/ray.token")
+        day.run(read_cluster_blocks()[0][0].replace("http://HOST:8265", day.url))
         yield day
 
 
 def read_cluster_commands():
-    """The commands that train, sweep and serve."""
-    (block,) = [block for _, block in FENCE.findall(README.partition("\n## On a cluster\n")[2])]
-    return block.splitlines()
+    """The commands that train, sweep and serve, which follow the one that connects."""
+    return read_cluster_blocks()[0][1:]
+
+
+def read_cluster_blocks():
+    """The lines for lmray's commands, and those for plain Ray."""
+    return [block.splitlines() for _, block in FENCE.findall(README.partition("\n## On a cluster\n")[2])]
 
 
 def read_curve(run):
@@ -150,8 +156,8 @@ def count_gpus(workers):
     return len({(worker["node"], gpu) for worker in workers for gpu in worker["gpus"]})
 
 
-def check_training(day, command):
-    output = day.run(command)
+def check_training(day):
+    output = day.run("\n".join(read_cluster_blocks()[1]).replace("http://HOST:8265", day.url))
     workers = day.list_workers("big")
     assert count_gpus(workers) == 8 and {worker["cpus"] for worker in workers} == {12}
     assert "on cuda" in output and "too few" not in output
@@ -209,9 +215,9 @@ def check_planning(day):
 
 def test_a_day_on_gpus(tmp_path):
     publish_stand_in(tmp_path / "hub")
-    train, sweep, serve = read_cluster_commands()
+    _, sweep, serve = read_cluster_commands()
     with start_day(tmp_path, {"HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": "1"}, has_vllm=True) as day:
-        check_training(day, train)
+        check_training(day)
         check_sweep(day, sweep)
         check_endpoint(day, serve)
         check_colleagues(day)
@@ -224,7 +230,7 @@ def test_the_real_model_is_as_good_on_two_workers_and_is_served(tmp_path, pytest
 
     train, _, serve = read_cluster_commands()
     with start_day(tmp_path, {"HF_HUB_CACHE": HF_HUB_CACHE}, has_vllm=False) as day:
-        day.run(train.replace("workers=8", "workers=2"))
+        day.await_job(day.submit(train.replace("workers=8", "workers=2")))
         results = [
             json.loads((run / "result.json").read_text()) for run in (day.local_runs / "router", day.runs / "big")
         ]

@@ -24,8 +24,9 @@ from lmray.on_ray import private
 from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
 from lmray.on_ray.environment import read_user_token, restore_variables
+from lmray.storage.target import LOCAL_DASHBOARD, TOKEN_VARIABLES, find_saved_cluster, get_named_cluster
 
-DEFAULT_URL = "http://127.0.0.1:8265"
+DEFAULT_URL = LOCAL_DASHBOARD
 CONNECT_TIMEOUT_S = 4.0
 RESPONSE_TIMEOUT_S = 30.0
 AGENT_TIMEOUT_S = 60.0
@@ -34,14 +35,15 @@ RETRY_INTERVAL_S = 1.0
 VERBOSE_LOGGERS = ("ray.dashboard.modules.dashboard_sdk", "ray.dashboard.modules.job.sdk", private.PACKAGING_LOGGER)
 """Ray's loggers that report every upload and every end of a stream."""
 _TOKEN_HINT = (
-    "put the cluster's token into a file only you can read, then set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH=FILE"
-    " (`ray get-auth-token` on the head prints it); for a cluster that requires none, set RAY_AUTH_MODE=disabled"
+    "put the cluster's token (`ray get-auth-token` on the head prints it) into a file only you can read, then run"
+    " `lmray connect URL --token-file FILE`, or set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH=FILE; for a cluster"
+    " that requires none, set RAY_AUTH_MODE=disabled"
 )
 
 
 def resolve_api_url(address: str | None = None) -> str:
     """`address`, else RAY_API_SERVER_ADDRESS, else RAY_ADDRESS, else this machine's dashboard."""
-    configured = address or os.environ.get("RAY_API_SERVER_ADDRESS") or os.environ.get("RAY_ADDRESS")
+    configured = address or get_named_cluster(os.environ)
     return DEFAULT_URL if configured in (None, "", "local") else configured.rstrip("/")
 
 
@@ -56,12 +58,25 @@ def connect(address: str | None = None) -> JobSubmissionClient:
         logging.getLogger(name).setLevel(logging.WARNING)
     with convert_api_errors(url):
         _check_reachable(url)
+        # The default address stands for this machine's Ray, even if a tunnel leads from there to the saved cluster.
+        is_named = (address or get_named_cluster(os.environ)) not in (None, "local")
+        if is_named and (token := _read_saved_token(url)) is not None:
+            return _make_client(url, {"Authorization": f"Bearer {token}"})
         try:
             return _make_client(url)
         except AuthenticationError:
             if (token := read_user_token()) is None:
                 raise
             return _make_client(url, {"Authorization": f"Bearer {token}"})
+
+
+def _read_saved_token(url: str) -> str | None:
+    """The token that `lmray connect` has saved for exactly this URL, unless a variable gives one. It goes into one
+    client's headers and never into the environment, from which Ray would send it to any cluster."""
+    if any(os.environ.get(name) for name in TOKEN_VARIABLES):
+        return None
+    saved = find_saved_cluster(url)
+    return None if saved is None else saved.read_token()
 
 
 def query_dashboard(client: JobSubmissionClient, path: str) -> Any | None:
@@ -112,7 +127,7 @@ def convert_api_errors(where: str) -> Iterator[None]:
         found = "the token was refused (403)" if was_sent else "requires a token, and none was sent (401)"
         raise RemoteError(where, found, hint=_TOKEN_HINT) from None
     except (ConnectionError, requests.exceptions.ConnectionError):
-        hint = "start one with `ray start --head`, or name another with --address or RAY_API_SERVER_ADDRESS"
+        hint = "start one with `ray start --head`, or name another with --address or `lmray connect URL`"
         raise RemoteError(where, "no Jobs API responds at this address", hint=hint) from None
     except (RuntimeError, ValueError, requests.exceptions.RequestException) as error:
         first_line = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)

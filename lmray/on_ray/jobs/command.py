@@ -16,8 +16,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from ray.job_submission import JobSubmissionClient
+
+import lmray
 from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
-from lmray.errors import RemoteError
+from lmray.errors import LmrayError, RemoteError
 from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
@@ -25,17 +28,17 @@ from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.submission import ENDED, MISSING_PACKAGE_HINT, Run
-from lmray.on_ray.runtime_env import apply_runtime_env, resolve_runtime_env
+from lmray.on_ray.runtime_env import RuntimeEnv, apply_runtime_env, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, suggest_address
 from lmray.scheduling.queue import ResourceRequest
 
 KIND = "command"
 """The `lmray.kind` of such a submission."""
 ENTRYPOINT = "exec python -m lmray.cli.on_cluster"
-FIRST_POLL_S = 0.25
+FIRST_POLL_S = 0.1
 MAX_POLL_S = 2.0
 """Each poll downloads the whole log, so a long command is polled less often."""
-QUIET_POLLS = 25
+QUIET_POLLS = 40
 """A command that is still pending after these, about twelve seconds, says so."""
 KEPT_S = 600
 MAX_DELETED = 5
@@ -50,31 +53,53 @@ def execute_command(
     show: Callable[[str], None],
     working_dir: Path | None = None,
     variables: Mapping[str, str] | None = None,
+    on_poll: Callable[[], None] = lambda: None,
 ) -> dict[str, Any]:
     """Runs `lmray ARGUMENTS` on the cluster's head, and returns its reply. It reserves nothing and does not wait in
-    the queue. `show` gets each line of its messages. Raises RemoteError; an interrupt stops the command."""
+    the queue. `show` gets each line of its messages, and `on_poll` is called while it runs. Raises RemoteError. An
+    interrupt, or an error of `on_poll`, stops the command."""
     client = connect(address)
-    run = Run(f"{KIND}-{secrets.token_hex(6)}", client)
     environment = make_package_environment()
     environment["env_vars"] = {ACTOR_VARIABLE: get_default_actor(), "PYTHONUTF8": "1", **(variables or {})}
     if working_dir is not None:
         environment["working_dir"] = str(working_dir)
-    metadata = {"lmray.kind": KIND, "lmray.name": arguments[0], **ResourceRequest().to_metadata()}
-    entrypoint = f"{ENTRYPOINT} {run.id} {shlex.join(arguments)}"
-    entrypoint, environment = apply_runtime_env(resolve_runtime_env(), entrypoint, environment)
-    with convert_api_errors(client.get_address()):
-        start_job(client, entrypoint=entrypoint, submission_id=run.id, runtime_env=environment, metadata=metadata)
-
-    try:
-        reply = _await_reply(run, show)
-    except KeyboardInterrupt:
-        run.stop()
-        raise
+    run = start_command(client, ENTRYPOINT, arguments, resolve_runtime_env(address=address), environment)
+    reply = await_reply(run, show, on_poll)
 
     with suppress(RemoteError), convert_api_errors(client.get_address()):
         for id in select_old_commands(client.list_jobs()):
             client.delete_job(id)
     return reply
+
+
+def start_command(
+    client: JobSubmissionClient, program: str, arguments: Sequence[str], users: RuntimeEnv, own: RuntimeEnv
+) -> Run:
+    """Submits the shell command `PROGRAM ID ARGUMENTS`, in the user's runtime environment and lmray's `own`."""
+    run = Run(f"{KIND}-{secrets.token_hex(6)}", client)
+    metadata = {"lmray.kind": KIND, "lmray.name": arguments[0], "lmray.version": lmray.__version__}
+    metadata |= ResourceRequest().to_metadata()
+    entrypoint, environment = apply_runtime_env(users, f"{program} {run.id} {shlex.join(arguments)}", own)
+    with convert_api_errors(client.get_address()):
+        start_job(client, entrypoint=entrypoint, submission_id=run.id, runtime_env=environment, metadata=metadata)
+    return run
+
+
+def await_reply(run: Run, show: Callable[[str], None], on_poll: Callable[[], None]) -> dict[str, Any]:
+    """Blocks until the command has replied; see `execute_command`."""
+
+    def poll_or_stop() -> None:
+        try:
+            on_poll()
+        except LmrayError:
+            run.stop()
+            raise
+
+    try:
+        return _await_reply(run, show, poll_or_stop)
+    except KeyboardInterrupt:
+        run.stop()
+        raise
 
 
 def select_old_commands(jobs: Sequence[Any]) -> list[str]:
@@ -95,12 +120,21 @@ def has_gpus() -> bool:
     return any(node.gpus for node in nodes)
 
 
+def count_gpus() -> float:
+    """In such a command: the GPUs that its cluster has now. Raises RemoteError."""
+    client = connect()
+    response = query_dashboard(client, NODES_PATH)
+    if response is None:
+        raise RemoteError(client.get_address(), f"its dashboard does not answer {NODES_PATH}", hint="try again")
+    return sum(node.gpus for node in parse_nodes(response))
+
+
 def find_serve_address(name: str) -> tuple[str, int, str] | None:
     """In such a command: the host, port and a free route prefix for the endpoint `name`; None without Ray Serve."""
     return suggest_address(name, query_dashboard(connect(), SERVE_PATH) or {})
 
 
-def _await_reply(run: Run, show: Callable[[str], None]) -> dict[str, Any]:
+def _await_reply(run: Run, show: Callable[[str], None], on_poll: Callable[[], None]) -> dict[str, Any]:
     num_shown = 0
     pause_s = FIRST_POLL_S
     num_polls = 0
@@ -110,12 +144,14 @@ def _await_reply(run: Run, show: Callable[[str], None]) -> dict[str, Any]:
         if status == "pending" and num_polls == QUIET_POLLS:
             logger.info("note: the command has not started yet; a new runtime environment takes minutes to install")
 
-        messages, reply = parse_log(run.logs(), run.id)
+        messages, reply = parse_log("" if status == "pending" else run.logs(), run.id)
         for line in messages[num_shown:]:
             show(line)
         num_shown = len(messages)
-        if status in ENDED:
+        # A command with files to download runs until its client has them.
+        if status in ENDED or (reply is not None and "parcel" in reply):
             break
+        on_poll()
         time.sleep(pause_s)
         pause_s = min(pause_s * 1.05, MAX_POLL_S)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,15 +16,19 @@ from lmray.errors import ConfigError
 from lmray.job import Job, PipelineJob, SweepJob
 from lmray.job.space import with_values
 from lmray.launcher.input_files import (
+    collect_job_files,
+    format_job,
     is_local_path,
     is_secret_field,
     list_secret_files,
     list_source_files,
     select_inputs,
 )
+from lmray.launcher.job_files import JOB_FILE
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.storage.files import sha256_file, sha256_json
+from lmray.storage.snapshots import find_snapshots
 from lmray.units import human_bytes
 
 MAX_UPLOAD_BYTES = 90 * 2**20
@@ -61,18 +65,78 @@ def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
             sources[key] = source
         elif annotation.is_output or Path(text).expanduser().exists():
             logger.info(f"note: {key} is not uploaded; the cluster needs {Path(text).expanduser().absolute()}")
-    _check_size(job, sources)
+    _check_size(f"job `{job.name}`", sources)
+    return _move_sources(job, sources)
 
-    changes = {}
+
+def plan_snapshot_upload(job: Job) -> tuple[Any, dict[str, Path]]:
+    """Like `plan_upload`, for only the snapshots of `job`. They travel unasked, since the user has not chosen their
+    place. Those that are too large stay where they are, with a warning."""
+    paths = {key: text for key, text, _ in list_paths(job) if find_snapshots(text)}
+    return _move_sources(job, _find_sendable(paths))
+
+
+def pack_job(job: Job) -> dict[str, Path | bytes]:
+    """The working directory of a command that reads `job` on a cluster: JOB_FILE, with its data and plug-ins. Only
+    the data is given as paths."""
+    files: dict[str, Path | bytes] = {}
+    for name, source in collect_job_files(job).files.items():
+        files[name] = source.read_bytes() if isinstance(source, Path) else source
+
+    try:
+        job, uploads = plan_upload(job)
+        files |= uploads
+    except ConfigError as error:  # such a job is submitted without --upload, from a folder that the cluster shares
+        logger.info(f"note: the cluster must see the job's data under this machine's paths: {error.found}")
+        job, uploads = plan_snapshot_upload(job)
+        files |= uploads
+    files[JOB_FILE] = format_job(job).encode()
+    return files
+
+
+def pack_sources(texts: Sequence[str]) -> tuple[list[str], dict[str, Path]]:
+    """What names each data source in a command on a cluster, and the files of that command's working directory."""
+    places, uploads = _place_sources(_find_sendable({text: text for text in texts}))
+    for text in texts:
+        places.setdefault(text, str(Path(text).expanduser().absolute()) if is_local_path(text) else text)
+    return [places[text] for text in texts], uploads
+
+
+def _find_sendable(paths: Mapping[str, str]) -> dict[str, _Source]:
+    """Those of `paths`, by their keys, that name files of this machine; none if they are too large together."""
+    sources = {}
+    for key, text in paths.items():
+        if is_local_path(text) and (source := _find_source(key, text, set())).files:
+            sources[key] = source
+    try:
+        _check_size("data", sources)
+    except ConfigError:
+        logger.warning(
+            f"data above {human_bytes(MAX_UPLOAD_BYTES)} is not sent, so the cluster must see "
+            f"{', '.join(paths[key] for key in sources)}; `lmray.dataset(rows, store=...)` writes a snapshot to a "
+            "shared folder or a bucket"
+        )
+        return {}
+    return sources
+
+
+def _move_sources(job: Job, sources: Mapping[str, _Source]) -> tuple[Any, dict[str, Path]]:
+    changes, uploads = _place_sources(sources)
+    moved = job.changed(changes) if changes else job
+    return make_paths_absolute(moved, folder=Path.cwd(), keep=changes), uploads
+
+
+def _place_sources(sources: Mapping[str, _Source]) -> tuple[dict[str, str], dict[str, Path]]:
+    """The path of each source in the working directory, by its key, and the file for each path there."""
+    places = {}
     uploads = {}
     for key, source in sources.items():
         files = {file.relative_to(source.folder).as_posix(): file for file in source.files}
         digest = sha256_json({place: sha256_file(file) for place, file in files.items()})
         folder = f"{FOLDER}/{digest[:16]}"
-        changes[key] = f"{folder}/{source.rest}"
+        places[key] = f"{folder}/{source.rest}"
         uploads |= {f"{folder}/{place}": file for place, file in files.items()}
-    moved = job.changed(changes) if changes else job
-    return make_paths_absolute(moved, folder=Path.cwd(), keep=changes), uploads
+    return places, uploads
 
 
 def _check_choices(job: Job) -> None:
@@ -125,7 +189,7 @@ def _find_source(key: str, text: str, secrets: set[Path]) -> _Source:
     return _Source(folder, path.relative_to(folder).as_posix() + entry_name, selected)
 
 
-def _check_size(job: Job, sources: dict[str, _Source]) -> None:
+def _check_size(where: str, sources: dict[str, _Source]) -> None:
     files = {file for source in sources.values() for file in source.files}
     num_bytes = sum(file.stat().st_size + ZIP_ENTRY_BYTES for file in files)
     if num_bytes > MAX_UPLOAD_BYTES:
@@ -133,10 +197,13 @@ def _check_size(job: Job, sources: dict[str, _Source]) -> None:
         found = f"--upload would send {human_bytes(num_bytes)} in {len(files):,} file(s), most of it for {largest}"
         hint = "compress the data (`.gz`, `.zst`, `.parquet`), or put it on a shared folder or in a bucket"
         hint += " and submit without --upload"
-        raise ConfigError(f"job `{job.name}`", found, allowed=f"at most {human_bytes(MAX_UPLOAD_BYTES)}", hint=hint)
+        raise ConfigError(where, found, allowed=f"at most {human_bytes(MAX_UPLOAD_BYTES)}", hint=hint)
 
 
-def copy_uploads(uploads: dict[str, Path], working_dir: Path) -> None:
+def copy_uploads(uploads: Mapping[str, Path | bytes], working_dir: Path) -> None:
     for place, file in uploads.items():
         (working_dir / place).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(file, working_dir / place)
+        if isinstance(file, bytes):
+            (working_dir / place).write_bytes(file)
+        else:
+            shutil.copyfile(file, working_dir / place)

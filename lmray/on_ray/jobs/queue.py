@@ -107,13 +107,14 @@ def get_current_submission() -> Submission | None:
 def publish_record(current: Submission, tracker: JobTracker) -> None:
     """Keeps a copy of the record beside the submission's log. From there the dashboard serves it to the other jobs and
     to clients, which may not see this job's store."""
-    folder = _find_log_folder(current)
+    folder = find_log_folder(current)
     if folder is not None:
         path = folder / RECORD_FILE.format(current.id)
         tracker.copy_to(partial(_write_record, path), interval_s=PUBLISH_INTERVAL_S)
 
 
-def _find_log_folder(current: Submission) -> Path | None:
+def find_log_folder(current: Submission) -> Path | None:
+    """Ray's log folder on this node, whose files the dashboard serves."""
     # The log's path is found through stderr: that of this process or, if it is redirected, that of the session's
     # leader. Ray starts a session whose output is the log.
     for pid in (os.getpid(), os.getsid(0)):
@@ -126,7 +127,7 @@ def _find_log_folder(current: Submission) -> Path | None:
 
 def _mark_started(current: Submission, has_started: bool) -> None:
     """Creates or removes the file that tells the other jobs that this one has left the queue."""
-    folder = _find_log_folder(current)
+    folder = find_log_folder(current)
     if folder is None:
         return
 

@@ -274,7 +274,7 @@ def _claim_and_submit(view: _View, record: JobRecord, client: Any) -> Run | None
 
     with tempfile.TemporaryDirectory() as folder:
         job_files = restore_job_files(view.store, record, Path(folder))
-        entrypoint, environment = _make_submission(record, job_files, Path(folder), view.store)
+        entrypoint, environment = _make_submission(record, job_files, Path(folder), view.store, view.address)
 
         claimed = replace(record, resumed_as=run_id, resumed_at=time.time())
         if not replace_record(view.store, view.stored[get_record_key(record)], claimed):
@@ -310,9 +310,11 @@ def _make_entrypoint(record: JobRecord, job_files: JobFiles) -> str:
     return command
 
 
-def _make_submission(record: JobRecord, job_files: JobFiles, folder: Path, store: Store) -> tuple[str, RuntimeEnv]:
+def _make_submission(
+    record: JobRecord, job_files: JobFiles, folder: Path, store: Store, address: str | None
+) -> tuple[str, RuntimeEnv]:
     """The entrypoint and the runtime environment of a job whose files have been restored into `folder`."""
-    given = _select_missing(record, resolve_runtime_env(), job_files.runtime_env)
+    given = _select_missing(record, resolve_runtime_env(address=address), job_files.runtime_env)
     _warn_of_withheld(record, job_files.runtime_env, given)
     if "image_uri" in given and job_files.files:
         raise make_image_error("the job's data and plug-ins")

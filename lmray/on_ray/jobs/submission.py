@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 
@@ -26,27 +26,24 @@ from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.config.decode import dump_for_hash
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
-from lmray.job import Job, ServeJob
 from lmray.launcher.command_line import COMMAND_KEY, SUBMITTING
-from lmray.launcher.input_files import format_job
 from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
 from lmray.launcher.state import JobRecord
-from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, NODES_PATH, fetch_record, is_autoscaled, parse_nodes
 from lmray.on_ray.compatibility import MIN_VERSIONS as MIN_VERSIONS
 from lmray.on_ray.compatibility import NEWEST_RAY as NEWEST_RAY
 from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
-from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, query_jobs, start_job
-from lmray.on_ray.jobs.data_upload import copy_uploads, plan_upload
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
 from lmray.on_ray.runtime_env import RuntimeEnvSource, apply_runtime_env, make_image_error, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
-from lmray.on_ray.uploads import make_job_environment
 from lmray.scheduling.queue import Cluster, ResourceRequest
 from lmray.serve.tracing.environment import warn_of_local_variables
 from lmray.storage.files import sha256_json
+
+if TYPE_CHECKING:
+    from lmray.job import Job, ServeJob
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
 STOP_WAIT_S = 120
@@ -158,12 +155,22 @@ def submit(
 
     Uploads the resolved job, its plug-ins and lmray, never models or this shell's variables. Raises RemoteError for an
     unreachable or outdated cluster, CapacityError if the job can never fit, ConfigError for a missing relative path."""
+    # The job classes are slow to import, and a command that only lists or follows jobs does without them.
+    from lmray.job import ServeJob
+    from lmray.launcher.input_files import format_job
+    from lmray.launcher.unused_gpus import warn_of_unused_gpus
+    from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
+    from lmray.on_ray.jobs.data_upload import copy_uploads, plan_snapshot_upload, plan_upload
+    from lmray.on_ray.uploads import make_job_environment
+
+    runtime_env = resolve_runtime_env(runtime_env, address=address)
     uploads = {}
     if upload:
         job, uploads = plan_upload(job)
-    else:
+    elif "image_uri" in runtime_env:  # a container gets no files, so it must see a snapshot where that is
         job = make_paths_absolute(job, folder=Path.cwd())
-    runtime_env = resolve_runtime_env(runtime_env)
+    else:
+        job, uploads = plan_snapshot_upload(job)
     if "image_uri" in runtime_env:
         _check_image_suffices(job, has_uploads=bool(uploads))
 

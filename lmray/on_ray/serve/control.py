@@ -1,4 +1,4 @@
-"""The short job through which `lmray endpoints` reaches an endpoint: `python -m ... ACTION NAME`.
+"""The cluster's side of `lmray endpoints update` and `stop`: the hidden command `lmray endpoints control ACTION NAME`.
 
 It passes a command to the endpoint's driver and prints the outcome, or stops an endpoint that has no driver itself.
 """
@@ -14,6 +14,7 @@ from typing import Any
 
 from lmray.audit.log import record as record_action
 from lmray.errors import LmrayError, RemoteError
+from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.resumption import give_up_endpoint
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.claims import Claim
@@ -21,7 +22,6 @@ from lmray.on_ray.serve.mailbox import DriverCommand, encode_outcome, raise_outc
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.storage.store import open_store
 
-JOB_FILE = "job.yaml"
 POLL_S = 0.25
 DRIVER_TIMEOUT_S = 180.0
 """Time for a driver to start, or to restart, and take a command."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import secrets
 import shlex
 import tempfile
 import time
@@ -17,23 +16,20 @@ from urllib.parse import urlsplit
 import yaml
 from ray.job_submission import JobSubmissionClient
 
-from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.config import dump
-from lmray.errors import ConfigError, RemoteError, did_you_mean
+from lmray.errors import ConfigError, LmrayError, RemoteError, did_you_mean
 from lmray.job import ServeJob
+from lmray.launcher.job_files import JOB_FILE
 from lmray.logs import get_logger
 from lmray.on_ray import serve_state
 from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
-from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
-from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
+from lmray.on_ray.jobs.client import connect, query_dashboard
+from lmray.on_ray.jobs.command import execute_command
 from lmray.on_ray.jobs.submission import ENDED, POLL_S, Run, submit
-from lmray.on_ray.runtime_env import apply_runtime_env, resolve_runtime_env
-from lmray.on_ray.serve import control
 from lmray.on_ray.serve.mailbox import raise_outcome
 from lmray.on_ray.serve_logs import ProcessLog, read_logs
 from lmray.on_ray.serve_state import SERVE_PATH, EndpointStatus
-from lmray.scheduling.queue import ResourceRequest
 
 EXIT_TIMEOUT_S = 30.0
 PHASE_INTERVAL_S = 1.0
@@ -68,10 +64,10 @@ def update_endpoint(job: ServeJob, address: str | None = None) -> EndpointStatus
     if endpoint.driver is None:
         driver = submit(job, address=address)
         logger.info("%s: has no driver; run %s adopts it", job.name, driver.id)
-        _run_control_job(client, "ping", job.name, driver=driver, on_poll=_PhaseLog(client, job.name, driver.id))
+        _await_driver(address, job.name, driver, _PhaseLog(client, job.name, driver.id))
     else:
         logger.info("%s: updating; `lmray jobs logs %s --follow` shows its driver's log", job.name, endpoint.driver)
-        _run_control_job(client, "update", job.name, job=job, on_poll=_PhaseLog(client, job.name, endpoint.driver))
+        _send_action(address, "update", job.name, job=job, on_poll=_PhaseLog(client, job.name, endpoint.driver))
     return _find_endpoint(client, job.name)
 
 
@@ -82,7 +78,7 @@ def stop_endpoint(name: str, address: str | None = None) -> None:
     logger.info("%s: stopping; running requests finish first", name)
     submissions = [job for job in _list_jobs(client) if job["submission_id"]]
     runs = [Run(id, client) for id in serve_state.list_drivers(submissions).get(name, ())]
-    _run_control_job(client, "stop", name)
+    _send_action(address, "stop", name)
     for run in runs:  # one that waits in the queue, or restarts its driver, would start the endpoint again
         run.stop()
         run.wait()
@@ -154,31 +150,47 @@ def _find_managed_endpoint(client: JobSubmissionClient, name: str) -> EndpointSt
     return endpoint
 
 
-def _run_control_job(
-    client: JobSubmissionClient,
+def _send_action(
+    address: str | None,
     action: str,
     name: str,
     *,
     job: ServeJob | None = None,
-    driver: Run | None = None,
     on_poll: Callable[[], None] = lambda: None,
 ) -> None:
-    """Raises the error of the command, or that of the new `driver`. `on_poll` is called while it waits."""
-    run = _submit_control_job(client, action, name, job)
-    while run.status() not in ENDED:
-        if driver is not None and driver.status() in ENDED:
-            run.stop()
-            run.wait()
-        on_poll()
-        time.sleep(POLL_S / 2)
-    lines = [line for line in run.logs().splitlines() if line.startswith('{"error": ')]
-    outcome = json.loads(lines[-1]) if lines else None
-    if driver is not None and outcome != {"error": None} and _ends_soon(driver):
-        driver.result()  # raises if it has failed
-    if outcome is None:
-        hint = f"`lmray jobs logs {run.id}` shows its output"
-        raise RemoteError(f"endpoint `{name}`", f"the job that should {action} it has failed", hint=hint)
-    raise_outcome(outcome)
+    """Runs `lmray.on_ray.serve.control` on the cluster, and raises its error. `on_poll` is called while it waits."""
+    arguments = ["endpoints", "control", "--", action, name]
+    messages: list[str] = []
+    with tempfile.TemporaryDirectory() as folder:
+        working_dir = None
+        if job is not None:
+            working_dir = Path(folder)
+            text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
+            (working_dir / JOB_FILE).write_text(text, encoding="utf-8")
+        reply = execute_command(arguments, address, show=messages.append, working_dir=working_dir, on_poll=on_poll)
+
+    outcomes = [line for line in reply["stdout"].splitlines() if line.startswith('{"error": ')]
+    if not outcomes:
+        cause = indent("\n".join(messages)[-2000:], "    ")
+        raise RemoteError(f"endpoint `{name}`", f"the command that should {action} it has failed:\n{cause}")
+    raise_outcome(json.loads(outcomes[-1]))
+
+
+def _await_driver(address: str | None, name: str, driver: Run, log_phase: Callable[[], None]) -> None:
+    """Blocks until the new `driver` serves the endpoint. Raises the driver's error if it fails."""
+
+    def check_driver() -> None:
+        if driver.status() in ENDED:
+            hint = f"`lmray jobs logs {driver.id}` shows its output"
+            raise RemoteError(f"endpoint `{name}`", "its new driver has ended", hint=hint)
+        log_phase()
+
+    try:
+        _send_action(address, "ping", name, on_poll=check_driver)
+    except LmrayError:
+        if _ends_soon(driver):
+            driver.result()  # raises if it has failed
+        raise
 
 
 def _ends_soon(run: Run) -> bool:
@@ -187,19 +199,3 @@ def _ends_soon(run: Run) -> bool:
     while run.status() not in ENDED and time.monotonic() < deadline:
         time.sleep(POLL_S)
     return run.status() in ENDED
-
-
-def _submit_control_job(client: JobSubmissionClient, action: str, name: str, job: ServeJob | None) -> Run:
-    """Submits a job for `action` on the endpoint `name`. It requests no resources, and does not wait in the queue."""
-    run_id = f"endpoints-{action}-{secrets.token_hex(5)}"
-    command = ["python", "-m", control.__name__, action, name]
-    metadata = {"lmray.kind": f"endpoints {action}", "lmray.name": name, **ResourceRequest().to_metadata()}
-    environment = {**make_package_environment(), "env_vars": {ACTOR_VARIABLE: get_default_actor(), "PYTHONUTF8": "1"}}
-    with tempfile.TemporaryDirectory() as folder, convert_api_errors(client.get_address()):
-        if job is not None:
-            text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
-            (Path(folder) / control.JOB_FILE).write_text(text, encoding="utf-8")
-            environment["working_dir"] = folder
-        entrypoint, environment = apply_runtime_env(resolve_runtime_env(), f"exec {shlex.join(command)}", environment)
-        start_job(client, entrypoint=entrypoint, submission_id=run_id, runtime_env=environment, metadata=metadata)
-    return Run(run_id, client)

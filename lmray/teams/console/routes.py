@@ -81,8 +81,8 @@ def add_console(
         add_cluster_routes(gateway.app, ClusterRoutes(store_routes, cluster, admin))
 
 
-def make_store_app(store: Store, cluster: Cluster | None = None) -> FastAPI:
-    """A console that only shows `store` and `cluster`: it has no keys and no model."""
+def make_store_app(store: Store, cluster: Cluster | None = None, *, notice: str | None = None) -> FastAPI:
+    """A console that only shows `store` and `cluster`: it has no keys and no model. Each view begins with `notice`."""
     app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
     app.state.auth = Authenticator(())
     app.add_middleware(LoopbackGuard)
@@ -90,7 +90,7 @@ def make_store_app(store: Store, cluster: Cluster | None = None) -> FastAPI:
 
     async def get_session() -> dict[str, Any]:
         views = describe_views(can_operate=cluster is not None, has_models=False)
-        return {"key": None, "can_train": False, "can_browse": True, **views}
+        return {"key": None, "can_train": False, "can_browse": True, "notice": notice, **views}
 
     async def redirect() -> Response:
         return RedirectResponse("console/")

@@ -11,16 +11,8 @@ from typing import Any
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.judge_report import render_judge_section
-from lmray.evaluate.page import (
-    INTERVALS,
-    format_delta,
-    format_metric,
-    format_name,
-    get_change_style,
-    render_completions,
-    render_confusions,
-    select_table_metrics,
-)
+from lmray.evaluate.metric_table import format_delta, format_metric, format_name, select_table_metrics
+from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
 from lmray.metrics.events import read_events
 from lmray.metrics.names import get_metric
 from lmray.metrics.page import (

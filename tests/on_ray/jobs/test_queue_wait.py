@@ -132,7 +132,7 @@ def test_marker_shows_that_a_job_has_left_the_queue_even_if_it_could_not_join(mo
         at_exit.insert(0, None)
         raise OSError("no GCS")
 
-    monkeypatch.setattr(queue, "_find_log_folder", lambda current: tmp_path)
+    monkeypatch.setattr(queue, "find_log_folder", lambda current: tmp_path)
     monkeypatch.setattr(queue, "call_in_subprocess", join)
     monkeypatch.setattr(queue.signal, "signal", lambda *given: signal.SIG_DFL)
     monkeypatch.setattr(queue.atexit, "register", lambda *call: at_exit.append(call))

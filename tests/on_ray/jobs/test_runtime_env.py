@@ -29,6 +29,7 @@ from lmray.on_ray.runtime_env import (
 from lmray.on_ray.serve import remote
 from lmray.scheduling.queue import Cluster, ResourceRequest
 from lmray.storage.store import open_store
+from lmray.storage.target import SavedCluster, save_cluster
 from lmray.testing.jobs import tiny_job
 from tests.architecture.cli_page import walk_commands
 
@@ -56,21 +57,23 @@ def file(tmp_path):
     return path
 
 
-@pytest.mark.parametrize("by_variable", [False, True])
+@pytest.mark.parametrize("way", ["option", "variable", "saved"])
 @pytest.mark.parametrize(
     "arguments",
     [["submit", DEMO], ["artifacts", "list"], ["gc"], ["jobs", "resume", "--lost"], ["endpoints", "stop", "a"]],
 )
-def test_each_way_to_a_cluster_brings_the_packages_and_lmray(file, monkeypatch, arguments, by_variable):
+def test_each_way_to_a_cluster_brings_the_packages_and_lmray(file, monkeypatch, arguments, way):
     start_job = Mock(side_effect=SystemExit)
     for module in (command, submission, remote):
         monkeypatch.setattr(module, "connect", lambda address=None: Mock(list_jobs=list))
+    for module in (command, submission):
         monkeypatch.setattr(module, "start_job", start_job)
     monkeypatch.setattr(submission, "query_dashboard", lambda client, path: None)
     monkeypatch.setattr(remote, "_find_managed_endpoint", Mock())
     monkeypatch.setattr(remote, "_list_jobs", lambda client: [])
-    monkeypatch.setenv(FILE_VARIABLE, str(file) if by_variable else "overridden.yaml")
-    option = [] if by_variable else ["--runtime-env", str(file)]
+    save_cluster(SavedCluster(URL, runtime_env=str(file) if way == "saved" else "overridden.yaml"))
+    monkeypatch.setenv(FILE_VARIABLE, {"option": "overridden.yaml", "variable": str(file), "saved": ""}[way])
+    option = ["--runtime-env", str(file)] if way == "option" else []
 
     with pytest.raises(SystemExit):
         main([*arguments, "--address", URL, *option])
@@ -81,6 +84,7 @@ def test_each_way_to_a_cluster_brings_the_packages_and_lmray(file, monkeypatch, 
 
 def test_every_command_with_an_address_takes_it_and_none_ignores_it(file, capsys):
     flags = {path: {flag for one in found.params for flag in one.opts} for path, found in walk_commands()}
+    del flags["lmray connect"]  # its address is an argument
     assert [path for path in flags if ("--address" in flags[path]) != ("--runtime-env" in flags[path])] == ["lmray ui"]
     with pytest.raises(SystemExit, match="2"):
         main(["artifacts", "list", "--runtime-env", str(file)])

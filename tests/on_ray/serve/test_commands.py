@@ -45,9 +45,10 @@ def ended(status: str, logs: str = "", **methods: Any) -> Any:
 
 
 def test_list_and_status_are_tables(dashboard, capsys):
+    dashboard[JOBS_PATH][0]["metadata"]["lmray.version"] = "0.2.0"
     assert run(capsys, "list")[1:] == [
-        "kube running http://127.0.0.1:8000 - -",
-        "old running http://127.0.0.1:8000/old old-1 a",
+        "kube running http://127.0.0.1:8000 - - -",
+        "old running http://127.0.0.1:8000/old old-1 0.2.0 a",
     ]
     assert run(capsys, "status", "old")[-2:] == ["(gateways) - healthy 1 2 2 - -", "a - healthy 1 0 4 - -"]
 
@@ -110,18 +111,14 @@ def test_status_without_a_driver_has_the_phase_and_says_that_a_serve_config_foll
 
 
 def test_update_logs_each_phase_while_it_waits(dashboard, capsys, caplog, monkeypatch):
-    phases = ["loading", "downloading", "downloading"]
+    def execute(arguments, address, *, on_poll, **options):
+        for phase in ("downloading", "downloading", "loading"):
+            report(dashboard, phase=phase, model="a")
+            on_poll()
+        return {"stdout": '{"error": null}'}
 
-    def read_status() -> str:
-        if not phases:
-            return "succeeded"
-        report(dashboard, phase=phases.pop(), model="a")
-        return "running"
-
-    control = SimpleNamespace(status=read_status, logs=lambda: '{"error": null}')
-    monkeypatch.setattr(remote, "_submit_control_job", lambda *_: control)
-    for name in ("POLL_S", "PHASE_INTERVAL_S"):
-        monkeypatch.setattr(remote, name, 0.0)
+    monkeypatch.setattr(remote, "execute_command", execute)
+    monkeypatch.setattr(remote, "PHASE_INTERVAL_S", 0.0)
     run(capsys, "update", CONFIGS / "serve" / "demo.yaml", "name=old")
     assert caplog.messages[-2:] == ["old: a: downloading", "old: a: loading"] and len(caplog.messages) == 3
 
@@ -169,8 +166,12 @@ def test_dashboard_without_ray_serve_is_reported(dashboard, capsys):
 
 
 def test_control_job_that_crashes_is_reported_with_its_log(dashboard, capsys, monkeypatch):
-    monkeypatch.setattr(remote, "_submit_control_job", lambda *_: ended("failed", "Traceback"))
-    assert "`lmray jobs logs job-1`" in run(capsys, "stop", "old", exits=1)[-1]
+    def crash(arguments, address, *, show, **options):
+        show("error: unexpected KeyError")
+        return {"stdout": ""}
+
+    monkeypatch.setattr(remote, "execute_command", crash)
+    assert "KeyError" in run(capsys, "stop", "old", exits=1)[-1]
 
 
 def test_error_of_a_new_driver_is_the_error_of_the_update(dashboard, capsys, monkeypatch):
@@ -179,5 +180,5 @@ def test_error_of_a_new_driver_is_the_error_of_the_update(dashboard, capsys, mon
 
     dashboard[JOBS_PATH] = []
     monkeypatch.setattr(remote, "submit", lambda job, address: ended("failed", result=fail))
-    monkeypatch.setattr(remote, "_submit_control_job", lambda *_: ended("stopped"))
+    monkeypatch.setattr(remote, "execute_command", lambda *_, on_poll, **options: on_poll())
     assert run(capsys, "update", CONFIGS / "serve" / "demo.yaml", "name=old", exits=2)[-1] == "error: model: is gone"

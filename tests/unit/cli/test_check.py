@@ -8,11 +8,11 @@ import socket
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.cli.preflight import check_engines
 from lmray.components import COMPONENT_TYPES
 from lmray.job import load
 from lmray.models.loading.source import find_model
 from lmray.resources.hardware import Machine
+from lmray.runner.checks import check_engines
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl

@@ -35,6 +35,8 @@ def record(id="run-1", status="RUNNING", **fields):
 
 
 class FakeRun:
+    client = None
+
     def __init__(self, id="run-1", outcome=None):
         self.id, self.outcome, self.stopped = id, outcome or Result("succeeded", "/store/runs/x"), False
 
@@ -81,6 +83,7 @@ def cluster(monkeypatch, tmp_path):
         return found.run
 
     listed = [record(), record("other", "SUCCEEDED", metadata=None, start_time=None, end_time=None)]
+    monkeypatch.setattr("lmray.on_ray.jobs.cluster_version.fetch_version", lambda client: lmray.__version__)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "submit", submit)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "find", find)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "list_jobs", lambda address=None: listed)
@@ -88,6 +91,26 @@ def cluster(monkeypatch, tmp_path):
     monkeypatch.setattr(FakeRun, "read_record", lambda run: found.statuses.get(run.id), raising=False)
     monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "store"))
     return found
+
+
+def test_submit_names_both_versions_only_if_they_differ(cli, cluster, train_file, monkeypatch, caplog):
+    cli("submit", train_file)
+    assert lmray.__version__ not in caplog.text
+
+    monkeypatch.setattr("lmray.on_ray.jobs.cluster_version.fetch_version", lambda client: "9.9")
+    assert cli("submit", train_file).code == 0
+    assert lmray.__version__ in caplog.text
+    assert "9.9" in caplog.text
+
+
+def test_a_list_has_the_version_of_a_jobs_record_or_else_of_its_submission(cli, cluster, monkeypatch, tmp_path):
+    old = record(metadata={"lmray.kind": "serve", "lmray.version": "0.2.0"})
+    monkeypatch.setattr(lmray.on_ray.jobs.submission, "list_jobs", lambda address: [old])
+    save_record(make_record("new"), str(tmp_path / "store"), creates_store=True)
+
+    rows = json.loads(cli("jobs", "list", "--json").out)["jobs"]
+    assert [row["lmray_version"] for row in rows] == ["0.2.0", lmray.__version__]
+    assert "0.2.0" in cli("jobs", "list").out
 
 
 def test_submit_prints_the_id(cli, cluster, train_file):
@@ -130,9 +153,9 @@ def test_wait_reports_remote_failure(cli, cluster):
 
 def test_list_shows_every_run(cli, cluster):
     lines = cli("jobs", "list").out.splitlines()
-    assert lines[0].split() == ["id", "state", "kind", "name", "started", "seconds", "loss", "left", "owner", "doing"]
-    assert "関数" in lines[1] and lines[1].split()[-5:] == ["65", "-", "-", "-", "-"]
-    assert lines[2].split() == ["other", "succeeded", "-", "-", "-", "0", "-", "-", "-", "-"]
+    assert " ".join(lines[0].split()) == "id state kind name started seconds loss left owner lmray doing"
+    assert "関数" in lines[1] and lines[1].split()[-6:] == ["65", "-", "-", "-", "-", "-"]
+    assert lines[2].split() == ["other", "succeeded", "-", "-", "-", "0", "-", "-", "-", "-", "-"]
     assert [row["id"] for row in json.loads(cli("jobs", "list", "--json").out)["jobs"]] == ["run-1", "other"]
 
 
@@ -143,8 +166,8 @@ def test_list_shows_progress_and_wait_reason(cli, cluster):
         "other": JobRecord("other", 0.0, progress=step, loss=2.0),
     }
     lines = cli("jobs", "list").out.splitlines()
-    assert lines[1].endswith("65       2.3401  1 min 05 s  -      step 12/100")
-    assert lines[2].endswith("2.0     -           -      step 12/100")
+    assert lines[1].endswith("65       2.3401  1 min 05 s  -      -      step 12/100")
+    assert lines[2].endswith("2.0     -           -      -      step 12/100")
     rows = json.loads(cli("jobs", "list", "--json").out)["jobs"]
     expected = {
         "state": "running",

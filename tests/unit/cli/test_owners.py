@@ -68,9 +68,10 @@ def started(monkeypatch):
 
     def submit(job, **_):
         names.append(job.name)
-        return SimpleNamespace(id="id", status=lambda: "pending")
+        return SimpleNamespace(id="id", client=None, status=lambda: "pending")
 
     monkeypatch.setattr("lmray.runner.run.run", run)
+    monkeypatch.setattr("lmray.on_ray.jobs.cluster_version.fetch_version", lambda client: None)
     monkeypatch.setattr(submission, "submit", submit)
     return names
 

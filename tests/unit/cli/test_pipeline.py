@@ -8,7 +8,7 @@ import jsonschema
 import pytest
 import yaml
 
-from lmray.cli.run import _format_result
+from lmray.cli.run import format_result
 from lmray.config.tree import to_yaml_names
 from lmray.context import Result
 
@@ -63,6 +63,6 @@ def test_result_has_one_line_per_step():
         "train": {"state": "succeeded", "seconds": 61.0, "metrics": {"eval.loss": 1.25, "train.loss": 1.0}},
         "promote": {"state": "waiting", "seconds": 0.0, "metrics": {}},
     }
-    lines = "\n".join(_format_result(Result("failed", "/run", details={"steps": steps, "failed": ["train: why"]})))
+    lines = "\n".join(format_result(Result("failed", "/run", details={"steps": steps, "failed": ["train: why"]})))
     assert "failed    train: why" in lines
     assert "train    succeeded  1 min 01 s  eval.loss 1.25" in lines and "promote  waiting    -" in lines

@@ -99,7 +99,8 @@ def test_options_reach_the_cluster_as_they_were_given(cli, cluster):
 
 
 @pytest.mark.parametrize(
-    "words", ["artifacts export faq out", "runs list --store out", "artifacts add out --name faq", "evaluate base out"]
+    "words",
+    ["artifacts export faq /x --job out", "runs list --store out", "artifacts add out --name faq", "evaluate base out"],
 )
 def test_a_relative_path_on_the_cluster_is_refused(cli, cluster, words):
     Path("out").mkdir()

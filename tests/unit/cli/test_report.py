@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from lmray.storage.store import run_folder
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job
+from tests.unit.teams.console.test_view_costs import buckets, fill_store  # noqa: F401
 
 
 @pytest.fixture
@@ -74,11 +75,56 @@ def test_runs_with_same_name_are_labeled_by_folder(cli, runs, tmp_path):
 
 
 def test_invalid_input_is_reported(cli, runs):
-    result = cli("report", "nothing")
+    result = cli("report", "slwo")
+    assert result.code == 2 and "slow" in result.err and open_store().location in result.err
+    result = cli("report", "./nothing")
     assert result.code == 2 and "not a training run" in result.err and "name in the store" in result.err
+    assert cli("report", "slow", "--out", ".").code == 2
 
 
 def test_the_report_of_one_run_is_copied(cli, runs, tmp_path):
     result = cli("report", "slow", "--out", tmp_path / "x.html", "--json")
     assert json.loads(result.out)["report"] == str(tmp_path / "x.html")
     assert (tmp_path / "x.html").read_bytes() == (run_folder(runs[1]) / "report.html").read_bytes()
+
+
+@pytest.mark.parametrize("kind", ["evaluate", "federate", "generate", "pipeline", "sweep", "synthesize"])
+def test_every_kind_of_run_has_a_report(cli, tmp_path, kind):
+    store = open_store()
+    out = tmp_path / "page.html"
+    store.put("runs/x/job.yaml", f"kind: {kind}\nname: <b>\nurl: https://me:hunter2@host/rows\n".encode())
+    store.put("runs/x/events.jsonl", b'{"step": 1, "run.seconds": 4321}\n')
+
+    assert cli("report", "x", "--out", out).code == 0
+    assert "4321" in out.read_text() and "&lt;b&gt;" in out.read_text() and "hunter2" not in out.read_text()
+
+    store.put("runs/x/comparison.html" if kind == "evaluate" else "runs/x/report.html", b"its own")
+    cli("report", "x", "--out", out)
+    assert (out.read_text() == "its own") == (kind == "pipeline"), "the page of an earlier attempt is out of date"
+
+    store.put("runs/x/result.json", b'{"status": "succeeded"}')
+    [run] = json.loads(cli("report", store.root / "runs" / "x", "--out", out, "--json").out)["runs"]
+    assert (run["kind"], run["status"], out.read_text()) == (kind, "succeeded", "its own")
+    assert cli("report", "x", "x").code == 2
+
+
+def test_a_failed_pipeline_shows_its_steps_and_its_reason(cli):
+    store = open_store()
+    details = {"steps": {"promote": {"state": "waiting", "seconds": 0, "metrics": {}}}, "failed": ["eval.loss > 2"]}
+    store.put("runs/x/job.yaml", b"kind: pipeline")
+    store.put("runs/x/result.json", json.dumps({"status": "failed", "details": details}).encode())
+
+    shown = cli("report", "x")
+    assert "eval.loss > 2" in shown.out and "waiting" in shown.out
+    assert json.loads(cli("report", "x", "--json").out)["runs"][0]["details"] == details
+
+    store.put("runs/x/result.json", b'{"status": "fai')
+    damaged = cli("report", "x")
+    assert damaged.code == 2 and "result.json" in damaged.err
+
+
+@pytest.mark.usefixtures("buckets")
+def test_a_running_sweep_in_a_bucket_shows_its_trials(cli, tmp_path):
+    shown = cli("report", "search", "--store", fill_store(0).location, "--out", tmp_path / "page.html")
+    assert ["001", "unfinished"] in [line.split()[:2] for line in shown.out.splitlines()], shown.err
+    assert "unfinished" in (tmp_path / "page.html").read_text()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import threading
 
 import pytest
 from fastapi import FastAPI
+from fastapi.testclient import TestClient
 
 from lmray.cli import main, ui
 from lmray.cli.new import DEFAULT_MODEL
 from lmray.runner import select
+from lmray.storage.store import open_store
 from lmray.testing.listening import free_port, listening
 
 
@@ -96,3 +99,24 @@ def test_the_address_is_announced_once_ready(monkeypatch, capsys, display, opens
     with listening(app) as url:
         ui.announce_when_ready(url, threading.Event(), opens_browser)
     assert f"{url}/console/" in capsys.readouterr().err and opened == [f"{url}/console/"] * num_opened
+
+
+@pytest.mark.parametrize("is_mounted", [True, False])
+def test_it_shows_the_clusters_store_or_says_how(cli, monkeypatch, tmp_path, is_mounted):
+    store = open_store(str(tmp_path / "shared"))
+    store.put("jobs/theirs.json" if is_mounted else "jobs/mine.json", b"{}")
+    reply = {"exit_code": 0, "stdout": json.dumps({"store": store.location, "latest_record": "jobs/theirs.json"})}
+    apps = []
+    monkeypatch.delenv("LMRAY_STORE")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", lambda *_, **__: reply)
+    monkeypatch.setattr("uvicorn.run", lambda app, **_: apps.append(app))
+    monkeypatch.setattr(ui, "announce_when_ready", lambda *_: None)
+
+    shown = cli("ui", "--port", free_port(), "--address", "http://head:8265")
+
+    notice = TestClient(apps[0], base_url="http://127.0.0.1").get("/console/api/session").json()["notice"]
+    assert (apps[0].state.store_routes.store.location == store.location) == is_mounted
+    assert (notice is None) == is_mounted
+    if not is_mounted:
+        assert f"--store {store.location}" in notice and notice in shown.err.splitlines()

@@ -15,7 +15,6 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import GPT2Config, GPT2LMHeadModel, Qwen2Config, Qwen2ForCausalLM
 
-from lmray.cli.preflight import find_machines
 from lmray.engines._footprint import estimate_footprint
 from lmray.engines._llama_cpp import model_file
 from lmray.engines._llama_cpp.completions import make_mask_grammar
@@ -24,6 +23,7 @@ from lmray.engines.llama_cpp import LlamaCpp
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job import ServeJob
 from lmray.models.spec import ModelSpec
+from lmray.runner.checks import find_machines
 from lmray.testing.tiny import tiny_model_folder
 
 

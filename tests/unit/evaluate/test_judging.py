@@ -9,7 +9,6 @@ import pytest
 from safetensors.torch import load_file, save_file
 from sklearn.metrics import cohen_kappa_score
 
-from lmray.cli.preflight import check_evaluate, check_synthesize
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError
@@ -17,6 +16,7 @@ from lmray.evaluate import evaluator
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import count_votes, write_sheet
 from lmray.job import EvaluateJob, FederateJob
+from lmray.runner.checks import check_evaluate, check_synthesize
 from lmray.runner.in_process import run_in_process
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl

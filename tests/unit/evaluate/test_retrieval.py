@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmray.data.retrieval import Query
-from lmray.evaluate.page import select_table_metrics
+from lmray.evaluate.metric_table import select_table_metrics
 from lmray.evaluate.retrieval import _rerank
 
 

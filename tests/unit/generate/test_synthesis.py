@@ -15,7 +15,6 @@ from fastapi import Response
 from PIL import Image
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lmray.cli.preflight import check_synthesize
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.data.base import Example
@@ -27,6 +26,7 @@ from lmray.generate.filters import SimilarityIndex
 from lmray.generate.plan import make_plan, make_sampling_params, output_folder, prepare_generation
 from lmray.job import PipelineJob
 from lmray.pipeline.program import StepExecutor, pipeline
+from lmray.runner.checks import check_synthesize
 from lmray.runner.in_process import run_in_process
 from lmray.storage.files import write_json
 from lmray.storage.store import run_folder

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from lmray.cli.preflight import check_serve
 from lmray.config import dump, dump_for_run_key
 from lmray.engines._vllm.compile_cache import prepare_compile_cache
 from lmray.engines._vllm.defaults import GIB, list_open_fields
 from lmray.job import ServeJob
 from lmray.on_ray.jobs.submission import submission_stem
 from lmray.resources.hardware import Machine
+from lmray.runner.checks import check_serve
 from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.prepare import prepare_models
 from lmray.storage.cache_gc import survey_cache
@@ -32,7 +32,7 @@ def test_open_fields_stay_open_in_a_stored_job_whose_id_does_not_change():
 def test_replicas_get_what_check_prints(tiny_model, monkeypatch):
     job = make_job(tiny_model, http={"port": free_port()})
     machines = [Machine("node", 8, 1, 99 * GIB, 79 * GIB, gpu_bfloat16=True)]
-    monkeypatch.setattr("lmray.cli.preflight.find_machines", lambda **_: machines)
+    monkeypatch.setattr("lmray.runner.checks.find_machines", lambda **_: machines)
     report = check_serve(job, cluster=False, examples=0)
     [group] = EndpointState(job, prepare_models(job), {"": 1}).list_groups()
     assert report.value["engine_defaults"].items() <= dump(group.job.engine).items()

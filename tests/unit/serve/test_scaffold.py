@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 import yaml
 from peft import LoraConfig, get_peft_model
@@ -20,6 +22,7 @@ from lmray.serve.access import check_access
 from lmray.serve.engine_choice import Availability
 from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.fleet.stages import record_last_served
+from lmray.serve.key_store import KeyStore, StoredKey
 from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.serve.summary import describe_model
@@ -92,6 +95,16 @@ def test_engine_is_chosen_where_the_job_runs(
     assert list(plans[""].adapters) == ["faq"]
     assert plans[""].supports_images == (engine != "llama_cpp")
     assert reason in "".join(describe_model(job, plans[""])[1])
+
+
+@pytest.mark.parametrize("address", [None, ("127.0.0.1", 8000, "/")])
+def test_an_endpoint_that_has_keys_requires_them(tiny_model, tmp_path, install, address):
+    register(tiny_model, tmp_path)
+    KeyStore(open_store(), "closed").add(StoredKey(name="app", sha256="a" * 64, created=datetime.now(UTC)))
+
+    for name, is_required in (("closed", True), ("open", False)):
+        text = scaffold_serve_job((), name=name, address=address).text
+        assert ServeJob.model_validate(yaml.safe_load(text)).http.require_api_key == is_required
 
 
 def test_vllms_rank_grows_with_a_promotion_and_does_not_shrink_at_a_resume(tiny_model, tmp_path, install):

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.cli.preflight import check_serve
 from lmray.config import Document
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import ServeJob, decode_job, load
+from lmray.runner.checks import check_serve
 from lmray.serve.prepare import prepare_endpoint, prepare_models
 from lmray.serve.summary import describe_total
 from lmray.storage.store import open_store

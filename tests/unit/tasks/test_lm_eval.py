@@ -17,8 +17,8 @@ from peft import PeftModel
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError
-from lmray.evaluate.comparison import comparison_rows, format_metric
 from lmray.evaluate.evaluator import check_tasks
+from lmray.evaluate.metric_table import comparison_rows, format_metric
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob
 from lmray.models.loading.load import load_model, load_tokenizer

@@ -11,7 +11,6 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.cli.quantize import find_gguf_sequences
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, CapacityError, ConfigError
@@ -22,6 +21,7 @@ from lmray.models.exporting import export as export_module
 from lmray.models.exporting.compressed_tensors import PYTHON_VARIABLE, write_compressed
 from lmray.models.exporting.export import export
 from lmray.models.exporting.gguf_writer import write_gguf
+from lmray.runner.export import find_gguf_sequences
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store, run_folder
 from lmray.sweep.record import read_trials

@@ -43,7 +43,8 @@ function jobRow(job, button) {
   const canStop = isActive(job) && job.is_submitted && !/^(ftjob-|batch_)/.test(job.id);
   return [
     h("td.nowrap", address ? h("a", { href: address }, job.name) : job.name, h("p", h("code.quiet", job.id))),
-    [isEndpoint(job) ? "endpoint" : job.kind, job.needs && h("p", h("small.quiet", job.needs))],
+    [isEndpoint(job) ? "endpoint" : job.kind, job.needs && h("p", h("small.quiet", job.needs)),
+      job.lmray_version && h("p", h("small.quiet", `lmray ${job.lmray_version}`))],
     stateBadge(job.state),
     h("td.nowrap", when(job.started_at), job.owner && h("p", h("small.quiet", `by ${ownerName(job.owner)}`))),
     ...(isActive(job) ? [] : [h("td.nowrap", { title: `until ${when(job.ended_at)}` },

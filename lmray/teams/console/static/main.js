@@ -103,7 +103,7 @@ async function route() {
   }
   clearTimeout(timer);
   if (signal.aborted) return;
-  fill(main, h("div.page", children));
+  fill(main, h("div.page", session?.notice && h("p.notice.warn", session.notice), children));
   main.scrollTop = 0;
   if (!focusKey(main, "start") && !focusKey(main, focused)) main.focus();
 }

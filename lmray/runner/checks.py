@@ -39,6 +39,26 @@ CACHE_FIELDS = {"max_batch_size", "max_length", "cache_tokens"}
 """The fields of an engine that size its KV cache."""
 
 
+def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckReport:
+    """Checks a job of any kind. `full`: prepares all of large training data instead of a sample."""
+    from lmray.data.parallel import use_pool
+    from lmray.data.sampling import sample_large_data
+    from lmray.on_ray.auto_gpus import resolve_auto_gpus
+    from lmray.runner.kinds import open_data_pool
+    from lmray.runs.owner import name_owner_in_refusals
+
+    cluster = wants_cluster(cluster)
+    job = resolve_auto_gpus(job, on_cluster=cluster)
+    with (
+        use_pool(partial(open_data_pool, job) if full else None),
+        sample_large_data(enabled=not full),
+        name_owner_in_refusals(job),
+    ):
+        report = CHECKS[job.kind](job, cluster=cluster, examples=examples)
+    report.lines += check_engines(job, cluster=cluster)
+    return report
+
+
 def wants_cluster(requested: bool) -> bool:
     """Whether to plan for a cluster: if `requested`, or if RAY_ADDRESS names one."""
     return requested or os.environ.get("RAY_ADDRESS", "") not in ("", "local")

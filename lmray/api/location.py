@@ -1,0 +1,85 @@
+"""The store that a call works on, and the way to one that only a cluster can open."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from lmray.config.places import store_place
+from lmray.errors import ConfigError, RemoteError
+from lmray.logs import get_logger
+from lmray.redaction import redact_urls
+from lmray.storage.target import find_target
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class Location:
+    """A store. Results and models keep theirs, whatever folder, variables or saved cluster the program has later."""
+
+    address: str | None
+    """The dashboard of the cluster that opens the store; None if this machine does."""
+    store: str | None
+    """An absolute path or a URL; None for a cluster's default store."""
+
+    @classmethod
+    def here(cls, store: str | None = None) -> Location:
+        return cls(None, make_absolute(store or store_place()))
+
+    @classmethod
+    def choose(cls, *, address: str | None, store: str | None = None, local: bool) -> Location:
+        """By the rule of the commands: the arguments, then the variables, then the saved cluster."""
+        target = find_target("store", address=address, store=store, local=local)
+        if target.address is None:
+            return cls.here(target.store)
+        if store and not store.startswith(("/", "~")) and "://" not in store:
+            found = f"`{store}` is relative, and with `address` it is a path on the cluster"
+            raise ConfigError("store", found, hint="give the absolute path of a place that the cluster's head sees")
+        return cls(target.address, target.store)
+
+    def __str__(self) -> str:
+        store = self.store or "the default store"
+        return redact_urls(store if self.address is None else f"{store} of the cluster {self.address}")
+
+    def run_command(
+        self, command: Sequence[str], arguments: Sequence[str], files: Mapping[str, Path | bytes] | None = None
+    ) -> str:
+        """Runs `lmray COMMAND -- ARGUMENTS` on the cluster, beside `files`. Logs its messages, and returns its stdout.
+        Raises RemoteError with its error."""
+        from lmray.on_ray.jobs.command import execute_command
+        from lmray.on_ray.jobs.data_upload import copy_uploads
+
+        assert self.address is not None
+        options = [] if self.store is None else [f"--store={self.store}"]
+        words = [*command, *options, "--", *arguments]
+        failure: list[str] = []
+
+        def show(line: str) -> None:
+            if failure or line.startswith("error: "):
+                failure.append(line.removeprefix("error: "))
+            else:
+                log_line(line)
+
+        with tempfile.TemporaryDirectory(prefix="lmray-") as folder:
+            copy_uploads(files or {}, Path(folder))
+            reply = execute_command(words, self.address, show=show, working_dir=Path(folder) if files else None)
+        if reply["exit_code"]:
+            raise RemoteError(self.address, "\n".join(failure) or f"`lmray {command[0]}` failed; see its messages")
+        return reply["stdout"]
+
+
+def log_line(line: str) -> None:
+    """Logs a line of a command's messages at its level, unless it only names the next command to type."""
+    label, _, text = line.partition(" ")
+    if label in ("warning", "warning:"):
+        logger.warning(text.strip())
+    elif label != "next":
+        logger.info(line)
+
+
+def make_absolute(place: str) -> str:
+    return place if "://" in place else str(Path(os.path.expanduser(place)).absolute())

@@ -1,0 +1,282 @@
+"""`lmray.open_model`: one version of an artifact, or a folder, to prompt, export and promote."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import tempfile
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import fields, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+
+from lmray.api.data import Rows, iterate_rows
+from lmray.api.location import Location
+from lmray.api.results import JobResult
+from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts, check_stage, describe_newest
+from lmray.audit.owners import is_colleague
+from lmray.config.installation import require_full_install
+from lmray.context import Result
+from lmray.data.question import format_choice
+from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.logs import get_logger
+from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
+from lmray.storage.store import open_store
+
+if TYPE_CHECKING:
+    from lmray.api.inference import LocalModel
+    from lmray.protocol.decisions import ChoiceAnswer
+
+Prompts: TypeAlias = "Iterable[str] | Iterable[Sequence[Mapping[str, Any]]] | Rows"
+OTHER_TASKS = {
+    "embed": ("an embedder", "sentence_transformers.SentenceTransformer({}).encode(texts)"),
+    "rerank": ("a reranker", "sentence_transformers.CrossEncoder({}).rank(query, documents)"),
+    "reward": ("a reward model", "transformers.AutoModelForSequenceClassification.from_pretrained({})"),
+}
+"""What a model is that writes no text, and the call that loads its folder."""
+logger = get_logger(__name__)
+
+
+def open_model(
+    source: Result | str | os.PathLike[str],
+    *,
+    address: str | None = None,
+    store: str | os.PathLike[str] | None = None,
+    local: bool = False,
+    device: str | None = None,
+    trust_remote_code: bool = False,
+) -> Model:
+    """The model of a job's result, an artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`), or a folder of this machine (a
+    `Path`, or a text with a slash). No weights are read yet. Raises ArtifactError, or a cluster's RemoteError.
+
+    A result's model is in the store that its job wrote to. For a name, `address`, `store` and `local` choose the store
+    as the options of `lmray artifacts` do. `device` is where it generates; default: a GPU if there is one."""
+    store = None if store is None else os.fspath(store)
+    if isinstance(source, JobResult):
+        if address or store or local:
+            found = f"is in {source.location}, so `address`, `store` and `local` do not apply"
+            raise ConfigError("the result", found, hint="leave them out, or pass `result.artifact`")
+        location = source.location
+        source = _name_model(source, is_here=location.address is None)
+    else:
+        if isinstance(source, Result):
+            source = _name_model(source, is_here=True)
+        if not isinstance(source, str | os.PathLike):
+            found = f"got a value of type `{type(source).__name__}`"
+            hint = "pass what `lmray.run(job)` or `lmray.submit(job).result()` returns"
+            raise ConfigError("lmray.open_model", found, allowed="a result, an artifact's name or a folder", hint=hint)
+        location = Location.choose(address=address, store=store, local=local or (_is_path(source) and not address))
+
+    if _is_path(source):
+        folder = Path(source).expanduser().absolute()
+        if location.address is not None or not is_saved_folder(folder):
+            found = "cannot be opened with `address`" if location.address else "contains no model"
+            hint = "`lmray artifacts add FOLDER|hf:OWNER/NAME --name NAME` registers a model under a name"
+            raise ArtifactError(f"model folder {folder}", found, hint=hint)
+        return Model(folder, location, device=device, trust_remote_code=trust_remote_code)
+
+    ref = ArtifactRef.parse(str(source).removeprefix("artifact:"))
+    version = _find_version(str(ref), location)
+    return Model(version, location, is_newest=ref.at is None, device=device, trust_remote_code=trust_remote_code)
+
+
+class Model:
+    """What `lmray.open_model` returns. It stays the same version in the same store, also when a stage moves."""
+
+    location: Location
+    """The `store` that holds it, and the `address` of the cluster if that opens the store."""
+
+    def __init__(
+        self,
+        source: Artifact | Path,
+        location: Location,
+        *,
+        is_newest: bool = False,
+        device: str | None = None,
+        trust_remote_code: bool = False,
+    ):
+        self.location = location
+        self._source = source
+        self._is_newest = is_newest
+        self._device = device
+        self.trust_remote_code = trust_remote_code
+
+    def __repr__(self) -> str:
+        return f"<Model {self.artifact} in {self.location}>" if self.artifact else f"<Model in {self._source}>"
+
+    @property
+    def artifact(self) -> str | None:
+        """`NAME@VERSION`; None for a folder."""
+        return self._source.ref if isinstance(self._source, Artifact) else None
+
+    def generate(
+        self,
+        prompts: Prompts,
+        *,
+        max_tokens: int = 256,
+        temperature: float = 0.0,
+        seed: int | None = None,
+        batch_size: int = 16,
+    ) -> list[str]:
+        """A completion for each prompt, computed in this process. Prompts are texts, lists of messages, or rows with
+        the columns of the training data. A decision model gives its most likely label. Raises DataError."""
+        items = self._list_prompts(prompts, batch_size)
+        if self._saved.task == "decide":
+            return [format_choice(answer.choice) for answer in self.decide(items, batch_size=batch_size)]
+
+        from lmray.engines.base import SamplingParams
+
+        sampling = SamplingParams(max_tokens=max_tokens, temperature=temperature, seed=seed)
+        return self._loaded.generate(items, sampling, batch_size=batch_size) if items else []
+
+    def decide(self, inputs: Iterable[str] | Rows, *, batch_size: int = 16) -> list[ChoiceAnswer]:
+        """A decision model's answer for each input, as `/v1/decisions` gives it: its `choice`, its `confidence`, and
+        the `probabilities` of all choices. Raises ArtifactError for another kind of model."""
+        items = self._list_prompts(inputs, batch_size)
+        if self._saved.task != "decide":
+            raise ArtifactError(repr(self), "was not trained for decisions", hint="call `model.generate(prompts)`")
+        return self._loaded.decide(items, batch_size=batch_size) if items else []
+
+    def export(
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        format: Literal["hf", "peft", "gguf", "gguf-lora"] | None = None,
+        dtype: str = "auto",
+        quantize: str | None = None,
+    ) -> Path:
+        """Writes the model to a new or empty folder of this machine, as `lmray artifacts export` does with these
+        options, and returns the folder. By default, an adapter is merged into its base model."""
+        version = self._require_version("exported")
+        target = Path(folder).expanduser()
+        if self.location.address is None:
+            require_full_install("an export from this machine's store", instead="")
+            from lmray.runner.export import ExportOptions, export_to_folder
+
+            options = ExportOptions(format, dtype, quantize=quantize, trust_remote_code=self.trust_remote_code)
+            export_to_folder(self._open_registry(), version, target, options)
+            return target
+
+        from lmray.runner.downloads import download_artifact
+
+        flags = [f"--dtype={dtype}"]
+        if quantize is not None:
+            flags.append(f"--quantize={quantize}")
+        if self.trust_remote_code:
+            flags.append("--trust-remote-code")
+        location = self.location
+        download_artifact(
+            version.ref, target, address=self.location.address, store=location.store, format=format, options=flags
+        )
+        return target
+
+    def promote(self, stage: Literal["candidate", "staging", "production"], *, yes: bool = False) -> None:
+        """Assigns `stage` to this version, as `lmray artifacts promote` does: with an entry in the audit log, and a
+        warning for each endpoint that cannot follow. If the model was opened by its name alone and a colleague made
+        it, this raises ArtifactError unless `yes`."""
+        check_stage(stage)
+        version = self._require_version("promoted")
+        if self._is_newest and is_colleague(version.owner) and not yes:
+            hint = f'open your own version, or confirm this one with `model.promote("{stage}", yes=True)`'
+            raise ArtifactError(f"promotion to {stage}", f"the {describe_newest(version)}", hint=hint)
+
+        ref = f"{version.name}@{version.id}"
+        if self.location.address is not None:
+            self.location.run_command(["artifacts", "promote"], [ref, stage])
+        else:
+            from lmray.serve.promotion_warnings import list_promotion_warnings
+
+            registry = self._open_registry()
+            registry.promote(ref, stage)
+            for warning in list_promotion_warnings(registry, version, stage):
+                logger.warning(warning)
+        logger.info(f"{version.name}@{stage} is now {version.ref}, in {self.location}")
+
+    def _list_prompts(self, prompts: object, batch_size: int) -> list[Any]:
+        """Also raises if this environment, or this kind of model, cannot answer them."""
+        require_full_install("running a model in this process", instead="serve it: `lmray new serve` writes that job")
+        if isinstance(prompts, str):
+            raise DataError("prompts", "is one text", hint="put it into a list: `[text]`")
+        if batch_size < 1:
+            raise ConfigError("batch_size", f"is {batch_size}", allowed="1 or more")
+        if self._saved.task in OTHER_TASKS:
+            kind, call = OTHER_TASKS[self._saved.task]
+            folder = 'str(model.export("exported"))' if self.artifact else repr(str(self._source))
+            raise ArtifactError(repr(self), f"is {kind}, which writes no text", hint=f"`{call.format(folder)}`")
+        return list(iterate_rows(prompts))
+
+    @cached_property
+    def _saved(self) -> SavedModel:
+        """The model as this machine can read it. A cluster's is downloaded, and kept for as long as this object."""
+        if isinstance(self._source, Path):
+            return SavedModel.from_folder(
+                self._source, storage=self.location.store, trust_remote_code=self.trust_remote_code
+            )
+        if self.location.address is None:
+            return SavedModel.from_artifact(
+                self._open_registry(), self._source, trust_remote_code=self.trust_remote_code
+            )
+
+        scratch = tempfile.mkdtemp(prefix="lmray-")
+        weakref.finalize(self, shutil.rmtree, scratch, ignore_errors=True)
+        base = SavedBase.needed_by(self._source)
+        is_merged = base is None or _is_only_on_cluster(base.source or "")
+        folder = self.export(Path(scratch, "model"), format="hf" if is_merged else "peft")
+        saved = SavedModel.from_folder(folder, trust_remote_code=self.trust_remote_code)
+        return saved if is_merged else replace(saved, base=base)  # only the record has its digest and quantization
+
+    @cached_property
+    def _loaded(self) -> LocalModel:
+        from lmray.api.inference import LocalModel
+        from lmray.evaluate.command import list_origins
+        from lmray.models.loading.source import open_saved_model
+
+        origin = self._source.origin if isinstance(self._source, Artifact) else list_origins(str(self._source))[0]
+        return LocalModel(open_saved_model(self._saved), origin, device=self._device)
+
+    def _open_registry(self) -> Artifacts:
+        return Artifacts(open_store(self.location.store))
+
+    def _require_version(self, action: str) -> Artifact:
+        if isinstance(self._source, Path):
+            hint = f"register it: `lmray artifacts add {shlex.quote(str(self._source))} --name NAME --local`"
+            raise ArtifactError(f"model folder {self._source}", f"is no artifact, so it cannot be {action}", hint=hint)
+        return self._source
+
+
+def _is_path(source: str | os.PathLike[str]) -> bool:
+    """A folder that is merely named like an artifact, as its export may be, is not meant."""
+    return not isinstance(source, str) or "/" in source or source.startswith((".", "~"))
+
+
+def _is_only_on_cluster(source: str) -> bool:
+    is_missing_folder = os.path.isabs(source) and not os.path.exists(source)
+    return is_missing_folder or source.startswith("artifact:") or "://" in source
+
+
+def _name_model(result: Result, *, is_here: bool) -> str | Path:
+    if result.artifact:
+        return result.artifact
+    if is_here and (folder := result.details.get("adapter") or result.details.get("model")):
+        return Path(folder)
+
+    if result.status == "stopped":
+        raise ArtifactError("the result", "has no model, since its job was stopped", hint="run the job again to resume")
+    hint = "a job that trains registers its model under `output.artifact`"
+    raise ArtifactError("the result", f"has the status `{result.status}` and no artifact", hint=hint)
+
+
+def _find_version(ref: str, location: Location) -> Artifact:
+    if location.address is not None:
+        shown = json.loads(location.run_command(["artifacts", "show", "--json"], [ref]))
+        return Artifact(**{one.name: shown[one.name] for one in fields(Artifact) if one.name in shown})
+    try:
+        return Artifacts(open_store(location.store)).find(ref)
+    except ArtifactError as error:
+        if not is_saved_folder(Path(ref)):
+            raise
+        raise ArtifactError(error.where, error.found, hint=f'`lmray.open_model("./{ref}")` opens the folder') from None

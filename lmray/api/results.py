@@ -1,0 +1,207 @@
+"""Plans and results, and their tables in a notebook. Every text in them may be a user's, and is escaped."""
+
+from __future__ import annotations
+
+import math
+import re
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from html import escape
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+from urllib.parse import quote
+
+from lmray.api.location import Location
+from lmray.context import Result
+from lmray.errors import LmrayError
+from lmray.metrics.events import read_events
+from lmray.redaction import redact_urls
+from lmray.runs.event_segments import EVENTS, read_event_log
+from lmray.storage.store import open_store
+from lmray.units import human_bytes, human_seconds
+
+CURVE_COLORS = {"train.loss": "#1f4e8c", "eval.loss": "#c8502d"}
+MAX_POINTS = 300
+"""A longer curve is averaged down to these, since the notebook's file holds them all."""
+_LABELED_LINE = re.compile(r"(?=.{10} \S)([\w-]*) +(.*)")
+"""Most lines of a plan have a label in their first ten columns."""
+
+
+@dataclass(frozen=True, repr=False)
+class Plan:
+    """What a job will do. It prints as `lmray check` does, and a notebook shows it as a table."""
+
+    lines: tuple[str, ...]
+    details: Mapping[str, Any]
+    """What `lmray check --json` prints, such as the `steps` and `warnings` of a training."""
+
+    def __repr__(self) -> str:
+        return "\n".join(self.lines)
+
+    def _repr_html_(self) -> str:
+        rows = []
+        for line in filter(None, self.lines):
+            match = _LABELED_LINE.fullmatch(line)
+            rows.append(match.groups() if match else ("", line))
+
+        parts = [_render_table(rows)]
+        for number, spans in enumerate(self.details.get("examples", ()), start=1):
+            parts.append(f"<p>Example {number}. The loss is computed on the marked text.</p>")
+            parts.append(f'<pre style="white-space:pre-wrap">{"".join(map(_render_span, spans))}</pre>')
+        return "".join(parts)
+
+
+class JobResult(Result):
+    """A result that knows its store. A notebook shows it as a table with its loss curve."""
+
+    # These are neither fields nor in `__dict__`, so that `asdict` and `vars` give what they give for a `Result`.
+    __slots__ = ("_history", "location")
+
+    location: Location
+    """The `store` that holds the run and its artifact, and the `address` of the cluster if the job was submitted."""
+
+    def __init__(self, *args: Any, location: Location | None = None, **kwargs: Any):
+        super().__init__(*args, **kwargs)
+        self.location = location or Location.here()
+        self._history: list[dict[str, Any]] | None = None
+
+    @classmethod
+    def from_result(cls, result: Result, location: Location) -> JobResult:
+        return cls(*_list_values(result), location=location)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Result):
+            return NotImplemented
+        return _list_values(self) == _list_values(other)
+
+    def __reduce__(self) -> tuple[Callable[[Result, Location], JobResult], tuple[Result, Location]]:
+        return self.from_result, (Result(*_list_values(self)), self.location)
+
+    @property
+    def history(self) -> list[dict[str, Any]]:
+        """The metrics that a training or a sweep's best trial logged, each report with its `step`. They are read from
+        the store on first use. Raises LmrayError if a cluster cannot send them."""
+        if self._history is None:
+            self._history = self._read_history()
+        return self._history
+
+    def _read_history(self) -> list[dict[str, Any]]:
+        if not self.run:
+            return []
+
+        run = Path(self.run).name
+        trial = Path("trials", self.details["best"]) if "best" in self.details else Path()
+        with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
+            if self.location.address is None:
+                log = read_event_log(open_store(self.location.store), Path("runs", run, trial).as_posix())
+                Path(scratch, EVENTS).write_bytes(log)
+                return read_events(Path(scratch, EVENTS))
+
+            from lmray.runner.downloads import download_run_files
+
+            name = (trial / EVENTS).as_posix()
+            download_run_files(run, [name], Path(scratch), address=self.location.address, store=self.location.store)
+            return read_events(Path(scratch, name))
+
+    def _repr_html_(self) -> str:
+        rows = [
+            ("status", f"{self.status} in {human_seconds(self.seconds)}"),
+            ("artifact", self.artifact or "none"),
+            ("run", self.run),
+            ("store", str(self.location)),
+        ]
+        for key, label in (("warnings", "warning"), ("failed", "failed"), ("worse", "regressed")):
+            rows += [(label, str(text)) for text in self.details.get(key, ())]
+        if failures := self.details.get("failures"):
+            num_failed = sum(len(group["trials"]) for group in failures)
+            rows.append(("failed", f"{num_failed} of {self.details['trials']} trials; the sweep's report says why"))
+        rows += [(f"best {key}", _format_value(value)) for key, value in self.details.get("values", {}).items()]
+        rows += [(f"step {name}", step["state"]) for name, step in self.details.get("steps", {}).items()]
+        rows += self._list_metrics()
+        return _render_table(rows) + self._render_curve()
+
+    def _list_metrics(self) -> list[tuple[str, str]]:
+        """Each metric, the scores first, with the base model's value beside that of the tuned one."""
+        names = sorted(self.metrics, key=lambda name: not name.startswith("eval."))
+        texts = {name: _format_metric(name, self.metrics[name]) for name in names}
+        for name in self.metrics:
+            tuned = f"eval.{name.removeprefix('base.')}"
+            if name.startswith("base.") and tuned in texts:
+                texts[tuned] += f" (base model: {texts.pop(name)})"
+        return list(texts.items())
+
+    def _render_curve(self) -> str:
+        has_trained = self.artifact or self.status == "stopped" or self.details.keys() & {"run_key", "best"}
+        if not has_trained or "steps" in self.details:  # each step of a pipeline has its own run
+            return ""
+        try:
+            return draw_losses(self.history)
+        except (LmrayError, OSError) as error:
+            return f"<pre>The curve cannot be read: {escape(str(error))}</pre>"
+
+
+def draw_losses(events: Sequence[Mapping[str, Any]]) -> str:
+    """An SVG image of the losses by step; empty if there are none. The light client has no plotting library."""
+    curves = {name: points for name in CURVE_COLORS if (points := _list_points(events, name))}
+    if not curves:
+        return ""
+
+    last_step = max(1, *(event["step"] for event in events))
+    losses = [loss for points in curves.values() for _, loss in points]
+    low = min(losses)
+    span = max(losses) - low or 1.0
+
+    # The plot takes x from 60 to 580, and y from 30 to 210.
+    shapes = ['<rect width="600" height="240" fill="white"/>', '<text x="60" y="230">0</text>']
+    shapes.append(f'<text x="580" y="230" text-anchor="end">step {last_step:,}</text>')
+    for share in (0.0, 0.5, 1.0):
+        y = 210 - 180 * share
+        shapes.append(f'<path d="M60 {y} H580" stroke="#dde3ea"/>')
+        shapes.append(f'<text x="54" y="{y + 4}" text-anchor="end">{low + share * span:.4g}</text>')
+
+    for index, (name, points) in enumerate(curves.items()):
+        color = CURVE_COLORS[name]
+        pixels = [(60 + 520 * step / last_step, 210 - 180 * (loss - low) / span) for step, loss in points]
+        line = " ".join(f"{x:.1f},{y:.1f}" for x, y in pixels)
+        shapes.append(f'<polyline points="{line}" fill="none" stroke="{color}" stroke-width="2"/>')
+        shapes.append(f'<circle cx="{pixels[-1][0]:.1f}" cy="{pixels[-1][1]:.1f}" r="3" fill="{color}"/>')
+        shapes.append(f'<text x="{60 + 90 * index}" y="18" fill="{color}">{name}</text>')
+
+    head = '<svg xmlns="http://www.w3.org/2000/svg" width="600" height="240" font-family="sans-serif" font-size="12">'
+    return f'<img alt="Loss by step" src="data:image/svg+xml,{quote(head + "".join(shapes) + "</svg>")}">'
+
+
+def _list_points(events: Sequence[Mapping[str, Any]], name: str) -> list[tuple[float, float]]:
+    logged = [event for event in events if event.get(name) is not None and math.isfinite(event[name])]
+    size = max(1, math.ceil(len(logged) / MAX_POINTS))
+    groups = [logged[start : start + size] for start in range(0, len(logged), size)]
+    return [(group[-1]["step"], fmean(event[name] for event in group)) for group in groups]
+
+
+def _list_values(result: Result) -> list[Any]:
+    return [getattr(result, one.name) for one in fields(Result)]
+
+
+def _format_metric(name: str, value: float) -> str:
+    if name.endswith("bytes"):
+        return human_bytes(value)
+    return f"{value:,}" if isinstance(value, int) else _format_value(value)
+
+
+def _format_value(value: object) -> str:
+    return f"{value:.6g}" if isinstance(value, float) else str(value)
+
+
+def _render_span(span: Mapping[str, Any]) -> str:
+    return f"<mark>{escape(span['text'])}</mark>" if span["supervised"] else escape(span["text"])
+
+
+def _render_table(rows: Iterable[Sequence[str]]) -> str:
+    """Jupyter would align the cells to the right, and typeset the text between two dollar signs as a formula."""
+    style = 'style="text-align:left;white-space:pre-wrap"'
+    lines = []
+    for label, text in rows:
+        lines.append(f"<tr><th {style}>{escape(label)}</th><td {style}>{escape(redact_urls(text))}</td></tr>")
+    return f'<table class="tex2jax_ignore mathjax_ignore">{"".join(lines)}</table>'

@@ -1,0 +1,61 @@
+"""What `lmray.submit` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import cast
+
+from lmray.api.event_loop import suspend_event_loop
+from lmray.api.location import Location
+from lmray.api.results import JobResult
+from lmray.errors import RemoteError
+from lmray.logs import get_logger
+from lmray.metrics.display import display_polled, is_in_notebook
+from lmray.metrics.progress_state import ProgressState
+from lmray.on_ray.jobs.submission import Run
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class SubmittedJob(Run):
+    """A job on a cluster."""
+
+    location: Location
+    """The cluster's `address`, and the `store` that the job writes to."""
+
+    def result(self) -> JobResult:
+        """Waits for the job's result, and shows its progress in a notebook. Raises RemoteError if the job failed. An
+        interrupt ends the wait, and not the job."""
+        try:
+            with display_polled(self._read_progress) if is_in_notebook() else nullcontext():
+                return JobResult.from_result(super().result(), self.location)
+        except KeyboardInterrupt:
+            stop = f"lmray jobs stop {self.id} --address {self.location.address}"
+            logger.info(f"job `{self.id}` goes on: the same call waits for it again, and `{stop}` stops it")
+            raise
+
+    def follow(self) -> Iterator[str]:
+        """Streams its output from the beginning until it exits."""
+        chunks = cast(Generator[str, None, None], super().follow())
+        try:
+            while True:
+                with suspend_event_loop():  # not across the `yield`: the caller may await between two chunks
+                    chunk = next(chunks, None)
+                if chunk is None:
+                    return
+                yield chunk
+        finally:
+            with suspend_event_loop():
+                chunks.close()
+
+    def _read_progress(self) -> ProgressState | None:
+        try:
+            record = self.read_record()
+        except RemoteError:  # `wait` reports an outage that lasts
+            return None
+        if record is None:
+            return None
+        return record.progress or ProgressState("job", 0, None, facts=record.state)

@@ -1,0 +1,54 @@
+"""Metrics and their differences as text. The client prints results with it, so it imports no library."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def format_delta(delta: Mapping[str, float]) -> str:
+    """Format as `+0.25 [+0.1, +0.4]`; `delta` holds the fields of `lmray.evaluate.confidence.MetricDelta`."""
+    return f"{delta['delta']:+.3g} [{delta['low']:+.3g}, {delta['high']:+.3g}]"
+
+
+def select_table_metrics(metrics: Mapping[str, float]) -> list[str]:
+    """The metrics that get a table row; standard errors and chance appear next to their metric."""
+    chances = {f"{name}_chance" for name in metrics}
+    return [name for name in metrics if not name.endswith("_stderr") and name not in chances]
+
+
+def format_name(name: str) -> str:
+    """A metric's name, marked if a model gave the score."""
+    return f"{name} (model-judged)" if name.endswith(("judge_score", "judge_win_rate")) else name
+
+
+def format_metric(name: str, metrics: Mapping[str, float]) -> str:
+    """Format as `0.75`, or `0.75 ± 0.02` or `0.75 (chance 0.25)` if the standard error or chance is known."""
+    if name not in metrics:  # a judge's consistency, for a target without judged pairs
+        return "-"
+    text = f"{metrics[name]:.4g}"
+    if (error := metrics.get(f"{name}_stderr")) is not None:
+        text += f" ± {error:.2g}"
+    if (chance := metrics.get(f"{name}_chance")) is not None:
+        text += f" (chance {chance:.3g})"
+    return text
+
+
+def list_compared_metrics(targets: Mapping[str, Mapping[str, float]]) -> list[str]:
+    return select_table_metrics({name: value for metrics in targets.values() for name, value in metrics.items()})
+
+
+def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
+    """Header and rows of a comparison as plain text: one row per metric, with each other target's difference from the
+    reference and its 95 % confidence interval."""
+    targets = details["targets"]
+    reference = details["reference"]
+    header = ["", reference]
+    names = list_compared_metrics(targets)
+    rows = [[format_name(name), format_metric(name, targets[reference])] for name in names]
+    for label, deltas in details["deltas"].items():
+        header += [label, "difference, 95 %"]
+        for name, row in zip(names, rows, strict=True):
+            delta = deltas.get(name)
+            row += [format_metric(name, targets[label]), format_delta(delta) if delta else ""]
+    return header, rows

@@ -1,0 +1,98 @@
+"""Commands with a saved cluster, which is another store in this process."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+
+import pytest
+
+from lmray.cli import targets
+from lmray.cli.retraining import describe_finished_federation, make_checked_command
+from lmray.job import load
+from lmray.storage.store import open_store
+from lmray.storage.target import LOCAL_DASHBOARD, SavedCluster, forget_cluster, save_cluster
+from tests.architecture.cli_page import walk_commands
+from tests.unit.cli.test_remote import URL, cluster  # noqa: F401  a fixture
+
+
+@pytest.fixture
+def saved(cluster, monkeypatch, tmp_path):  # noqa: F811
+    for name in ("LMRAY_STORE", "RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path / "laptop"))
+    save_cluster(SavedCluster(URL))
+    cluster.add_run("theirs")
+    return cluster
+
+
+def test_every_command_with_an_address_follows_the_rule():
+    flags = {path: {flag for one in found.params for flag in one.opts} for path, found in walk_commands()}
+    assert [path for path in flags if ("--address" in flags[path]) != ("--local" in flags[path])] == []
+    assert {path.removeprefix("lmray ") for path in flags if path.endswith(" remove")} < set(targets.REMOVALS)
+    assert {f"lmray {name}" for name in targets.STORE_CHANGES} <= flags.keys()
+
+
+def test_a_list_is_the_saved_clusters_unless_an_option_says_otherwise(cli, saved):
+    assert "theirs" in cli("runs", "list").out
+    assert "theirs" not in cli("runs", "list", "--local").out
+    assert "theirs" not in cli("runs", "list", "--store", "mine").out
+    assert len(saved.calls) == 1
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["artifacts list", "keys list", "audit", "audit usage", "keys create a --endpoint b", "runs show missing"],
+)
+def test_a_change_and_an_empty_answer_name_their_store(cli, saved, words):
+    there = cli(*words.split(), "--json")
+    here = cli(*words.split(), "--json", "--local")
+
+    assert saved.store.location in there.err
+    assert open_store().location not in there.err
+    assert open_store().location in here.err
+    assert json.loads(there.out).keys() == json.loads(here.out).keys()
+    assert len(saved.calls) == 1
+
+
+@pytest.mark.parametrize("words", ["runs remove theirs", "artifacts remove", "gc"])
+def test_a_removal_without_a_terminal_needs_the_address(cli, saved, words):
+    refused = cli(*words.split(), "--yes")
+    assert refused.code == 2
+    assert f"--address {URL}" in refused.err
+    assert saved.calls == []
+
+    assert cli(*words.split(), "--yes", "--address", URL).code == 0
+
+
+@pytest.mark.parametrize(("is_typed", "left"), [(True, []), (False, ["theirs"])])
+def test_in_a_terminal_yes_holds_for_a_typed_removal_and_not_for_a_scripts(cli, saved, monkeypatch, is_typed, left):
+    monkeypatch.setattr(targets, "can_ask", lambda: True)
+    monkeypatch.setattr(os, "getpgrp", os.getpid if is_typed else os.getppid)
+
+    cli("runs", "remove", "theirs", "--yes")
+
+    assert list(saved.store.folders("runs")) == left
+
+
+def test_the_promotion_that_a_local_run_suggests_stays_on_this_machine(cli, saved, train_file):
+    job = load(train_file, "output.artifact=router")
+    advice = describe_finished_federation(job, make_checked_command("job.yaml", []))
+    (promotion,) = [line for line in advice.splitlines() if "lmray artifacts promote" in line]
+
+    assert open_store().location in cli(*shlex.split(promotion)[1:]).err
+    assert saved.calls == []
+
+
+@pytest.mark.parametrize("words", ["run missing.yaml", "runs remove missing --local"])
+def test_local_work_names_the_option_that_its_hints_need(cli, saved, words):
+    assert "--local" in cli(*words.split()).err
+    forget_cluster()
+    assert "--local" not in cli(*words.split()).err
+
+
+def test_local_warns_if_this_machines_port_leads_to_the_saved_cluster(cli, saved):
+    assert LOCAL_DASHBOARD not in cli("submit", "missing.yaml", "--local").err
+    save_cluster(SavedCluster("http://localhost:8265"))
+    assert LOCAL_DASHBOARD in cli("submit", "missing.yaml", "--local").err
