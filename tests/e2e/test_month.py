@@ -1,12 +1,14 @@
 """A month on a cluster: what a team does to one over weeks, under steady requests to its endpoint.
 
 The cluster is a head without cores and a worker. The client is a laptop: a folder outside the clone, with its own home,
-that knows only the dashboard's address and its token. The test itself also looks into the store, to know what is right.
+that knows only the dashboard's address and its token, and has `lmray-client` in an environment with nothing else. The
+test itself also looks into the store, to know what is right.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import tempfile
 import threading
@@ -31,7 +33,8 @@ from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
-from tests.cluster.nodes import BIN, choose_ports, make_environment, start_node
+from tests.client import install_client
+from tests.cluster.nodes import choose_ports, make_environment, start_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
@@ -108,14 +111,16 @@ class Cluster:
 
 class Laptop:
     def __init__(self, root: Path, url: str):
-        self.environment = make_environment(root)
+        self._scripts = install_client(root / "venv")
+        self.environment = make_environment(root) | {"PATH": f"{self._scripts}{os.pathsep}{os.defpath}"}
+        self.environment.pop("PYTHONPATH", None)
         self.folder = root / "project"
         self.folder.mkdir()
         self._url = url
 
     def call(self, *words: str) -> subprocess.CompletedProcess[str]:
         started = time.monotonic()
-        command = [str(BIN / "lmray"), *words, "--address", self._url]
+        command = [str(self._scripts / "lmray"), *words, "--address", self._url]
         done = subprocess.run(
             command, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=900, check=False
         )
