@@ -15,7 +15,6 @@ from lmray.adapters._peft import PeftAdapter
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
-    import torch
     from peft import IA3Config
 
     from lmray.adapters._targets import TargetResolver
@@ -57,16 +56,16 @@ class Ia3(PeftAdapter):
             model_type = model_config.model_type
             if model_type not in TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING:
                 found = f"`peft` has no default for `{model_type}`"
-                raise ConfigError("adapter.target_modules", found, hint=_suggest_targets(resolver.model))
+                raise ConfigError("adapter.target_modules", found, hint=_suggest_targets(resolver))
             if resolver.parts.non_language:
                 config.target_modules = set(TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING[model_type])
                 config.feedforward_modules = set(TRANSFORMERS_MODELS_TO_IA3_FEEDFORWARD_MODULES_MAPPING[model_type])
         super()._resolve_targets(config, resolver)
 
 
-def _suggest_targets(model: torch.nn.Module) -> str:
-    """The paper's layers, as far as `model` has them."""
-    names = {name.rpartition(".")[2] for name, _ in model.named_modules()}
+def _suggest_targets(resolver: TargetResolver) -> str:
+    """The paper's layers, as far as the trained parts of the model have them."""
+    names = {name.rpartition(".")[2] for name, _ in resolver.model.named_modules() if resolver.is_allowed(name)}
     targets = [name for name in ("k_proj", "v_proj", "qkv_proj", "down_proj") if name in names]
     if not targets:
         return "name its linear layers for keys and values, or set `adapter: lora`"

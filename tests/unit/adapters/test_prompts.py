@@ -9,7 +9,7 @@ import torch
 import yaml
 from peft import PeftModel
 from pydantic import ValidationError
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
 from lmray.adapters.ia3 import Ia3
 from lmray.data.batching.batch import collate
@@ -89,6 +89,20 @@ def test_ia3_without_default_targets_hints_at_targets_that_work(model_type):
     settings = yaml.safe_load("\n".join(re.findall("`(.+?)`", refusal.value.hint)))
     adapter = Ia3(**settings)
     assert len(adapter.trainable_parameters(adapter.attach(model, seed=0))) == 2
+
+
+def test_ia3_hints_at_no_layer_that_only_the_frozen_vision_tower_has():
+    text = {"model_type": "mistral4", "num_hidden_layers": 1}  # its latent attention has no `k_proj`
+    tower = {"model_type": "pixtral", "num_hidden_layers": 1}
+    config = AutoConfig.for_model("mistral3", text_config=text, vision_config=tower)
+    with torch.device("meta"):
+        model = AutoModelForImageTextToText.from_config(config)
+    with pytest.raises(ConfigError, match="mistral4") as refusal:
+        Ia3().attach(model, seed=0)
+
+    settings = yaml.safe_load("\n".join(re.findall("`(.+?)`", refusal.value.hint)))
+    adapter = Ia3(**settings)
+    assert adapter.trainable_parameters(adapter.attach(model, seed=0))
 
 
 def test_ia3_feedforward_modules_must_be_targets():
