@@ -16,7 +16,7 @@ from unittest import mock
 
 import torch
 import transformers
-from peft import PeftModel
+from peft import PeftConfig, PeftModel
 from safetensors.torch import load_file, save_file
 
 from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
@@ -89,8 +89,6 @@ class DrawnJob:
 
     job: TrainJob
     result: Result
-    base: Path
-    """The job's model, with its chat format and added tokens."""
     trained: torch.Tensor
     """The outputs of the trainer's model."""
     exported: Any
@@ -121,8 +119,8 @@ class DrawnJob:
         check_training(self.job, cluster=None, examples=1)
 
     def train(self) -> None:
-        self.base = prepare_training(self.job).model.folder
-        self.inputs = encode_prompt(self.base, has_image=self.draw.has("images"))
+        base = prepare_training(self.job).model.folder  # with the job's chat format and added tokens
+        self.inputs = encode_prompt(base, has_image=self.draw.has("images"))
         self.result, self.trained = self._train_and_record(NAME, self.draw, *self.start)
 
     def export(self) -> None:
@@ -255,16 +253,17 @@ class DrawnJob:
         return torch.cat([weight.flatten().float() for _, weight in sorted(weights.items())])
 
     def _run_adapter(self, quantization: str | None) -> torch.Tensor:
-        """The outputs of the exported adapter in plain peft."""
+        """The outputs of the exported adapter in plain peft, on the base model that it names."""
+        folder = Path(str(PeftConfig.from_pretrained("adapter").base_model_name_or_path))
         spec = self.job.model
-        config = transformers.AutoConfig.from_pretrained(self.base)
+        config = transformers.AutoConfig.from_pretrained(folder)
         if spec.rope_scaling:
             spec.rope_scaling.apply(config)
         if quantization:
             settings = make_quantization_config(quantization, spec.dtype, config)
-            base = _load_in_transformers(self.base, config=config, dtype=spec.dtype, quantization_config=settings)
+            base = _load_in_transformers(folder, config=config, dtype=spec.dtype, quantization_config=settings)
         else:
-            base = _load_in_transformers(self.base, config=config, dtype="float32")
+            base = _load_in_transformers(folder, config=config, dtype="float32")
         return compute_outputs(PeftModel.from_pretrained(base, "adapter").eval(), self.inputs)
 
     def _check_encoding(self, folder: Path) -> None:

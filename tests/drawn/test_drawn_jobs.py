@@ -27,6 +27,7 @@ CASES += [
 REGRESSIONS = {
     "reloaded-images": "method=simpo images=trained model=idefics3 adapter=full tasks=matches",
     "text-in-parts": "method=kto model=llava adapter=dora start=on_adapter tokens=added output=merged",
+    "reward-images": "method=reward images=frozen model=gemma3",
     "averaged-ranks": "method=sft model=llama adapter=adalora optimizer=schedule_free_adamw",
 }
 CASES += [pytest.param(Draw.parse(text), id=name, marks=pytest.mark.slow) for name, text in REGRESSIONS.items()]
@@ -56,6 +57,14 @@ def test_an_export_that_weakens_the_adapter_by_a_hundredth_is_caught(tmp_path, m
 
     monkeypatch.setattr(stages, "export", export_weakened)
     outcome = walk(Draw.parse("method=sft"), tmp_path, PREREQUISITES)
+    assert list(outcome.problems) == ["export"]
+    assert outcome.differences["adapter"] > stages.EXACT
+
+
+@pytest.mark.slow
+def test_an_exported_adapter_that_names_a_base_without_its_added_tokens_is_caught(tmp_path, monkeypatch):
+    monkeypatch.setattr("lmray.models.exporting.adapter_base._find_obstacle", lambda source, model: None)
+    outcome = walk(Draw.parse("method=sft model=gemma4 tokens=added"), tmp_path, PREREQUISITES)
     assert list(outcome.problems) == ["export"]
     assert outcome.differences["adapter"] > stages.EXACT
 
