@@ -74,6 +74,8 @@ class Paths:
     """Too large to travel, so they are paths on the cluster."""
     models: tuple[str, ...] = ()
     """Names of models or artifacts, or folders. A folder does not travel either."""
+    runs: str | None = None
+    """Names of runs, or their folders, which do not travel."""
     job: str | None = None
     """A job file. It is read here with its `overrides`, and travels as with `lmray submit --upload`."""
     writes_job: bool = False
@@ -280,6 +282,12 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
             if text and (text.startswith(".") or any(Path(text, file).is_file() for file in MODEL_FILES)):
                 check_cluster_path(name, text)
 
+    if paths.runs is not None:
+        for text in values[paths.runs]:
+            # The cluster would take `./faq` for the run `faq` of its store, which may be a colleague's.
+            if text.startswith(".") or ("/" in text and Path(text).is_dir()):
+                check_cluster_path("RUN", text)
+
     for name in paths.sent:
         if isinstance(values[name], list | tuple):
             placed[name] = [_add_input(str(value), transfer) for value in values[name]]
@@ -351,7 +359,8 @@ def check_cluster_path(where: str, text: str) -> None:
     """Raises ConfigError for a relative path, which on the cluster would lie in a temporary folder of Ray's."""
     if not text.startswith(("/", "~")) and "://" not in text:
         found = f"`{text}` is relative, and on a cluster (--address, or `lmray connect`) it is a path there"
-        raise ConfigError(where, found, hint="give the absolute path of a place that the cluster's head sees")
+        hint = "give the absolute path of a place that the cluster's head sees, or work on this machine with `--local`"
+        raise ConfigError(where, found, hint=hint)
 
 
 def _check_size(transfer: Transfer) -> None:

@@ -76,6 +76,17 @@ def test_in_a_terminal_yes_holds_for_a_typed_removal_and_not_for_a_scripts(cli, 
     assert list(saved.store.folders("runs")) == left
 
 
+@pytest.mark.parametrize("folder", ["./theirs", "theirs/"])
+def test_a_folder_of_this_machine_is_not_taken_for_the_clusters_run_of_that_name(cli, saved, folder):
+    os.mkdir("theirs")
+
+    refused = cli("report", folder)
+
+    assert refused.code == 2
+    assert "--local" in refused.err.partition("hint:")[2]
+    assert saved.calls == []
+
+
 def test_the_promotion_that_a_local_run_suggests_stays_on_this_machine(cli, saved, train_file):
     job = load(train_file, "output.artifact=router")
     advice = describe_finished_federation(job, make_checked_command("job.yaml", []))
