@@ -95,7 +95,14 @@ def _make_cluster(url: str, token_file: str | None, runtime_env: str | None) -> 
 
 
 def _make_absolute(path: str | None) -> str | None:
-    return str(Path(path).expanduser().absolute()) if path else None
+    """Keeps links where it can, because a token is often replaced by pointing its link to another file."""
+    if not path:
+        return None
+
+    file = Path(path).expanduser().absolute()
+    if ".." in file.parts:  # such a path would break when the working directory is renamed or removed
+        file = file.parent.resolve() / file.name
+    return str(file)
 
 
 def _check_cluster(cluster: SavedCluster) -> dict[str, Any]:

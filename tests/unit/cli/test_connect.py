@@ -52,6 +52,19 @@ def test_a_cluster_is_checked_saved_shown_and_forgotten(cli, cluster, sent, capl
     assert json.loads(cli("connect", "--json").out) == {"address": None}
 
 
+def test_the_saved_token_file_outlives_the_folder_that_it_was_named_from(cli, sent):
+    Path("project").mkdir()
+    os.chdir("project")
+    cli("connect", URL, "--token-file", "../token")
+    os.chdir("..")
+    Path("project").rmdir()
+    sent.clear()
+
+    client.connect(URL)
+
+    assert sent == [URL]
+
+
 def test_token_and_runtime_environment_are_for_the_saved_address_only(cli, sent):
     Path("env.yaml").write_text("env_vars: {TEAM: search}")
     cli("connect", URL, "--token-file", "token", "--runtime-env", "env.yaml")
