@@ -608,3 +608,137 @@ SECOND_SAMPLE = [
     ),
 ]
 """Collected without a look at the rules, and tried once before the rules were mended. docs/data.md has that result."""
+
+THIRD_SAMPLE = [
+    Table(
+        "hub:quartz",
+        "id=id, <question=text, <choices=lettered, >answerKey=A|B|C|D, <para=text, para_id=id, "
+        "para_anno=object, question_anno=object",
+        stops=True,
+    ),
+    Table(
+        "hub:quail",
+        "id=id, context_id=id, question_id=id, domain=fiction|news, metadata=object, <context=long, "
+        "<question=text, question_type=Causality|Factual, <answers=list, >correct_answer_id=4",
+    ),
+    Table(
+        "hub:duorc",
+        "plot_id=id, <plot=long, title=name, question_id=id, <question=text, >answers=one, no_answer=bool",
+        stops=True,
+    ),
+    Table("hub:scitldr", "<source=list, source_labels=ints, rouge_scores=ints, paper_id=id, >target=one", stops=True),
+    Table("hub:poem_sentiment", "id=row, <verse_text=text, >label=3"),
+    Table(
+        "hub:liar",
+        "id=id, >label=6, <statement=text, subject=taxes|energy|jobs, speaker=name, job_title=Senator|Governor, "
+        "state_info=Texas|Ohio, party_affiliation=left|right, barely_true_counts=float, false_counts=float, "
+        "half_true_counts=float, mostly_true_counts=float, pants_on_fire_counts=float, <context=title",
+    ),
+    Table(
+        "hub:sick",
+        "id=row, <sentence_A=text, <sentence_B=text, >label=3, relatedness_score=float, "
+        "entailment_AB=A_neutral_B|A_entails_B, entailment_BA=B_neutral_A|B_entails_A, sentence_A_original=text, "
+        "sentence_B_original=text, sentence_A_dataset=FLICKR|SEMEVAL, sentence_B_dataset=FLICKR|SEMEVAL",
+    ),
+    Table("hub:code_x_glue_cc_defect_detection", "id=row, <func=long, >target=bool, project=qemu|FFmpeg, commit_id=id"),
+    Table("hub:mlsum", "<text=long, >summary=text, topic=politik|sport, url=url, title=title, date=date"),
+    Table("hub:tweet_qa", "<Question=text, >Answer=one, <Tweet=text, qid=id", stops=True),
+    Table(
+        "hub:swag",
+        "video-id=id, fold-ind=int, sent1=text, sent2=name, <startphrase=@sent1+sent2, gold-source=gold|gen, "
+        "<ending0=title, <ending1=title, <ending2=title, <ending3=title, >label=4",
+        stops=True,
+    ),
+    Table("hub:hate_speech18", "<text=text, user_id=int, subforum_id=5, num_contexts=3, >label=4"),
+    Table(
+        "hub:xcopa",
+        "<premise=text, <choice1=title, <choice2=title, <question=cause|effect, >label=2, idx=row, changed=bool",
+    ),
+    Table(
+        "hub:wiqa",
+        "<question_stem=text, <question_para_step=list, >answer_label=more|less|no_effect, "
+        "answer_label_as_choice=A|B|C, <choices=lettered, metadata_question_id=id, metadata_graph_id=int, "
+        "metadata_para_id=int, metadata_question_type=INPARA|EXOGENOUS, metadata_path_len=4",
+        stops=True,
+    ),
+    Table(
+        "quoted: OpenOrca",
+        "id=id, <system_prompt=You explain each step.|You are brief., <question=text, >response=long",
+    ),
+    Table("quoted: MetaMathQA", "type=GSM_Rephrased|MATH_AnsAug, <query=text, original_question=text, >response=long"),
+    Table(
+        "quoted: OpenMathInstruct-2",
+        "<problem=text, >generated_solution=long, expected_answer=int, problem_source=math|gsm8k",
+    ),
+    Table(
+        "quoted: drug reviews",
+        "uniqueID=int, drugName=name, condition=Pain|Acne|Insomnia, <review=long, >rating=10, date=date, "
+        "usefulCount=int",
+        ".csv",
+    ),
+    Table(
+        "quoted: multilingual tickets",
+        "<subject=title, <body=long, >answer=long, type=Incident|Request, queue=IT Support|Billing, "
+        "priority=high|low, language=en|de, tag_1=Login|Outage, tag_2=Bug|Refund",
+        ".csv",
+    ),
+    Table(
+        "quoted: TruthfulQA",
+        "Type=Adversarial|Non-Adversarial, Category=Law|Health, <Question=text, >Best Answer=text, "
+        "Correct Answers=text, Incorrect Answers=text, Source=url",
+        ".csv",
+    ),
+    Table(
+        "quoted: Tweet Sentiment Extraction",
+        "textID=id, selected_text=title, <text=@selected_text+textID, >sentiment=positive|neutral|negative",
+        ".csv",
+    ),
+    Table("quoted: resumes", "ID=int, <Resume_str=long, Resume_html=long, >Category=HR|SALES|CHEF", ".csv"),
+    Table(
+        "quoted: flash cards",
+        "番号=row, <質問=text, >回答=name, 正解数=5, 総試行回数=9, 習熟度スコア=float",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a shop's FAQ", "カテゴリ=料金|予約, <質問=text, >回答=text, キーワード=name", ".csv", is_japanese=True
+    ),
+    Table(
+        "quoted: a log of machine faults",
+        "管理No=id, 発生日=date, 設備番号=EQ-01|EQ-02, 設備名=搬送機|溶接機, <現象=text, >対応内容=text, "
+        "停止時間(分)=int, 担当者=佐藤|鈴木",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a log of customer contacts",
+        "対応日=date, <問い合わせ内容=text, >対応内容=text, 次回確認内容=text",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a sheet of tasks",
+        "No=row, <タイトル=name, 状況=完了|対応中, 登録者=佐藤|鈴木, <内容=text, 対応者=田中|伊藤, >対応内容=text, "
+        "確認者=佐藤|伊藤, 作成日=date, 最終更新日=date",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: a call center's log",
+        "ステータス=完了|対応中, 種別=注文|苦情, TEL=id, 拠点=東京|大阪, 得意先名(帳合先名)=name, <概要=text, "
+        ">対応内容=text, メモ=text, 住所=title, 担当OP=佐藤|鈴木, 登録日=date",
+        ".csv",
+        is_japanese=True,
+    ),
+    Table(
+        "quoted: articles by category", "ID=row, <タイトル=title, <本文=long, >カテゴリ=A|B|C", ".csv", is_japanese=True
+    ),
+    Table(
+        "quoted: a word list",
+        "<単語=name, >意味=title, 例文=text, 例文の訳=text, メモ=empty, 理解度=3, 確認回数=9",
+        ".csv",
+        is_japanese=True,
+        stops=True,
+    ),
+]
+"""Collected and tried in the same way, after the rules were mended for `SECOND_SAMPLE`."""

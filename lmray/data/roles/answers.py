@@ -39,7 +39,8 @@ _VERDICT = re.compile(
     r"|不?(正解|適切|合格)|[良悪]い?|[正誤○×]",
     re.IGNORECASE,
 )
-_JAPANESE_REFERENCE = re.compile("模範|修正|訂正|(?<!不)正解")
+_WRONG = re.compile("incorrect|wrong|hallucinated|不正解|誤り?", re.IGNORECASE)
+_JAPANESE_REFERENCE = re.compile("模範|修正|訂正|正しい|(?<!不)正解")
 _SQL = re.compile(r"\s*select\b.*\bfrom\b", re.IGNORECASE | re.DOTALL)
 
 
@@ -74,7 +75,17 @@ def may_correct(column: Column, answer: Column) -> bool:
     """Whether `column` says that some cells of `answer` are wrong, by a verdict or by a better answer."""
     if column.kind == "label" and column.has_word("correct safe") and _holds_verdicts(column):
         return True
-    return _is_correction(column, answer)
+    return _marks_wrong_answers(column, answer) or _is_correction(column, answer)
+
+
+def _marks_wrong_answers(column: Column, answer: Column) -> bool:
+    """Whether `column` holds verdicts, and its name or its cells say that they are about being right."""
+    if column.kind != "label" or not _holds_verdicts(column):
+        return False
+    if column.is_part_of(answer):  # the answer itself gives that verdict
+        return False
+    is_called_so = column.has_word("verdict correctness hallucination hallucinated 正誤")
+    return is_called_so or any(map(_WRONG.fullmatch, column.texts))
 
 
 def _is_correction(column: Column, answer: Column) -> bool:
@@ -182,6 +193,8 @@ def _list_answers(table: Table) -> list[Column]:
         is_class = _has_class_indices(column) or (column.meaning == "class" and is_weak)
         if is_class or column.has_word("label is correct decision") or column.meaning == "rating":
             table.add_rival(column, first, is_likely=False)
+        elif column.meaning != "class" and all(_VERDICT.fullmatch(text) for text in column.texts if text):
+            table.warnings.append(f"`{column.name}` may mark bad answers, but every row is trained")
     return answers
 
 
@@ -236,7 +249,12 @@ def _list_named_targets(table: Table) -> list[Column]:
     classes = _drop_unwanted([one for one in table.free if one.meaning == "class" and _may_be_class(one)])
     plain = [column for column in classes if column.words in (["label"], ["labels"], ["gold", "label"])]
     if plain:
-        return [column for column in classes if column in plain or _is_same_label(column, plain[0])]
+        found = [column for column in classes if column in plain or _is_same_label(column, plain[0])]
+        for column in classes:  # `human_label` is a second opinion
+            has_same_labels = column.kind == "label" and set(column.texts) == set(plain[0].texts)
+            if has_same_labels and column not in found and not _is_correction(column, plain[0]):
+                table.add_rival(column, plain[0], is_likely=False)
+        return found
 
     texts = [column for column in table.free if column.kind in ("text", "JSON") or is_named_input(column)]
     derived = [column for column in texts if column.meaning == "derived" and not _is_title(table, column)]
@@ -378,6 +396,8 @@ def _is_likely_rival(column: Column, answer: Column) -> bool:
     if column.kind != "label":
         return False
     if answer.has_word("target") and column.has_word("label sentiment polarity stance"):  # what an opinion is about
+        return True
+    if _marks_wrong_answers(column, answer):
         return True
     if column.has_word("label correct decision safe"):  # a verdict says that some of the answers are bad ones
         return _holds_verdicts(column) or (answer.kind == "label" and answer.meaning == "answerer")

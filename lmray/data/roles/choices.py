@@ -74,7 +74,17 @@ def _find_choices(columns: Sequence[Column]) -> list[Column]:
     for group in groups.values():
         if 2 <= len(group) < len(columns):
             return [group[mark] for mark in sorted(group)]
-    return []
+    return [column for column in columns if _lists_possible_answers(column, columns)][:1]
+
+
+def _lists_possible_answers(column: Column, columns: Sequence[Column]) -> bool:
+    """Several `answers` are choices if another column names the right one; else each of them is right."""
+    if column.words != ["answers"] or column.select("1").kind in ("empty", "JSON"):
+        return False
+    options = [_list_options([value]) for value in column.values]
+    keys = [key for key in columns if key.is_named("correct label answer", "id idx index key")]
+    marks = [key for key in keys if key.width < 2]  # a text may be only the best of several right answers
+    return any(_names_choices(key, options, [column]) for key in marks)
 
 
 def _list_options(cells: Sequence[Any]) -> list[str]:

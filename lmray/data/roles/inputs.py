@@ -20,8 +20,14 @@ from lmray.data.roles.table import (
 
 MAX_REFERENCE_WIDTH = 100
 """A shorter text that is no sentence may be only the name of a source."""
-MATERIAL_WORDS = "article document text paragraph story table code history dialogue conversation transcript"
+MATERIAL_WORDS = """
+    article document text paragraph para story table code html history dialogue conversation transcript tweet post
+"""
 """These name what a question or an instruction is about."""
+RECORD_WORDS = "note memo support file html page section"
+"""These usually describe a row, but a long text of such a name before the answer may be what is asked about."""
+MANNER_WORDS = "task style tone audience target tgt"
+"""A label of such a name, like `target_language`, may say what is to be made of a text."""
 
 
 def take_system(table: Table) -> Column | None:
@@ -53,6 +59,7 @@ def take_inputs(table: Table, answer: Column) -> list[Column]:
     if inputs and all(column.meaning == "title" or not (column.meaning or column.is_prose) for column in inputs):
         # The text below a title may have any name, such as `notes`.
         unknown += [column for column in table.free if column.meaning == "remark" and column.is_prose]
+    unknown += _list_records(table, inputs, answer)
     for column in unknown:
         if column not in inputs and _may_be_missed_input(column, inputs, answer):
             table.doubts.append(f"`{column.name}` may be part of the input")
@@ -66,6 +73,8 @@ def take_inputs(table: Table, answer: Column) -> list[Column]:
     if all(column.meaning == "body" for column in inputs):  # a form may offer a few subjects to choose from
         for column in [one for one in table.free if one.kind == "label" and one.meaning == "title"]:
             table.leave_out(column)
+    for column in _list_manners(table, inputs, answer):
+        table.leave_out(column)
     if answer.meaning in ("class", "attribute") and any(column.meaning == "question" for column in inputs):
         for column in table.free:
             if column.is_prose and column.meaning in ("remark", "body") and not answer.has_word("label"):
@@ -75,6 +84,23 @@ def take_inputs(table: Table, answer: Column) -> list[Column]:
 
 def is_material(column: Column) -> bool:
     return column.is_prose and column.is_named(MATERIAL_WORDS, "source input full chat")
+
+
+def _list_records(table: Table, inputs: Sequence[Column], answer: Column) -> list[Column]:
+    """The long notes or files before the answer to a question that has no other context."""
+    if [column.meaning for column in inputs] != ["question"]:
+        return []
+    later = table.list_later(answer)
+    records = [one for one in table.free if one.meaning in ("remark", "origin") and one.has_word(RECORD_WORDS)]
+    return [one for one in records if one.is_prose and one not in later and one.width > 4 * inputs[0].width]
+
+
+def _list_manners(table: Table, inputs: Sequence[Column], answer: Column) -> list[Column]:
+    """The labels that may choose among several ways to answer, where no input asks for one."""
+    if answer.kind != "text" or any(column.has_word("question instruction prompt query") for column in inputs):
+        return []
+    labels = [column for column in table.free if column.kind == "label" and column.num_distinct > 1]
+    return [column for column in labels if column.has_word(MANNER_WORDS) and column not in inputs]
 
 
 def _drop_references(table: Table, answer: Column) -> None:
@@ -133,7 +159,9 @@ def _is_aside(table: Table, column: Column, lead: Column, answer: Column) -> boo
     if column.has_word("cause"):  # it is not known when a fault is reported
         return answer.has_word("resolution")
     is_faq = lead.meaning == "question" and answer.meaning == "answer" and answer.has_sentences
-    return is_faq and column.meaning is None and _holds_names(column)
+    is_review = lead.meaning == "body" and answer.meaning == "class" and column.width < lead.width
+    is_about_product = is_review and column.has_word("product item name")
+    return (is_faq or is_about_product) and column.meaning is None and _holds_names(column)
 
 
 def _holds_names(column: Column) -> bool:
@@ -142,6 +170,9 @@ def _holds_names(column: Column) -> bool:
 
 def _is_needed(column: Column, lead: Column, answer: Column) -> bool:
     """Whether the answer to `lead` may depend on `column`, wherever that column stands."""
+    is_source = lead.has_word("question") and column.is_named("source", "text document article paragraph")
+    if is_source and answer.has_sentences:
+        return False
     if column.has_word("evidence"):  # after a written answer, it says where the answer is from
         return not answer.has_sentences
     if column.meaning in ("context", "detail", "choices", "system") or _are_numbered(lead, column):
@@ -153,7 +184,8 @@ def _is_needed(column: Column, lead: Column, answer: Column) -> bool:
     if 2 * lead.num_distinct <= column.num_distinct and 2 * lead.num_distinct <= answer.num_distinct:
         return True  # the same question has other answers
     is_long = column.width > 2 * max(lead.width, answer.width)
-    if lead.meaning == "question" and is_material(column) and (is_long or lead.has_word("instruction")):
+    may_hold_answer = is_long or (column.has_sentences and not answer.is_prose)
+    if lead.meaning == "question" and is_material(column) and (may_hold_answer or lead.has_word("instruction")):
         return True
     if answer.is_flag and (lead.has_word("query") or column.has_word("paraphrase")):  # the label judges a pair
         return True

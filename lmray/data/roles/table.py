@@ -105,6 +105,8 @@ def find_document(texts: Sequence[Column]) -> Column | None:
 
 def is_version_of(column: Column, other: Column) -> bool:
     """`clean_text` beside `text`, or `original_question` beside `question` or `query`."""
+    if len(other.words) > 1 and column.words == [*other.words, "original"]:
+        return True
     if len(column.words) != 2 or len(other.words) != 1 or column.meaning != other.meaning:
         return False
     return column.words[0] in ("original", "raw") or (column.has_word(VERSION_WORDS) and other.words[0] in column.words)
