@@ -241,6 +241,10 @@ def _write_outputs(reply: Mapping[str, Any], address: str | None, outputs: Mappi
                 write_atomic(path, Path(folder, name).read_bytes())
             elif name in reply["files"]:  # from an image with an earlier release
                 write_atomic(path, base64.b64decode(reply["files"][name]))
+            else:
+                continue
+            if str(path) != name:  # the command's own messages have only the name
+                print_stderr(f"note: {name} was downloaded to {path}")
 
 
 def _execute(

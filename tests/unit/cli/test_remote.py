@@ -163,11 +163,12 @@ def test_relative_inputs_are_sent_and_outputs_come_back(cli, cluster, monkeypatc
     data = ["rows", "../a.csv", "b*.csv", "/shared/c.csv", "hf:owner/name"]
     words = [f"--data={text}" for text in data]
 
-    cli("evaluate", *words, "--review", "run", "--out", tmp_path / "sheet.html", "--address", URL)
+    done = cli("evaluate", *words, "--review", "run", "--out", tmp_path / "sheet.html", "--address", URL)
 
     assert cluster.files == {"rows/a.csv": "a", "_parent/a.csv": "parent", "b1.csv": "b"}
     assert cluster.calls[0][1:6] == [word.replace("..", "_parent") for word in words]
     assert (tmp_path / "sheet.html").read_bytes() == b"\xff page"
+    assert str(tmp_path / "sheet.html") in done.err
 
 
 def test_a_table_is_not_sent_without_its_log(cli, cluster):
