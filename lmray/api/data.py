@@ -5,6 +5,7 @@ No library is imported to recognize its types. A program that holds such an obje
 
 from __future__ import annotations
 
+import base64
 import json
 import math
 import os
@@ -25,6 +26,7 @@ from lmray.storage.store import open_store
 if TYPE_CHECKING:
     import datasets
     import pandas
+    import pyarrow as pa
 
 
 class RayDataset(Protocol):
@@ -76,6 +78,8 @@ def iterate_rows(rows: object) -> Iterator[object]:
         return _iterate_frame(cast("pandas.DataFrame", rows))
     if _is_instance(rows, "ray.data", "Dataset"):
         return _iterate_ray_dataset(cast(RayDataset, rows))
+    if _is_instance(rows, "datasets", "Dataset"):
+        return _iterate_dataset(cast("datasets.Dataset", rows))
 
     if _is_instance(rows, "datasets", "DatasetDict"):
         hint = 'choose a split, like `data["train"]`'
@@ -85,7 +89,7 @@ def iterate_rows(rows: object) -> Iterator[object]:
         hint = "a set has no order: pass `sorted(data)`"
     elif isinstance(rows, Mapping):
         hint = "pass a dict of columns as `pandas.DataFrame(data)`, and one row as `[row]`"
-    elif hasattr(rows, "to_pandas") and not _is_instance(rows, "datasets", "Dataset"):
+    elif hasattr(rows, "to_pandas"):
         hint = "pass `data.to_pandas()`"
     elif isinstance(rows, Iterable) and not isinstance(rows, str | bytes):
         return iter(rows)
@@ -108,6 +112,8 @@ def _convert_cell(cell: Any, where: str) -> Any:
     if isinstance(cell, float):
         return None if math.isnan(cell) else cell
     if isinstance(cell, Mapping):
+        if isinstance(cell.get("bytes"), bytes):  # an image, as `datasets` stores it
+            cell = {**cell, "bytes": base64.b64encode(cell["bytes"]).decode()}
         return {str(key): _convert_cell(inner, where) for key, inner in cell.items()}
     if isinstance(cell, list | tuple):
         return [_convert_cell(inner, where) for inner in cell]
@@ -161,6 +167,14 @@ def _iterate_frame(frame: pandas.DataFrame) -> Iterator[dict[str, Any]]:
         yield dict(zip(columns, cells, strict=True))
 
 
+def _iterate_dataset(rows: datasets.Dataset) -> Iterator[dict[str, Any]]:
+    """The rows as a training reads their snapshot: images stay encoded, and no object has the keys of another."""
+    from lmray.data.readers.files import drop_nested_nulls
+
+    for batch in _iterate_batches(_select_shown_columns(rows)):
+        yield from map(drop_nested_nulls, batch.to_pylist())
+
+
 def _iterate_ray_dataset(rows: RayDataset) -> Iterator[dict[str, Any]]:
     from lmray.data.readers.files import drop_nested_nulls
 
@@ -186,17 +200,26 @@ def _write_json_lines(rows: Iterable[object], path: Path) -> int:
 
 def _write_parquet(rows: datasets.Dataset, path: Path) -> int:
     """Parquet keeps the images, and the names of a `ClassLabel`."""
-    import pyarrow as pa
     import pyarrow.parquet as pq
-    from datasets.table import embed_table_storage
 
+    rows = _select_shown_columns(rows)
+    with pq.ParquetWriter(path, rows.features.arrow_schema) as writer:
+        for batch in _iterate_batches(rows):
+            writer.write_table(batch)
+    return len(rows)
+
+
+def _select_shown_columns(rows: datasets.Dataset) -> datasets.Dataset:
     if rows.format["type"] == "custom":
         found = "has a transform, which is no part of its stored rows"
         raise DataError("the Dataset", found, hint="apply it with `map` instead of `with_transform`")
 
     shown = rows.column_names if rows.format["output_all_columns"] else rows.format["columns"]
-    rows = rows.select_columns([column for column in rows.column_names if column in shown])
-    with pq.ParquetWriter(path, rows.features.arrow_schema) as writer:
-        for batch in rows.with_format("arrow").iter(BATCH_ROWS):
-            writer.write_table(embed_table_storage(cast(pa.Table, batch).combine_chunks()))
-    return len(rows)
+    return rows.select_columns([column for column in rows.column_names if column in shown])
+
+
+def _iterate_batches(rows: datasets.Dataset) -> Iterator[pa.Table]:
+    from datasets.table import embed_table_storage
+
+    for batch in rows.with_format("arrow").iter(BATCH_ROWS):
+        yield embed_table_storage(cast("pa.Table", batch).combine_chunks())

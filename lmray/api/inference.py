@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Mapping, Sequence
 from copy import copy
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,6 +18,7 @@ from lmray.data.base import DataRow, Prompt
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.cells import list_names, read_input
 from lmray.data.chat.template import SYSTEM, add_template_shims
+from lmray.data.fields import has_field
 from lmray.data.images.reader import has_image_processor
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
@@ -39,6 +41,7 @@ from lmray.models.loading.opened import OpenedModel
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import get_max_positions
 from lmray.protocol.decisions import ChoiceAnswer, ChoiceQuestion, make_answer
+from lmray.storage.files import sha256_json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -84,7 +87,7 @@ class LocalModel:
             if isinstance(ids, DataError):
                 raise ids
             self._check_length(number, len(ids), sampling.max_tokens)
-            inputs.append((ids, sampling, prompt.images))
+            inputs.append((ids, _seed_prompt(sampling, number), prompt.images))
 
         with mixed_precision(self._model), display_progress() as progress:
             outputs = sample(
@@ -182,6 +185,9 @@ class LocalModel:
         rows = [convert_row(item, f"prompt {number}") for number, item in enumerate(items, start=1)]
         if rows[0].keys() >= {"role", "content"} and not self._mappings:
             raise DataError("prompts", "is one conversation", hint="put it into a list: `[messages]`")
+        for mapping in self._mappings:
+            if isinstance(mapping, Preference):
+                rows = [_complete_pair(row, mapping) for row in rows]
         return rows, self._choose_mapping(DataRow("prompt 1", rows[0]))
 
     def _choose_mapping(self, row: DataRow) -> RowMapping | None:
@@ -217,6 +223,21 @@ class LocalModel:
         return read_response(self._tokenizer, prompt_ids, ids, is_complete=is_complete).full_text
 
 
+def _seed_prompt(sampling: SamplingParams, number: int) -> SamplingParams:
+    """With one seed for all prompts, a repeated prompt would get the same sample each time."""
+    if sampling.seed is None:
+        return sampling
+    digest = sha256_json([int(sampling.seed), number])
+    return replace(sampling, seed=int(digest[:12], 16))
+
+
+def _complete_pair(row: dict[str, Any], mapping: Preference) -> dict[str, Any]:
+    """`mapping` reads a prompt only beside its completions, so a row without any gets placeholders."""
+    if has_field(row, mapping.chosen) or has_field(row, mapping.completion):
+        return row
+    return row | {mapping.chosen: "unused", mapping.rejected: "unused"}
+
+
 def _list_prompt_columns(mapping: RowMapping) -> tuple[str, ...]:
     """The columns that every prompt is made of, for the mappings that can require several."""
     if isinstance(mapping, Decision):
@@ -224,7 +245,7 @@ def _list_prompt_columns(mapping: RowMapping) -> tuple[str, ...]:
     if isinstance(mapping, Columns):
         names = (mapping.system, *mapping.input_columns, *list_names(mapping.choices or ()), mapping.image)
     elif isinstance(mapping, Preference):
-        names = (mapping.system, mapping.prompt, mapping.image)
+        names = (mapping.prompt, mapping.image)  # its system column is optional, and named even if the data has none
     else:
         names = ()
     return tuple(name for name in names if name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -16,8 +17,9 @@ from lmray.config import Document
 from lmray.config.installation import require_full_install
 from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
 from lmray.config.reader import extend_document, parse_value
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, DataError
 from lmray.job import Job, TrainJob, decode_job, load
+from lmray.launcher.input_files import is_local_path
 from lmray.launcher.job_files import JOB_FILE
 from lmray.on_ray.jobs.data_upload import pack_job, pack_sources
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES
@@ -215,8 +217,19 @@ def _list_sources(data: Rows | StrPath | Sequence[StrPath]) -> list[str]:
     items = data if isinstance(data, list | tuple) else [data]
     paths = [os.fspath(item) for item in items if isinstance(item, str | os.PathLike)]
     if paths and len(paths) == len(items):
+        if items is data and any(map(_is_prose, paths)):
+            hint = 'to train on the texts themselves, pass `[{"text": text} for text in data]`'
+            raise DataError("the data", "is a list of texts, and not all of them name files", hint=hint)
         return paths
     return [dataset(cast(Rows, data))]
+
+
+def _is_prose(text: str) -> bool:
+    """Whether `text` is several words that name no data source. A path may exist only on the cluster."""
+    words = text.split()
+    if len(words) < 2 or "/" in words[0] or not is_local_path(text):
+        return False
+    return not (os.path.exists(text) or glob.glob(text, recursive=True))
 
 
 def _generate_on_cluster(location: Location, sources: Sequence[str], options: Sequence[str]) -> TrainJob:

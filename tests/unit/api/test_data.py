@@ -12,6 +12,7 @@ import pandas as pd
 import pytest
 
 import lmray
+from lmray.api.data import iterate_rows
 from lmray.api.jobs import read_job
 from lmray.data.readers.class_names import read_class_names
 from lmray.data.readers.sources import open_source
@@ -98,6 +99,13 @@ def test_unusable_rows_are_refused_and_leave_nothing(rows, fact):
     with pytest.raises(DataError, match=fact):
         lmray.dataset(rows)
     assert not open_store().list("snapshots")
+
+
+def test_a_dataset_is_prompted_as_it_is_trained():
+    rows = [{"prompt": {"city": "Oslo"}}, {"prompt": {"day": "Monday"}}]
+    dataset = datasets.Dataset.from_list(rows)
+    assert list(iterate_rows(dataset)) == read(lmray.dataset(dataset)) == rows
+    assert list(iterate_rows(dataset.with_format("pandas"))) == rows
 
 
 def test_a_snapshot_in_a_bucket_is_read_from_there(bucket):

@@ -10,13 +10,13 @@ import pandas as pd
 import pytest
 
 import lmray
-from lmray.api.jobs import read_job
+from lmray.api.jobs import _list_sources, read_job
 from lmray.api.location import Location
 from lmray.api.results import MAX_POINTS, draw_losses
 from lmray.cli import main
 from lmray.config import dump
 from lmray.context import Result
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, DataError
 from lmray.job import KINDS
 from lmray.testing.jobs import tiny_rows
 
@@ -91,6 +91,16 @@ def test_new_job_is_what_the_command_writes(tiny_model, tmp_path, capsys):
     assert json.loads(json.dumps(plan.details))["steps"] > 0
     assert "alert(1)" in plan._repr_html_()
     assert MARKUP not in plan._repr_html_()
+
+
+def test_a_list_of_texts_is_not_taken_for_paths(tmp_path, monkeypatch):
+    with pytest.raises(DataError, match="list of texts"):
+        lmray.new_job(["A long text. " * 30, "Another?"])
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "my rows.csv").touch()
+    sources = ["my rows.csv", "my *.csv", "/cluster/my rows.csv", "s3://bucket/my rows.csv"]
+    assert _list_sources(sources) == sources
 
 
 def test_a_users_text_stays_text():

@@ -1,5 +1,6 @@
 """An opened model is prompted as it was trained, and changes only its own store."""
 
+import datasets
 import pandas as pd
 import pytest
 import torch
@@ -14,6 +15,7 @@ from lmray.errors import ArtifactError, ConfigError, ContextLengthError, DataErr
 from lmray.evaluate.completions import read_completions
 from lmray.storage.store import open_store, run_folder
 from lmray.storage.target import SavedCluster, save_cluster
+from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.pooling_models import save_model
@@ -127,6 +129,31 @@ def test_decisions_are_those_of_the_evaluation(model_folder, tmp_path):
     assert model.generate([record.prompt for record in records]) == [record.answer for record in records]
     answers = model.decide([{"prompt": record.prompt} for record in records])
     assert [one.confidence for one in answers] == pytest.approx([one.confidence for one in records], abs=1e-5)
+
+
+def test_a_preference_model_needs_only_prompts(model_folder, tmp_path):
+    origin = {"mappings": [{"name": "preference", "system": "system", "input": "input"}]}
+    Artifacts(open_store()).register("pairs", model_folder, kind="model", base={}, origin=origin)
+    model = lmray.open_model("pairs")
+    expected = model.generate([[{"role": "user", "content": "say\nit"}]], max_tokens=4)
+    assert model.generate(["say\nit"], max_tokens=4) == expected
+    assert model.generate([{"prompt": "say", "input": "it"}], max_tokens=4) == expected
+
+
+def test_a_seed_repeats_a_call_and_not_its_samples(model_folder):
+    model = lmray.open_model(model_folder)
+    samples = model.generate(["say"] * 3, temperature=2.0, seed=0, max_tokens=6)
+    assert len(set(samples)) == 3
+    assert model.generate(["say"] * 3, temperature=2.0, seed=0, max_tokens=6) == samples
+
+
+def test_a_dataset_is_prompted_with_its_images(tmp_path):
+    model = lmray.open_model(tiny_family_folder(tmp_path / "model", "llava"))
+    image = tmp_path / "image.png"
+    image.write_bytes(make_image_bytes(0))
+    rows = [{"prompt": "say", "image": str(image)}]
+    dataset = datasets.Dataset.from_list(rows).cast_column("image", datasets.Image())
+    assert model.generate(dataset, max_tokens=4) == model.generate(rows, max_tokens=4)
 
 
 def test_other_kinds_say_what_to_call(model_folder, tmp_path_factory):
