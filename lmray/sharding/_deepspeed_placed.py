@@ -192,7 +192,9 @@ class DeepspeedModel(DistributedCollectives):
             group["lr"] = 0.0
         with torch.random.fork_rng():
             ids = torch.zeros(1, 2, dtype=torch.long, device=self.device)
-            self.backward(self.model(input_ids=ids).logits.sum() * 0.0, last=True)
+            outputs = self.model(input_ids=ids)
+            values = outputs.logits if hasattr(outputs, "logits") else outputs.last_hidden_state  # an embedder's
+            self.backward(values.sum() * 0.0, last=True)
         self.optimizer_step()
         for group, rate in zip(self.optimizer.param_groups, rates, strict=True):
             group["lr"] = rate
