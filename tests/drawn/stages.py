@@ -27,7 +27,7 @@ from lmray.errors import LmrayError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import TrainJob
 from lmray.models.exporting.export import export
-from lmray.models.loading.quantization import make_quantization_config
+from lmray.models.loading.quantization import flatten_int8_inputs, make_quantization_config
 from lmray.preflight import check_training
 from lmray.runner.in_process import run_in_process
 from lmray.storage.store import open_store
@@ -262,6 +262,7 @@ class DrawnJob:
         if quantization:
             settings = make_quantization_config(quantization, spec.dtype, config)
             base = _load_in_transformers(folder, config=config, dtype=spec.dtype, quantization_config=settings)
+            flatten_int8_inputs(base)  # else a base with latent attention fails, with or without an adapter
         else:
             base = _load_in_transformers(folder, config=config, dtype="float32")
         return compute_outputs(PeftModel.from_pretrained(base, "adapter").eval(), self.inputs)

@@ -28,6 +28,9 @@ REGRESSIONS = {
     "reloaded-images": "method=simpo images=trained model=idefics3 adapter=full tasks=matches",
     "text-in-parts": "method=kto model=llava adapter=dora start=on_adapter tokens=added output=merged",
     "reward-images": "method=reward images=frozen model=gemma3",
+    "latent-int8": "method=decide model=glm4_moe_lite quantization=int8 checkpointing=on tasks=decision",
+    "embedder-zero2": "method=embed ranks=zero2",
+    "embedder-zero3": "method=embed ranks=zero3",
     "averaged-ranks": "method=sft model=llama adapter=adalora optimizer=schedule_free_adamw",
 }
 CASES += [pytest.param(Draw.parse(text), id=name, marks=pytest.mark.slow) for name, text in REGRESSIONS.items()]

@@ -28,6 +28,7 @@ from lmray.models.loading.quantization import (
     check_compressed_tensors,
     check_not_prequantized,
     disable_cpu_repacking,
+    flatten_int8_inputs,
     get_bnb_type,
     is_compressed,
     keep_int8_scales,
@@ -93,6 +94,8 @@ def load_model(
     )
 
     disable_cpu_repacking(model)
+    if quantization == "int8":
+        flatten_int8_inputs(model)
     if quantization == "int8" and device == "cpu":
         keep_int8_scales(model)
     if decompresses and keep_compressed:

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -63,6 +64,20 @@ def _list_skipped_modules(config: Any) -> list[str] | None:
         model = kind.auto_class.from_config(deepcopy(config))
     head = [name for name, module in model.named_modules() if module is model.get_output_embeddings()]
     return [*head, *kind.find_parts(model).non_language]
+
+
+def flatten_int8_inputs(model: torch.nn.Module) -> None:
+    """Lets 8-bit layers take inputs with four dimensions, as latent attention has them. `bitsandbytes` takes three."""
+    for module in model.modules():
+        if type(module).__name__ == "Linear8bitLt":
+            module.forward = partial(_forward_flattened, module.forward)
+
+
+def _forward_flattened(forward: Callable[[torch.Tensor], torch.Tensor], inputs: torch.Tensor) -> torch.Tensor:
+    if inputs.dim() <= 3:
+        return forward(inputs)
+    outputs = forward(inputs.flatten(0, -2))
+    return outputs.unflatten(0, inputs.shape[:-1])
 
 
 def keep_int8_scales(model: torch.nn.Module) -> None:
