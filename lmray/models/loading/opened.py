@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.hub_models import fetch_weights
+from lmray.models.lora_format import PREFIX, WEIGHTS
 from lmray.models.merge_rounding import MergeRounding
 from lmray.models.pooling.spec import PoolingTask
 from lmray.models.rope import RopeScaling
 from lmray.models.saved import SavedModel
 
 if TYPE_CHECKING:
+    from peft import LoraConfig
     from transformers import PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
 
@@ -144,13 +146,38 @@ def attach_adapter(model: Any, folder: Path, name: str = "default") -> Any:
 
     device = str(model.device)  # or PEFT loads it onto any visible GPU
     try:
+        config = _read_config_with_tied_head(folder)
         if isinstance(model, PeftModel):
+            if config is not None:
+                model.add_adapter(name, config)
             model.load_adapter(str(folder), name, torch_device=device)
             return model
-        return PeftModel.from_pretrained(model, str(folder), adapter_name=name, torch_device=device).eval()
+        return PeftModel.from_pretrained(model, str(folder), name, config=config, torch_device=device).eval()
     except torch.OutOfMemoryError:
         raise
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
         lines = str(error).strip().splitlines() or [type(error).__name__]
         hint = "pass the base model it was trained on as `--model` or `model.source`"
         raise ArtifactError(f"adapter in {folder}", f"does not match the model: {lines[0][:200]}", hint=hint) from None
+
+
+def _read_config_with_tied_head(folder: Path) -> LoraConfig | None:
+    """The corrected config of an adapter whose trained head PEFT would load into the base model's weights; else None.
+
+    For a tied head, PEFT's saved config names only the embedding. When it loads that config, it ties the two again
+    only if the embedding is called `embed_tokens`, which GPT-2's is not."""
+    from peft import LoraConfig, PeftConfig
+    from safetensors import safe_open
+
+    config = PeftConfig.from_pretrained(str(folder))
+    if not isinstance(config, LoraConfig) or not config.ensure_weight_tying:
+        return None
+    modules = config.modules_to_save
+    if not modules or any(module.rpartition(".")[2] in ("embed_tokens", "lm_head") for module in modules):
+        return None
+    with safe_open(folder / WEIGHTS, framework="np") as file:
+        if f"{PREFIX}lm_head.weight" not in file.keys():  # noqa: SIM118
+            return None
+
+    config.modules_to_save = [*modules, "lm_head"]
+    return config
