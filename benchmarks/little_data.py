@@ -26,7 +26,7 @@ from lmray.config import Document, decode
 from lmray.config.places import cache_root
 from lmray.evaluate.confidence import TaskScores, compute_deltas
 from lmray.evaluate.evaluator import evaluate_model
-from lmray.evaluate.program import prepare_evaluation
+from lmray.evaluate.prepare import prepare_evaluation
 from lmray.job import EvaluateJob
 from lmray.models.loading.adapters import find_adapter
 from lmray.models.loading.load import load_model

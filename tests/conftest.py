@@ -161,7 +161,7 @@ def _share_pure_results():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.main, "get_command", cache(typer.main.get_command))
         patch.setattr(ssl, "create_default_context", cache(ssl.create_default_context))
-        for module in ("lmray.train.planning.prepare", "lmray.evaluate.program"):
+        for module in ("lmray.train.planning.prepare", "lmray.evaluate.prepare"):
             patch.setattr(f"{module}.probe_packing_support", probe_once)
         yield
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.errors import RemoteError
-from lmray.evaluate.program import prepare_evaluation
+from lmray.evaluate.prepare import prepare_evaluation
 from lmray.federate.aggregation import AggregationMode
 from lmray.federate.jobs import without_experts
 from lmray.federate.messages import EvalRequest, SiteMetrics, TrainRequest, TrainResult

@@ -58,7 +58,7 @@ class EvaluatePreamble:
     """Preamble of an evaluation."""
 
     def __init__(self, job: EvaluateJob):
-        from lmray.evaluate.program import prepare_evaluation
+        from lmray.evaluate.prepare import prepare_evaluation
 
         self.prepared = prepare_evaluation(job)
         self.storage = open_run_storage(job)

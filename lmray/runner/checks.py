@@ -18,7 +18,7 @@ from lmray.storage.store import check_run_writable
 from lmray.units import human_bytes, human_seconds
 
 if TYPE_CHECKING:
-    from lmray.evaluate.program import PreparedEvaluation
+    from lmray.evaluate.prepare import PreparedEvaluation
     from lmray.job import (
         BatchJob,
         EvaluateJob,

@@ -583,7 +583,7 @@ def check_evaluations(job: ServeJob, *, known: Sequence[ScheduledEvaluation] = (
     for index, evaluation in enumerate(job.evaluations):
         if evaluation in known:
             continue
-        from lmray.evaluate.program import prepare_evaluation
+        from lmray.evaluate.prepare import prepare_evaluation
 
         with _locate_errors(f"monitor.evaluations.{index}.job"):
             prepare_evaluation(evaluation.job)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.context import Result
-from lmray.evaluate.program import PreparedEvaluation
+from lmray.evaluate.prepare import PreparedEvaluation
 from lmray.evaluate.program import evaluate as evaluate_program
 from lmray.job import EvaluateJob
 from lmray.launcher.preamble import EvaluatePreamble, lock_run

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache, partial
 
-from lmray.evaluate.program import PreparedEvaluation, measure_target_lengths
+from lmray.evaluate.prepare import PreparedEvaluation, measure_target_lengths
 from lmray.job import EvaluateJob
 from lmray.models.precision import choose_common_dtype
 from lmray.models.shape import read_shape

@@ -12,7 +12,8 @@ from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.evaluate import evaluator as measuring
-from lmray.evaluate.program import evaluate, prepare_evaluation
+from lmray.evaluate.prepare import prepare_evaluation
+from lmray.evaluate.program import evaluate
 from lmray.evaluate.result_cache import ResultCache
 from lmray.job import EvaluateJob
 from lmray.storage.store import open_store, run_folder

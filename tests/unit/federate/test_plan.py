@@ -13,7 +13,7 @@ import torch
 from scipy.optimize import LinearConstraint, milp
 
 from lmray.errors import CapacityError, ConfigError
-from lmray.evaluate.program import prepare_evaluation
+from lmray.evaluate.prepare import prepare_evaluation
 from lmray.federate import prepare, site_worker
 from lmray.federate.plan import (
     BITS,

@@ -14,7 +14,7 @@ from lmray.engines.base import SampledCompletion, TokenEvent, TokenLogprob
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.completions import generate_completions
 from lmray.evaluate.evaluator import tokenize_choices
-from lmray.evaluate.program import prepare_evaluation
+from lmray.evaluate.prepare import prepare_evaluation
 from lmray.generate.plan import make_plan, prepare_generation
 from lmray.generate.program import generate, generate_in_process
 from lmray.job import EvaluateArgs, EvaluateJob, ServeJob

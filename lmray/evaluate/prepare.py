@@ -1,0 +1,339 @@
+"""Prepares an evaluation before weights are loaded: resolves the targets, reads the data, and checks that they fit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from heapq import nsmallest
+from typing import Any
+
+from lmray.config import dump
+from lmray.data.base import Example
+from lmray.data.batching.batch import make_unpacked, pack
+from lmray.data.chat.template import add_template_shims, remove_template_shims
+from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.images.columns import IMAGE_COLUMNS
+from lmray.data.images.reader import has_image_processor
+from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.responses import check_responses
+from lmray.data.retrieval import read_retrieval_examples
+from lmray.data.spec import DataSpec
+from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
+from lmray.data.tokenization.options import TokenizeOptions
+from lmray.data.tokenization.tokenize import encode_prompt
+from lmray.engines.base import EngineConfig
+from lmray.episodes.chat import FEATURES
+from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.engine import EngineRunner, check_engine_length
+from lmray.evaluate.episodes import EpisodeTarget, check_episode_task, find_episode_task
+from lmray.evaluate.evaluator import (
+    EvalData,
+    check_tasks,
+    reads_answers,
+    tokenize_choices,
+)
+from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
+from lmray.evaluate.recheck import resolve_versions
+from lmray.evaluate.retention import check_retention, tokenize_retention
+from lmray.evaluate.retrieval import check_queries
+from lmray.job import EvaluateJob, Target
+from lmray.logs import get_logger
+from lmray.models.kernels.packing_support import probe_packing_support
+from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
+from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
+from lmray.models.loading.opened import OpenedModel
+from lmray.models.loading.quantization import (
+    check_compressed_tensors,
+    check_not_prequantized,
+    check_quantizable,
+    is_compressed,
+)
+from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
+from lmray.models.pooling.spec import check_no_prompts, read_pooling_spec, require_pooling_task
+from lmray.models.rope import check_positions, get_max_positions
+from lmray.models.vision.processor import ImageProcessor
+from lmray.tasks._judge.plan import check_judge, find_judges
+from lmray.tasks.retention import Retention
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class PreparedEvaluation:
+    """Everything an evaluation needs before weights are loaded."""
+
+    model: ResolvedModel
+    models: Mapping[str, ResolvedModel]
+    """Each target's model by label: `model`, or the target's own."""
+    tokenizer: Any
+    held_out: EvalData
+    few_shot_pool: Sequence[Example]
+    """Training examples, for few-shot prompts."""
+
+
+def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
+    """Resolve the models and read the data. Raises DataError without held-out data, ArtifactError for an unknown or
+    mismatched adapter or a model with another tokenizer, and ConfigError if `data.max_length` exceeds a context length
+    or the engine cannot run the job."""
+    if job.evaluate.is_pooling:
+        return _prepare_retrieval(job)
+    check_no_prompts(job.model)
+    adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
+    base = find_job_model(job, adapters)
+    examples = DatasetSplits((), (), ())
+    episode_task = find_episode_task(job.evaluate.tasks)
+    if job.data:
+        others = [task for task in job.evaluate.tasks if task.needs not in ("episodes", "own_loss", "model")]
+        examples = read_examples(
+            job.data,
+            require_completion=episode_task is None or bool(others),
+            takes_images=base.find_image_processor(trust_remote_code=job.model.trust_remote_code),
+        )
+        _warn_of_unread(job, examples, base)
+    base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
+    models = {target.label: _resolve_model(job, target, base) for target in job.targets}
+    distinct = {model.folder: open_target_model(job, model, base) for model in (base, *models.values())}.values()
+    configs = [opened.load_config() for opened in distinct]
+    job = _fit_default_length(job, [get_max_positions(config) for config in configs])
+    packs = True
+    for opened, config in zip(distinct, configs, strict=True):
+        if job.engine is None and is_compressed(config) and not job.model.quantization:
+            check_compressed_tensors("model.source")
+        elif job.engine is None or job.engine.needs_weights:
+            check_not_prequantized(config, opened.folder, quantization=job.model.quantization)
+        if job.data:
+            check_positions(config, job.data.max_length, opened.rope_scaling)
+            trust_remote_code = job.model.trust_remote_code
+            packs = packs and probe_packing_support(config, trust_remote_code=trust_remote_code).is_isolated_with(
+                "auto"
+            )
+    resolve_versions(job)
+    found = {target.label: find_target_adapter(job, target.adapter, models[target.label]) for target in job.targets}
+    if job.data and not examples.eval:
+        raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
+    check_tasks(job.evaluate.tasks, examples.eval)
+    _check_few_shot(job)
+    for judge in find_judges(job.evaluate.tasks):
+        check_judge(judge, job.storage)
+    chats = any(example.text is None for example in examples.eval)
+    tokenizer = load_tokenizer(base.folder, chat=chats, trust_remote_code=job.model.trust_remote_code)
+    tokenizer.chat_template = remove_template_shims(tokenizer.chat_template)
+    for resolved in models.values():
+        _check_tokenizer(resolved, tokenizer, base, trust_remote_code=job.model.trust_remote_code)
+        if examples.has_images:
+            _check_processor(resolved, base)
+    add_template_shims(tokenizer, examples.features | FEATURES if episode_task else examples.features)
+    if episode_task is not None:
+        check_episode_task(episode_task, tokenizer, examples.eval, make_episode_target(job), engine=job.engine)
+    if reads_answers(job.evaluate.tasks):
+        check_responses(tokenizer, f"model `{job.model.source}`", action="score")
+    is_test_file = job.data and job.data.eval and job.data.eval.sources == job.data.train  # from `lmray evaluate`
+    trained = () if is_test_file else examples.train
+    check_retention(job.evaluate.tasks, tokenizer, trained, stop_token_ids=read_stop_token_ids(base.folder))
+    held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
+    prepared = PreparedEvaluation(base, models, tokenizer, held_out, examples.train)
+    if job.engine is not None:
+        _check_engine(job, prepared, found, has_images=examples.has_images)
+    return prepared
+
+
+def _fit_default_length(job: EvaluateJob, context_lengths: Sequence[int | None]) -> EvaluateJob:
+    """`job`, with the default of `data.max_length` lowered to the shortest context. The default is told by its value,
+    since a submitted job spells out every field. Episodes keep it: there it is part of the task."""
+    default = DataSpec.model_fields["max_length"].default
+    if job.data is None or job.data.max_length != default or find_episode_task(job.evaluate.tasks):
+        return job
+    data = job.data.model_copy(update={"max_length": min([default, *filter(None, context_lengths)])})
+    return job.model_copy(update={"data": data})
+
+
+def measure_target_lengths(job: EvaluateJob, prepared: PreparedEvaluation, num_fewshot: int) -> Lengths | None:
+    """The lengths of a target's prompts and references; None if no task scores completions."""
+    shots = select_shortest(prepared.few_shot_pool, num_fewshot) if num_fewshot else ()
+    return measure_lengths(prepared.tokenizer, prepared.held_out.examples, job.evaluate, shots)
+
+
+def find_length_warning(job: EvaluateJob, prepared: PreparedEvaluation) -> str | None:
+    """The warning if `evaluate.max_new_tokens` is far beyond the longest reference."""
+    lengths = measure_target_lengths(job, prepared, max(target.num_fewshot for target in job.targets))
+    return find_limit_warning(job.evaluate, lengths, flag="--max-new-tokens")
+
+
+def _check_few_shot(job: EvaluateJob) -> None:
+    for target in job.targets:
+        if target.num_fewshot and any(task.needs in ("decisions", "episodes") for task in job.evaluate.tasks):
+            found = "has few-shot examples, for which the prompt of a decision or an episode has no place"
+            raise ConfigError(f"target `{target.label}`", found, hint="remove `num_fewshot`")
+
+
+def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
+    """The targets may have different tokenizers, but are all embedders or all rerankers."""
+    assert job.data is not None
+    base = find_job_model(job)
+    task = require_pooling_task(base.folder, base.source)
+    examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
+    _warn_of_unread(job, examples, base)
+    models = {target.label: _resolve_model(job, target, base) for target in job.targets}
+    for target in job.targets:
+        if target.adapter or target.num_fewshot:
+            hint = "name a tuned embedder or reranker as `model: artifact:NAME`"
+            raise ConfigError(f"target `{target.label}`", "has an adapter or few-shot examples", hint=hint)
+        model = models[target.label]
+        require_pooling_task(model.folder, model.source, task)
+        read_pooling_spec(model.folder, task, job.model, may_quantize=True)
+        if job.model.quantization:
+            empty = model.open(trust_remote_code=job.model.trust_remote_code).load_empty(pooling=task)
+            check_quantizable(empty, job.model.quantization)
+    resolve_versions(job)
+    if not examples.eval:
+        raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
+    check_tasks(job.evaluate.tasks, examples.eval)
+    check_queries(job.evaluate.tasks, examples, is_reranker=task == "rerank")
+    return PreparedEvaluation(base, models, None, EvalData(examples.eval, (), examples.train), ())
+
+
+def _check_engine(
+    job: EvaluateJob, prepared: PreparedEvaluation, adapters: Mapping[str, ResolvedAdapter | None], *, has_images: bool
+) -> None:
+    """Raises ConfigError or ArtifactError unless the engine can run every target. `adapters` are keyed by label."""
+    engine = resolve_engine(job)
+    if has_images and not engine.supports_images:
+        found = f"`{engine.name}` does not take images as configured, and the data has some"
+        raise ConfigError("evaluate.engine", found, hint="use `vllm` or `native`")
+    for label, resolved in prepared.models.items():
+        model = open_target_model(job, resolved, prepared.model).load_empty()
+        adapter = adapters[label]
+        folders = {adapter.name: adapter.folder} if adapter else {}
+        as_started = engine.model_copy(update={"max_adapters": len(folders)})
+        try:
+            as_started.fit_to(model).check(model, folders)
+        except ConfigError as error:
+            where = f"evaluate.{error.where}" if error.where.startswith("engine") else error.where
+            raise ConfigError(where, error.found, allowed=error.allowed, hint=error.hint) from None
+    config = open_target_model(job, prepared.model, prepared.model).load_config()
+    if lengths := list(_list_request_lengths(job, prepared, get_max_positions(config))):
+        check_engine_length(engine, *max(lengths, key=sum))
+
+
+def _list_request_lengths(
+    job: EvaluateJob, prepared: PreparedEvaluation, max_positions: int | None
+) -> Iterator[tuple[int, int]]:
+    """The prompt tokens and new tokens of every request. A server generates one token even to score a prompt."""
+    tokenizer = prepared.tokenizer
+    args = job.evaluate
+    examples = sample_evenly(prepared.held_out.examples, args.max_examples)
+    shots = select_shortest(prepared.few_shot_pool, max(target.num_fewshot for target in job.targets))
+    if any(task.needs == "answers" for task in args.tasks):
+        few_shot = [message for shot in shots for message in shot.messages]
+        for example in examples:
+            yield len(encode_prompt(tokenizer, [*few_shot, *example.prompt], example.tools)), args.max_new_tokens
+    for task in (task.for_examples(prepared.held_out.examples) for task in args.tasks):
+        if task.needs == "loss":
+            yield from ((len(item), 1) for row in prepared.held_out.rows for item in row)
+        elif task.needs == "choices":
+            items = [(example, task.choices(example)) for example in examples]
+            yield from ((len(item), 1) for item in tokenize_choices(tokenizer, items, shots))
+        elif isinstance(task, Retention):
+            stop_token_ids = read_stop_token_ids(prepared.model.folder)
+            items = tokenize_retention(task, tokenizer, max_positions=max_positions, stop_token_ids=stop_token_ids)
+            yield from ((len(item), 1) for item in items)
+
+
+def resolve_engine(job: EvaluateJob) -> EngineConfig:
+    """The job's engine, with its draft model, if any, as a local folder."""
+    engine = job.engine
+    assert engine is not None
+    return engine if engine.draft is None else engine.with_draft(find_model(engine.draft, storage=job.storage).folder)
+
+
+def _warn_of_unread(job: EvaluateJob, examples: DatasetSplits, model: ResolvedModel) -> None:
+    """Names the columns, rows and sheets that neither the model nor a task gets."""
+    read = {value for task in job.evaluate.tasks for value in dump(task).values() if isinstance(value, str)}
+    episode_task = find_episode_task(job.evaluate.tasks)
+    reads_all = episode_task is not None and episode_task.environment is not None
+    for source, columns in ({} if reads_all else examples.findings["unused_columns"]).items():
+        images = [
+            name for name in columns if name.casefold() in IMAGE_COLUMNS and not has_image_processor(model.folder)
+        ]
+        for column in images:
+            logger.warning(f"{source}: column `{column}` is unused, because `{model.source}` takes only text")
+        if unused := ", ".join(f"`{name}`" for name in columns if name not in (*read, *images)):
+            hint = "`--mapping prompt=COLUMN,completion=COLUMN`, or `mapping` in a job, names those to read"
+            logger.warning(f"{source}: column {unused} is unused; {hint}")
+    for warning in examples.findings.get("unseen_images", ()):
+        logger.warning(warning)
+    for note in (*examples.findings["notes"], *examples.findings.get("left_out", ())):
+        logger.warning(f"unused: {note}")
+    if examples.skipped_rows:
+        logger.warning(str(examples.skipped_rows))
+
+
+def _tokenize_held_out(
+    job: EvaluateJob, examples: Sequence[Example], tokenizer: Any, model: ResolvedModel, *, packs: bool
+) -> EvalData:
+    """`packs` says whether every model supports packing without cross-example attention."""
+    if job.data is None:
+        return EvalData((), ())
+    options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
+    tokens = tokenize_cached(tokenizer, examples, options)
+    if tokens.num_dropped and any(task.needs == "loss" for task in job.evaluate.tasks):
+        found = f"{tokens.num_dropped} of {len(examples)} examples are over {job.data.max_length} tokens"
+        logger.warning(f"{found}, and are not in the loss; an evaluation job can raise `data.max_length`")
+    rows = pack(tokens.examples, max_length=job.data.max_length) if packs else make_unpacked(tokens.examples)
+    return EvalData(examples, rows, sources=tokens.examples.sources[rows.example_indices].tolist())
+
+
+def open_target_model(job: EvaluateJob, model: ResolvedModel, base: ResolvedModel) -> OpenedModel:
+    """The job's RoPE scaling applies to its base model only; a full model has its own in its config."""
+    scaling = job.model.rope_scaling if model.folder == base.folder else None
+    return model.open(trust_remote_code=job.model.trust_remote_code, rope_scaling=scaling)
+
+
+def make_episode_target(job: EvaluateJob, runner: EngineRunner | None = None) -> EpisodeTarget:
+    target = EpisodeTarget(job.data.max_length if job.data else 0, job.storage)
+    if runner is None or job.engine is None:
+        return target
+    return replace(target, run_workload=runner.run_workload, batch_size=job.engine.max_batch_size)
+
+
+def select_shortest(examples: Any, count: int) -> list[Any]:
+    """The `count` shortest examples, which are the most likely to fit as few-shot examples."""
+    return nsmallest(count, examples, key=lambda item: (*_measure_example(item), item.where))
+
+
+def _measure_example(example: Example) -> tuple[int, int]:
+    return len(example.images), sum(len(turn["content"]) for turn in example.messages)
+
+
+def _resolve_model(job: EvaluateJob, target: Target, model: ResolvedModel) -> ResolvedModel:
+    if target.model is None:
+        return model
+    return find_model(target.model, storage=job.storage, trust_remote_code=job.model.trust_remote_code, weights=False)
+
+
+def _check_processor(other: ResolvedModel, model: ResolvedModel) -> None:
+    """The examples are tokenized once, with the image tokens of the job's model."""
+    if len({(processor := ImageProcessor.find(item.folder)) and processor.digest for item in (other, model)}) > 1:
+        problem = f"does not process images like `{model.source}`"
+        hint = "set `model.vision.processor_kwargs` as in its training job, or evaluate it separately"
+        raise ArtifactError(f"model `{other.source}`", problem, allowed="models that share a processor", hint=hint)
+
+
+def _check_tokenizer(other: ResolvedModel, tokenizer: Any, model: ResolvedModel, *, trust_remote_code: bool) -> None:
+    """Checks that `other` has the tokenizer of `model`: per-token losses are comparable only then."""
+    if other.folder == model.folder:
+        return
+    other_tokenizer = load_tokenizer(other.folder, chat=False, trust_remote_code=trust_remote_code)
+    other_tokenizer.chat_template = remove_template_shims(other_tokenizer.chat_template)
+    if hash_tokenizer(other_tokenizer) != hash_tokenizer(tokenizer):
+        problem = f"has a different tokenizer than `{model.source}`"
+        hint = "evaluate it separately, as `model.source`"
+        allowed = "models that share tokenizer and template"
+        raise ArtifactError(f"model `{other.source}`", problem, allowed=allowed, hint=hint)
+
+
+def find_target_adapter(job: EvaluateJob, adapter: str | None, base: ResolvedModel) -> ResolvedAdapter | None:
+    if adapter is None:
+        return None
+    return find_adapter(adapter, base, storage=job.storage, rope_scaling=job.model.rope_scaling)
