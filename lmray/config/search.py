@@ -163,6 +163,11 @@ class SearchConfig(_Named):
     """The trials that keep their model. `front`: the winner and the Pareto front; adapters always stay. `all`: every
     finished trial, and the others keep their checkpoints."""
 
+    @property
+    def useful_concurrency(self) -> int:
+        """The most trials that can run at once while the algorithm still learns enough from those that have ended."""
+        return self.num_trials if self.name == "random" else 4
+
     @field_validator("name")
     @classmethod
     def _check_name(cls, name: str):

@@ -8,7 +8,15 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal, NamedTuple
 
-from pydantic import Field, ValidationInfo, field_validator, model_serializer, model_validator
+from pydantic import (
+    Field,
+    ValidationError,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
 from lmray.components import TASKS
 from lmray.config import OmitDefaultFromRunKey, dump
@@ -75,8 +83,9 @@ class SweepJob(Job):
     """The search algorithm, and the number of trials."""
     scheduler: SchedulerConfig = SchedulerConfig()
     """Early stopping of trials whose validation metric falls behind."""
-    max_concurrent_trials: Annotated[int, Field(ge=1)] = 2
-    """Maximum number of trials that run at the same time."""
+    max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = 2
+    """Maximum number of trials that run at the same time. `auto`: one, and as many more as idle resources hold and the
+    search can use; these give way to other jobs and to endpoints."""
     time_budget_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitDefaultFromRunKey()] = None
     """Wall-clock seconds for each start of the sweep. Then running trials are checkpointed, and the best finished one
     is registered. Empty: no limit."""
@@ -137,6 +146,17 @@ class SweepJob(Job):
         return wanted if combinations is None else min(wanted, len(combinations))
 
     @property
+    def concurrency_limit(self) -> int:
+        """The most trials that ever run at once: `max_concurrent_trials`, or for `auto` what the search can use."""
+        if self.max_concurrent_trials != "auto":
+            return self.max_concurrent_trials
+        tuning = self.tuning_sweep
+        is_grid = all(one.grid for one in tuning.space.values())  # its trials do not depend on each other
+        if is_grid and self.search.plateau is None:
+            return self.num_trials
+        return min(self.search.useful_concurrency, self.num_trials)
+
+    @property
     def pruning_space(self) -> dict[str, Space]:
         """The keys that are varied after tuning."""
         return {key: one for key, one in self.space.items() if self.prune_after_tuning and key.startswith("method.")}
@@ -170,9 +190,11 @@ class SweepJob(Job):
         return "prune" if values.get(STEPS_KEY) == 0 else "recover"
 
     def request_resources(self) -> ResourceRequest:
-        """The sweep needs the workers of one trial to start, and takes at most those of `max_concurrent_trials`."""
+        """The sweep needs the workers of one trial to start, and takes at most those of `max_concurrent_trials`.
+        With `auto` it requests one trial, and borrows the others."""
         request = self.job.request_resources()
-        return replace(request, max_workers=request.max_workers * self.max_concurrent_trials, priority=self.priority)
+        num_trials = 1 if self.max_concurrent_trials == "auto" else self.max_concurrent_trials
+        return replace(request, max_workers=request.max_workers * num_trials, priority=self.priority)
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler) -> Any:
@@ -185,6 +207,15 @@ class SweepJob(Job):
         if self.search.keep_weights == "front":
             tree.get("search", {}).pop("keep_weights", None)
         return tree
+
+    @field_validator("max_concurrent_trials", mode="wrap")
+    @classmethod
+    def _check_concurrency(cls, value: object, handler: ValidatorFunctionWrapHandler):
+        """One message for a wrong value, where pydantic has one for each side of the union."""
+        try:
+            return handler(value)
+        except ValidationError:
+            raise ValueError(f"{value!r} is no number of trials; allowed: an integer from 1, or `auto`") from None
 
     @field_validator("objectives")
     @classmethod

@@ -27,7 +27,7 @@ def required_resources(job: Job | None, machine: ComputeResources) -> ComputeRes
         cpus, gpus = (sum(getattr(site, name) for site in job.sites) for name in ("cpus", "gpus"))
         return ComputeResources(min(cpus, machine.cpus), min(math.ceil(gpus), machine.gpus))
     resources: Resources = getattr(job.job if isinstance(job, SweepJob) else job, "resources", None) or Resources()
-    workers = resources.workers.max * (job.max_concurrent_trials if isinstance(job, SweepJob) else 1)
+    workers = resources.workers.max * (job.concurrency_limit if isinstance(job, SweepJob) else 1)
     gpus = min(math.ceil(workers * resources.num_gpus), machine.gpus)
     cpus = machine.cpus
     if resources.cpus_per_worker is not None:

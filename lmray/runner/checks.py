@@ -131,7 +131,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     largest = check_train(largest_job, cluster=cluster, examples=examples, trial=True)
     _prefix_limit_hint(largest, "job")
     trials = job.num_trials
-    concurrent = min(job.max_concurrent_trials, job.num_trials)
+    concurrent = min(job.concurrency_limit, job.num_trials)
     preflight = largest.value["preflight"]
     steps = largest.value["steps"]
     on_gpu = job.job.resources.num_gpus > 0  # trials on CPUs share the cores of a machine

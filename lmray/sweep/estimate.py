@@ -58,7 +58,7 @@ def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, in
     """What `lmray.sweep.retention` leaves in the store, and the artifacts. `sizes` and `steps` are from the plan of
     `largest`."""
     num_runs = job.num_trials + 3 * job.confirm_seeds
-    num_running = min(job.max_concurrent_trials, num_runs)
+    num_running = min(job.concurrency_limit, num_runs)
     keeps_all = job.search.keep_weights == "all"
     is_model = largest.result_folder != "adapter" or QUANTIZE_KEY in job.space
     result = max(sizes["result"], sizes.get("quantized", 0))

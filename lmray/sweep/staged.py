@@ -94,7 +94,7 @@ class _Search:
             neighbors = self._move(center, key, factor, 1 / factor)
             yield from neighbors
             if any(trial.state == "unfinished" and trial.values in neighbors for trial in line):
-                yield from self._move(center, key, factor**2) if self.job.max_concurrent_trials > 3 else ()
+                yield from self._move(center, key, factor**2) if self.job.concurrency_limit > 3 else ()
 
     def _iter_neighbors(self, center: Values) -> Iterator[Values]:
         for key in (RATE, ALPHA, RATIO, RANK):

@@ -161,7 +161,7 @@ class TuneEngine:
             max_cpus = count_cores(request, nodes)
         else:
             fewest_cpus = min((node.cpus for node in nodes if request.count_workers(node)), default=1.0)
-            max_cpus = max(1, int(fewest_cpus // job.max_concurrent_trials))
+            max_cpus = max(1, int(fewest_cpus // job.concurrency_limit))
         self._cpus = resources.cpus_per_worker or capacity.share_cores(job.request_resources(), max_cpus)
 
         self.grid: tune.ResultGrid | None = None

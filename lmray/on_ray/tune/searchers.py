@@ -191,7 +191,7 @@ def _construct(job: SweepJob, cls: type[Searcher], arguments: Values) -> Searche
     space = {key: _to_domain(entry) for key, entry in _get_non_grid_space(job).items()}
     if not searcher.set_search_properties(None, None, space):
         raise ValueError("it accepts no search space through `set_search_properties`")
-    searcher.set_max_concurrency(job.max_concurrent_trials)
+    searcher.set_max_concurrency(job.concurrency_limit)
     return searcher
 
 

@@ -188,7 +188,7 @@ def fit(search: SearchState, trainable: type[tune.Trainable]) -> tune.ResultGrid
         return None if search.error else search.next_trial()  # it is raised below, where Tune does not wrap it
 
     searcher = TrialSearcher(next_trial, lambda: search.is_idle)
-    config = _make_config(job, searcher, max_concurrent_trials=job.max_concurrent_trials)
+    config = _make_config(job, searcher, max_concurrent_trials=job.concurrency_limit)
     config.scheduler = ReplayScheduler(search)
     retries = tune.FailureConfig(max_failures=job.job.resources.max_failures)
     future = Future[tune.ResultGrid]()
