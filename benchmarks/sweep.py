@@ -2,7 +2,8 @@
 
     lmray bench sweep [--parts published,recorded,coverage,front,warm,halving] [--trials 16] [--steps 10] [--out FILE]
 
-`published` and `recorded` replay the searchers on grids, and `coverage` simulates the intervals; see `sweep_replay`.
+`published`, `recorded` and `concurrency` replay the searchers on grids, and `coverage` simulates the intervals;
+see `sweep_replay`.
 `front`: the hypervolume over loss and size by worker-seconds, of a joint sweep and of `prune_after_tuning`.
 
 The others, too, train SmolLM2-135M, one example per step, two workers of one core each; on E2E rows if
@@ -201,6 +202,7 @@ def main() -> None:
     known = {
         "published": sweep_replay.compare_on_published,
         "recorded": sweep_replay.compare_on_recorded,
+        "concurrency": sweep_replay.compare_concurrency,
         "coverage": sweep_replay.measure_coverage,
         "front": lambda: front(arguments.store),
         "warm": lambda: warm(arguments.trials, arguments.steps),

@@ -12,8 +12,9 @@ import os
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
-from statistics import fmean, median
+from statistics import fmean, median, stdev
 
 import numpy as np
 from ray import tune
@@ -26,6 +27,7 @@ from lmray.sweep.uncertainty import compute_interval, resample_losses
 SEARCHERS = ("staged", "optuna", "random")
 NUM_SEEDS = 20
 WORKERS = 2
+CONCURRENCIES = (2, 3, 4, 6, 8, 16)
 TOLERANCE = 0.005
 Curves = dict[tuple[int, float], dict[int, float]]
 """The validation loss by step, for each rank and rate. A cell that is missing has diverged."""
@@ -39,16 +41,18 @@ class Running:
     step: int = 0
 
 
-def replay(curves: Curves, name: str, *, seed: int, num_trials: int) -> Iterator[tuple[int, float]]:
+def replay(
+    curves: Curves, name: str, *, seed: int, num_trials: int, workers: int = WORKERS
+) -> Iterator[tuple[int, float]]:
     """The steps spent so far and the final loss, whenever a trial finishes. The first trial is never stopped."""
-    searcher = lmray.StagedSearcher(JOB, name=name, seed=seed, num_trials=num_trials)
+    searcher = lmray.StagedSearcher(JOB, name=name, seed=seed, num_trials=num_trials, max_concurrent_trials=workers)
     space = {key: tune.choice(sorted({cell[index] for cell in curves})) for index, key in enumerate((RANK, RATE))}
     searcher.set_search_properties("eval.loss", "min", space)
     scheduler = lmray.SizeScheduler(JOB, sizes=(), grace_steps=RUNG)
     running = deque[Running]()
     started = spent = 0
     while True:
-        config = searcher.suggest(str(started)) if started < num_trials and len(running) < WORKERS else None
+        config = searcher.suggest(str(started)) if started < num_trials and len(running) < workers else None
         if isinstance(config, dict):
             running.append(Running(str(started), config))
             scheduler.on_trial_add(None, running[-1])
@@ -75,12 +79,46 @@ def replay(curves: Curves, name: str, *, seed: int, num_trials: int) -> Iterator
             running.append(trial)
 
 
-def compare_on_published(num_trials: int = 8) -> str:
+def read_published() -> list[Curves]:
     runs = defaultdict(lambda: defaultdict(list))
     with Path(os.environ["LMRAY_BENCH_DATA"], "lora_grids", "tulu3.csv").open(encoding="utf-8") as file:
         for row in csv.DictReader(file):
             runs[row["model"]][int(row["rank"]), float(row["learning_rate"])].append(float(row["test_nll"]))
-    grids = [{cell: {STEPS: fmean(losses)} for cell, losses in cells.items()} for cells in runs.values()]
+    return [{cell: {STEPS: fmean(losses)} for cell, losses in cells.items()} for cells in runs.values()]
+
+
+def to_curves(cells: list[list]) -> Curves:
+    rungs = range(RUNG, STEPS + 1, RUNG)
+    return {(rank, rate): dict(zip(rungs, losses, strict=False)) for rank, rate, *losses in cells}
+
+
+def compare_concurrency() -> str:
+    """What it costs to run more trials at once: the winner's mean loss above the best cell's, and the steps spent."""
+    recorded = [to_curves(grid["cells"]) for grid in json.loads(RECORD.read_bytes()).values()]
+    cases = (("published", read_published(), 8, 4), ("recorded", recorded, 8, 20), ("recorded", recorded, 16, 10))
+    lines = [f"| trials at once | {' | '.join(map(str, CONCURRENCIES))} |", "|---" * (len(CONCURRENCIES) + 1) + "|"]
+    for (label, grids, num_trials, num_seeds), name in product(cases, SEARCHERS):
+        cells = [
+            describe_replays(grids, name, num_seeds, num_trials, workers) if workers <= num_trials else ""
+            for workers in CONCURRENCIES
+        ]
+        lines.append(f"| {label}, {num_trials} trials, `{name}` | {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n"
+
+
+def describe_replays(grids: list[Curves], name: str, num_seeds: int, num_trials: int, workers: int) -> str:
+    excess = []
+    steps = []
+    for curves, seed in product(grids, range(num_seeds)):
+        run = list(replay(curves, name, seed=seed, num_trials=num_trials, workers=workers))
+        best = min(losses.get(STEPS, math.inf) for losses in curves.values())
+        excess.append(min(loss for _, loss in run) / best - 1)
+        steps.append(run[-1][0])
+    return f"{fmean(excess):.2%} ± {stdev(excess) / math.sqrt(len(excess)):.2%}, {fmean(steps):.0f} steps"
+
+
+def compare_on_published(num_trials: int = 8) -> str:
+    grids = read_published()
     lines = [
         f"| {len(grids)} models, {num_trials} trials | within {TOLERANCE:.1%} | mean excess loss |",
         "|---|---|---|",
@@ -101,9 +139,8 @@ def compare_on_recorded() -> str:
     """Steps until a trial finishes near the best cell: within the range of that cell's three seeds, or within 1 %."""
     lines = [f"| median steps | within | {' | '.join(f'`{name}`' for name in SEARCHERS)} |", "|---" * 5 + "|"]
     for task, grid in json.loads(RECORD.read_bytes()).items():
-        rungs = range(RUNG, STEPS + 1, RUNG)
         seeds = grid["seeds"]
-        curves = {(rank, rate): dict(zip(rungs, losses, strict=False)) for rank, rate, *losses in grid["cells"]}
+        curves = to_curves(grid["cells"])
         runs = [
             [list(replay(curves, name, seed=seed, num_trials=len(curves))) for seed in range(NUM_SEEDS)]
             for name in SEARCHERS

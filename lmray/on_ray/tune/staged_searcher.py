@@ -19,14 +19,18 @@ class StagedSearcher(Searcher):
     """`search.name: staged` over the Tuner's `param_space`, whose keys are dotted fields of `job`.
 
     `objectives` default to the Tuner's `metric` and `mode`. `search` takes the fields of a sweep's `search`; give it
-    the Tuner's `num_samples` as `num_trials`. Raises ConfigError for what a sweep would refuse.
+    the Tuner's `num_samples` as `num_trials`. With `max_concurrent_trials` above 3, it tries wider steps while it
+    waits for results. Raises ConfigError for what a sweep would refuse.
     """
 
-    def __init__(self, job: TrainJob, *, objectives: dict[str, str] | None = None, **search: Any):
+    def __init__(
+        self, job: TrainJob, *, objectives: dict[str, str] | None = None, max_concurrent_trials: int = 2, **search: Any
+    ):
         metric, mode = next(iter(objectives.items())) if objectives else (None, None)
         super().__init__(metric=metric, mode=mode)
         self._tree = {"name": job.name, "job": dump(job), "objectives": objectives}
         self._tree["search"] = {"name": "staged", **search}
+        self._tree["max_concurrent_trials"] = max_concurrent_trials
         self._sweep: SweepJob | None = None
         self._trials: dict[str, Trial] = {}
 
