@@ -49,6 +49,8 @@ class CompletionRecord:
     """For a decision, the probability of `answer`."""
     transcript: str = ""
     """The turns of the example's first episode."""
+    raw_confidence: float | None = None
+    """For a decision of a model with a fitted temperature, `confidence` without that temperature."""
 
     def __post_init__(self) -> None:
         for name in ("images", "judge_replies"):
@@ -75,7 +77,8 @@ def completions_path(folder: Path, label: str) -> Path:
 def save_completions(completions: Sequence[CompletionRecord], path: Path) -> None:
     """Write one JSON line per completion."""
     lines = map(asdict, completions)
-    optional = ("log_likelihoods", "images", "judge_replies", "judge_failure", "confidence", "transcript")
+    optional = ("log_likelihoods", "images", "judge_replies", "judge_failure", "transcript")
+    optional += ("confidence", "raw_confidence")
     compact = ({key: value for key, value in line.items() if key not in optional or value} for line in lines)
     write_atomic(path, "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in compact))
 

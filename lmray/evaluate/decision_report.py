@@ -10,9 +10,19 @@ from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.confidence import wilson_interval
 from lmray.metrics.page import Cell, number_cell, render_heading, render_image, render_paragraph, render_table
 from lmray.metrics.plots import plot_confusion_matrix, plot_coverage
+from lmray.tasks.decision import compute_calibration_error
 
 THRESHOLDS = (0.0, 0.5, 0.7, 0.8, 0.9, 0.95, 0.99)
 HEADLINE_THRESHOLD = 0.9
+NO_LABEL_FITS = (
+    "A text that fits no label can pass any threshold, since the probabilities of the labels always add up to 1. "
+    "If such texts occur, add rows with a label such as “other”, and train again."
+)
+CALIBRATION_METHOD = (
+    "The error is the gap between confidence and accuracy. No row is scored with a temperature that it helped to fit. "
+    "The temperature stays at 1 unless the validation rows speak against that. On fewer than a few hundred rows, "
+    "chance alone gives an error of several hundredths."
+)
 
 
 def render_decisions(completions: Mapping[str, Sequence[CompletionRecord]]) -> Iterator[str]:
@@ -33,11 +43,29 @@ def render_decisions(completions: Mapping[str, Sequence[CompletionRecord]]) -> I
     rows = [_make_row(label, records, threshold) for label, records in shown.items() for threshold in THRESHOLDS]
     head = map(number_cell, ("confidence from", "answered", "right", "95 % interval"))
     yield render_table(rows, ("model", *head))
+    yield render_paragraph(NO_LABEL_FITS)
+    yield from _render_calibration(shown)
 
     for label, records in shown.items():
         yield render_heading(f"Confusion matrix: {label}")
         counts = Counter((record.expected, record.answer) for record in records)
         yield render_image(plot_confusion_matrix(counts), f"Confusion matrix of {label}")
+
+
+def _render_calibration(decided: Mapping[str, Sequence[CompletionRecord]]) -> Iterator[str]:
+    """The calibration error without and with the temperature, for the targets that have one."""
+    rows = []
+    for label, records in decided.items():
+        if records[0].raw_confidence is None:
+            continue
+        before = compute_calibration_error([(one.raw_confidence or 0.0, one.answer == one.expected) for one in records])
+        after = compute_calibration_error([(one.confidence or 0.0, one.answer == one.expected) for one in records])
+        rows.append([label, *map(number_cell, (f"{len(records):,}", f"{before:.3f}", f"{after:.3f}"))])
+
+    if rows:
+        yield render_heading("Calibration")
+        yield render_table(rows, ("model", *map(number_cell, ("rows", "error before", "error after"))))
+        yield render_paragraph(CALIBRATION_METHOD, "quiet")
 
 
 def describe_threshold(records: Sequence[CompletionRecord], threshold: float) -> str:

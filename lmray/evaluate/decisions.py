@@ -1,9 +1,9 @@
 """Runs a model for the task `decision`, and fits its temperature.
 
-Temperature scaling: Guo et al. 2017, arXiv:1706.04599, section 4.2. Differs from the paper in: the targets are smoothed
-as in Platt 1999, so that a model without a wrong validation row does not become infinitely sure.
+Temperature scaling: Guo et al. 2017, arXiv:1706.04599, section 4.2. Differs from the paper in: the temperature is
+the median of a posterior whose prior favors 1, since the most likely temperature of a few rows is mostly noise.
 
-Shapes: E examples, C choices, V vocabulary.
+Shapes: E examples, C choices, V vocabulary, G candidate temperatures.
 """
 
 from __future__ import annotations
@@ -33,6 +33,10 @@ MIN_ROWS = 10
 """With fewer validation rows, no temperature is fitted."""
 TEMPERATURES = (0.25, 20.0)
 """The range of a fitted temperature."""
+CANDIDATES_PER_DOUBLING = 16
+"""Neighboring candidates for the temperature differ by 4 %."""
+PRIOR_CALIBRATED = 0.75
+"""The prior probability that a model needs no temperature. `lmray bench calibration` shows the effect."""
 MIN_LOGPROB = -30.0
 """That of a choice which the model was not trained on. It bounds a row's log loss."""
 LogprobsFn = Callable[..., list[list[float]]]
@@ -176,26 +180,34 @@ def _fit_calibration(raw_EC: np.ndarray, expected_E: np.ndarray, folds_E: np.nda
 
 
 def fit_temperature(raw_EC: np.ndarray, expected_E: np.ndarray) -> float:
-    """The temperature with the lowest cross-entropy, given the index of each example's right choice."""
-    num_examples, num_choices = raw_EC.shape
-    if not num_examples:
-        return 1.0
+    """The temperature, given the index of each example's right choice. It is exactly 1 unless the examples speak
+    against that, and approaches the one with the lowest cross-entropy as they get more."""
+    low, high = (int(math.log2(bound) * CANDIDATES_PER_DOUBLING) for bound in TEMPERATURES)
+    doublings_G = np.arange(low, high + 1) / CANDIDATES_PER_DOUBLING
+    temperatures_G = 2.0**doublings_G
 
-    # After N right answers, the rule of succession expects a wrong one with a probability of 1 / (N + 2).
-    doubt = 1 / (num_examples + 2)
-    targets_EC = np.full(raw_EC.shape, doubt / (num_choices - 1))
-    targets_EC[np.arange(num_examples), expected_E] = 1 - doubt
+    # A spike at 1, and a log-normal slab whose standard deviation is a factor of 2.
+    slab_G = np.exp(-(doublings_G**2) / 2)
+    prior_G = (1 - PRIOR_CALIBRATED) * slab_G / slab_G.sum()
+    prior_G[doublings_G == 0] += PRIOR_CALIBRATED
 
-    # The loss is convex in the inverse temperature, so its derivative changes sign once.
-    low, high = TEMPERATURES
-    for _ in range(30):
-        middle = math.sqrt(low * high)
-        is_too_sure = ((np.exp(_log_softmax(raw_EC / middle)) - targets_EC) * raw_EC).sum() > 0
-        if is_too_sure:
-            low = middle
-        else:
-            high = middle
-    return round(low, 4)
+    # A right choice of probability zero keeps it at every temperature, so its example says nothing about them.
+    shifted_EC = raw_EC - raw_EC.max(axis=1, keepdims=True)
+    right_E = shifted_EC[np.arange(len(raw_EC)), expected_E]
+    is_possible_E = np.isfinite(right_E)
+    log_posterior_G = np.log(prior_G)
+    for index, temperature in enumerate(temperatures_G):
+        logprobs_E = right_E / temperature - np.log(np.exp(shifted_EC / temperature).sum(axis=1))
+        log_posterior_G[index] += logprobs_E[is_possible_E].sum()
+
+    cumulative_G = np.exp(log_posterior_G - log_posterior_G.max()).cumsum()
+    median = np.searchsorted(cumulative_G, cumulative_G[-1] / 2)
+    return round(float(temperatures_G[median]), 4)
+
+
+def compute_raw_confidences(raw: Sequence[Sequence[float]]) -> list[float]:
+    """For each example, the probability of the best choice at a temperature of 1."""
+    return np.exp(_log_softmax(np.array(raw)).max(axis=1)).tolist()
 
 
 def _log_softmax(values_EC: np.ndarray) -> np.ndarray:

@@ -30,6 +30,7 @@ from lmray.evaluate.decisions import (
     LogprobsFn,
     calibrate,
     check_decisions_fit,
+    compute_raw_confidences,
     list_labels,
     read_next_logprobs,
 )
@@ -434,6 +435,10 @@ def _score_decisions(
         record = CompletionRecord.from_example(example, item.completion)
         by_label = {label: round(value, 6) for label, value in zip(labels, values, strict=True)}
         records.append(replace(record, scores=item.scores, log_likelihoods=by_label, confidence=math.exp(max(values))))
+
+    if asked.calibration is not None:
+        pairs = zip(records, compute_raw_confidences(raw), strict=True)
+        records = [replace(record, raw_confidence=confidence) for record, confidence in pairs]
     return tuple(records), scored, asked
 
 

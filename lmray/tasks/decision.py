@@ -50,14 +50,18 @@ class Decision(Task):
         )
 
     def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        overconfidence_by_bin = defaultdict[int, float](float)
-        for item in scored:
-            confidence = item.statistics[2]
-            overconfidence_by_bin[min(int(confidence * NUM_BINS), NUM_BINS - 1)] += confidence - item.scores["accuracy"]
-
+        decisions = [(item.statistics[2], item.scores["accuracy"]) for item in scored]
         return {
             "accuracy": fmean(item.scores["accuracy"] for item in scored),
             "macro_f1": compute_macro_f1(scored),
-            "calibration_error": sum(map(abs, overconfidence_by_bin.values())) / len(scored),
+            "calibration_error": compute_calibration_error(decisions),
             "log_loss": fmean(item.statistics[3] for item in scored),
         }
+
+
+def compute_calibration_error(decisions: Sequence[tuple[float, float]]) -> float:
+    """The expected calibration error. Each decision is its confidence, and 1 if it is right or else 0."""
+    overconfidence_by_bin = defaultdict[int, float](float)
+    for confidence, accuracy in decisions:
+        overconfidence_by_bin[min(int(confidence * NUM_BINS), NUM_BINS - 1)] += confidence - accuracy
+    return sum(map(abs, overconfidence_by_bin.values())) / len(decisions)

@@ -14,7 +14,7 @@ from lmray.data.mappings.decision import Decision as DecisionMapping
 from lmray.data.question import PosedQuestion, get_fold
 from lmray.errors import DataError
 from lmray.evaluate.completions import CompletionRecord
-from lmray.evaluate.decision_report import describe_threshold, list_coverage
+from lmray.evaluate.decision_report import describe_threshold, list_coverage, render_decisions
 from lmray.evaluate.decisions import calibrate, fit_temperature
 from lmray.evaluate.evaluator import check_tasks
 from lmray.tasks.accuracy import Accuracy
@@ -52,19 +52,39 @@ def test_metrics_equal_their_twins():
     assert metrics == pytest.approx(twins | {"macro_f1": f1_score(expected, logits.argmax(1), average="macro")})
 
 
-def test_the_temperature_undoes_overconfidence():
+@pytest.mark.parametrize("factor", [0.5, 1.0, 3.0])
+def test_many_rows_undo_overconfidence_and_underconfidence(factor):
     logits, expected = draw(4000)
-    assert fit_temperature(3 * logits, expected) == pytest.approx(3, rel=0.1)
+    assert fit_temperature(factor * logits, expected) == pytest.approx(factor, rel=0.1)
 
 
-def test_a_perfect_model_stays_as_unsure_as_its_rows_are_few():
+@pytest.mark.parametrize("num_rows", [10, 24])
+def test_few_rows_leave_a_calibrated_model_alone(num_rows):
+    logits, expected = draw(40 * num_rows)
+    temperatures = list(map(fit_temperature, np.split(logits, 40), np.split(expected, 40)))
+    assert temperatures.count(1.0) >= 38
+
+
+def test_a_few_right_answers_change_no_confidence_but_a_few_sure_mistakes_do():
     expected = np.arange(18) % 3
     logits = 12 * np.eye(3)[expected]
-    assert softmax(logits[0] / fit_temperature(logits, expected))[0] == pytest.approx(19 / 20, abs=1e-4)
+    assert fit_temperature(logits, expected) == fit_temperature(logits / 4, expected) == 1.0
+    assert fit_temperature(logits[:0], expected[:0]) == 1.0
+
+    expected[:3] = (1, 2, 0)
+    assert softmax(logits[0] / fit_temperature(logits, expected))[0] == pytest.approx(15 / 18, abs=0.06)
+
+
+def test_a_right_choice_of_probability_zero_does_not_decide_the_temperature():
+    logits, expected = draw(200)
+    logits[0, expected[0]] = -np.inf
+    assert fit_temperature(3 * logits, expected) == fit_temperature(3 * logits[1:], expected[1:]) > 2
 
 
 def test_no_row_is_scored_with_a_temperature_that_it_helped_to_fit():
     logits, expected = draw(40)
+    logits[0] = 8 * np.eye(3)[expected[0]]  # so sure that another label moves every temperature which sees it
+    logits *= 3
     changed = np.array([(expected[0] + 1) % 3, *expected[1:]])
     first, asked = calibrate(make_examples(expected), ASKED, logits.tolist(), fits=True)
     second, _ = calibrate(make_examples(changed), ASKED, logits.tolist(), fits=True)
@@ -98,3 +118,10 @@ def test_a_threshold_gives_the_share_answered_and_the_share_right():
     assert list_coverage(records) == [(0.25, 1.0), (0.75, 2 / 3), (1.0, 0.5)]
     assert "75% of the 4 inputs, with 66.7% right" in describe_threshold(records, 0.9)
     assert "none" in describe_threshold(records, 0.99)
+
+
+def test_the_report_has_the_error_before_and_after_and_warns_of_texts_without_a_label():
+    records = [CompletionRecord("", "a", answer, confidence=0.8, raw_confidence=0.99) for answer in "aaab"]
+    page = "".join(render_decisions({"tuned": records}))
+    assert page.index(">0.240<") < page.index(">0.050<")
+    assert "fits no label" in page

@@ -76,7 +76,11 @@ def ask(source: str, name: str | None, text: str, question=None) -> list[float]:
     return asyncio.run(run())
 
 
-def test_a_trained_model_is_evaluated_and_served_with_the_probabilities_of_transformers(job, tiny_model, tmp_path):
+def test_a_trained_model_is_evaluated_and_served_with_the_probabilities_of_transformers(
+    job, tiny_model, tmp_path, monkeypatch
+):
+    # So few rows would leave the temperature at 1, where an endpoint that ignores it could not be told apart.
+    monkeypatch.setattr("lmray.evaluate.decisions.PRIOR_CALIBRATED", 0.0)
     result = run_here(job, tmp_path / "scratch")
     assert result.metrics["eval.accuracy"] > 0.9 > result.metrics["base.accuracy"]
     assert result.details["deltas"]["tuned"]["eval.log_loss"]["high"] < 0
@@ -95,6 +99,9 @@ def test_a_trained_model_is_evaluated_and_served_with_the_probabilities_of_trans
     assert evaluated == pytest.approx(
         compute_probabilities(model, tokenizer, trained, text, temperature=held_out), abs=1e-5
     )
+
+    raw_confidence = max(compute_probabilities(model, tokenizer, trained, text))
+    assert record.raw_confidence == pytest.approx(raw_confidence, abs=1e-5)
 
     temperature = trained.calibration.temperature
     expected = pytest.approx(compute_probabilities(model, tokenizer, trained, text, temperature=temperature), abs=1e-5)
