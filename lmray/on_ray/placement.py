@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +12,8 @@ from ray.util.placement_group import PlacementGroup, placement_group_table, remo
 
 from lmray.on_ray.cluster_state import ACCELERATOR_PREFIX, to_node_spec
 from lmray.on_ray.private import get_available_resources
+from lmray.on_ray.queue_state import to_worker_request
+from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import NodeSpec, ResourceRequest
 
 MARKER_SHARE = 0.001
@@ -42,6 +45,24 @@ def get_own_groups() -> dict[str, dict[str, Any]]:
     job_id = ray.get_runtime_context().get_job_id()
     groups = placement_group_table().items()
     return {id: group for id, group in groups if id.endswith(job_id) and group["state"] != "REMOVED"}
+
+
+def list_group_workers(group: Mapping[str, Any]) -> list[Replica]:
+    """What a row of `placement_group_table` holds, bundle by bundle; nothing unless the group is placed."""
+    if group["state"] != "CREATED":
+        return []
+    nodes = group["bundles_to_node_id"]
+    return [Replica(to_worker_request(bundle), nodes[index]) for index, bundle in sorted(group["bundles"].items())]
+
+
+def read_free_nodes() -> dict[str, NodeSpec]:
+    """Each live node by its id, with its free resources in place of the total ones."""
+    available = get_available_resources()
+    nodes = {}
+    for node, total in list_live_nodes():
+        left = to_node_spec(available.get(node["NodeID"], {}))
+        nodes[node["NodeID"]] = replace(total, cpus=left.cpus, gpus=left.gpus, memory_bytes=left.memory_bytes)
+    return nodes
 
 
 def remove_leaked_groups(existing: set[str]) -> None:

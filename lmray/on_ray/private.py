@@ -90,6 +90,16 @@ WORKER_NOTICES = Feature(
     tuple(f"ray.experimental.internal_kv:_internal_kv_{verb}" for verb in ("put", "get", "list", "del")),
     "the workers' notices appear only in their own logs",
 )
+LEASES = Feature(
+    (
+        *WORKER_NOTICES.names,
+        *FREE_RESOURCES.names,
+        "ray._private.state:GlobalState._connect_and_get_accessor",
+        "ray._raylet:GcsClient.get_all_resource_usage",
+        "ray.core.generated.gcs_pb2:ActorTableData",
+    ),
+    "jobs do not give way to endpoints",
+)
 _TOKEN_SETUP = "ray._private.authentication.authentication_token_setup"
 
 
@@ -196,6 +206,28 @@ def get_available_resources() -> dict[str, dict[str, float]]:
     from ray._private.state import available_resources_per_node
 
     return available_resources_per_node()
+
+
+def list_unmet_demand() -> list[tuple[dict[str, float], int]]:
+    """The resources of the actors and tasks that wait for them, each with the number of those; up to a second old. One
+    that has its resources and waits for its process is not among them. No public API tells the two apart."""
+    from ray.experimental.internal_kv import internal_kv_get_gcs_client
+
+    gcs: Any = internal_kv_get_gcs_client()
+    demands = gcs.get_all_resource_usage(timeout=30).resource_usage_data.resource_load_by_shape.resource_demands
+    return [(dict(one.shape), one.num_ready_requests_queued + one.num_infeasible_requests_queued) for one in demands]
+
+
+def list_own_actors() -> list[tuple[dict[str, float], str]]:
+    """The resources and the node's id of each live actor of this Ray job that is in no placement group."""
+    import ray
+    from ray._private.state import state
+    from ray.core.generated import gcs_pb2
+
+    job_id = ray.JobID.from_hex(ray.get_runtime_context().get_job_id())
+    rows = state._connect_and_get_accessor().get_actor_table(job_id, "ALIVE")
+    actors = [gcs_pb2.ActorTableData.FromString(row) for row in rows]  # type: ignore[attr-defined]
+    return [(dict(one.required_resources), one.address.node_id.hex()) for one in actors if not one.placement_group_id]
 
 
 def put_message(namespace: bytes, key: str, text: str) -> None:

@@ -184,7 +184,7 @@ def _list_min_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, Any]
     for one in oldest:
         own_bundles = bundles.get(one.get("actor_name"))
         if own_bundles:
-            replicas += [Replica(_to_request(part["unit_resources"]), part["node_id"]) for part in own_bundles]
+            replicas += [Replica(to_worker_request(part["unit_resources"]), part["node_id"]) for part in own_bundles]
         else:
             replicas.append(Replica(request, one["node_id"]))
     return replicas + [Replica(request)] * (count - len(oldest))
@@ -192,12 +192,12 @@ def _list_min_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, Any]
 
 def _read_replica_request(deployment: Mapping[str, Any]) -> ResourceRequest:
     options = deployment["deployment_config"].get("ray_actor_options") or {}
-    request = _to_request(deployment["required_resources"])
+    request = to_worker_request(deployment["required_resources"])
     selector = options.get("label_selector") or {}
     return replace(request, accelerator_type=options.get("accelerator_type"), label_selector=selector)
 
 
-def _to_request(resources: Mapping[str, Any]) -> ResourceRequest:
+def to_worker_request(resources: Mapping[str, Any]) -> ResourceRequest:
     """One worker that holds these resources of Ray's."""
     return ResourceRequest(
         workers=1,
