@@ -5,6 +5,9 @@ by age. One may start if it fits beside all those ahead of it, so small jobs can
 cannot fit until an endpoint ends or a node comes is not in the line. A job that was lost after its turn had come
 stands ahead of every priority when it is resumed: no priority stops a running job, and neither does a head's restart.
 
+A replica above an endpoint's minimum stands ahead of the whole line, so it gets what a preempted job has freed. That
+job waits at the front of its priority. Borrowed trials hold no job back: sweeps share what the line leaves idle.
+
 The driver of every job runs on the head, so a job also waits while the head's memory holds no further driver.
 
 Every job decides for itself, from the cluster's lists. They all find the same line, and a job waits only for started
@@ -17,7 +20,8 @@ every older job, so their decision is repeated here, and priorities reorder no j
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 
 from lmray.scheduling.endpoints import BLOCKED_PREFIX, Blockage, Capacity, Endpoint
@@ -55,6 +59,8 @@ class QueuedJob:
     """Whether it runs beside the endpoints without reserving anything; see `SHARED_VARIABLE`."""
     had_turn: bool = False
     """Whether it resumes a job that had left the queue when it was lost."""
+    was_preempted: bool = False
+    """Whether it has given way to an endpoint."""
 
     @property
     def is_endpoint(self) -> bool:
@@ -99,7 +105,9 @@ def find_wait(job: QueuedJob, state: QueueState) -> WaitReason | Blockage | None
 
     job = _resolve_gpus(job, state)
     state = _infer_starts(state.with_job(job))
-    waits = _simulate(state, job)
+    if job.is_endpoint:
+        state = _drop_preemptible(state)
+    waits, _ = _simulate(state, job)
     if job.id not in waits:
         capacity = _make_capacity(state, job)
         return capacity.find_blockage(_resolve_cores(job, capacity)) or WaitReason("nodes", 0)
@@ -111,10 +119,31 @@ def find_wait(job: QueuedJob, state: QueueState) -> WaitReason | Blockage | None
     line = list(waits)
     ahead = line[: line.index(job.id)]
     if ahead:
-        waits_after = _simulate(state.with_job(replace(job, has_started=True)), job)
+        waits_after, _ = _simulate(state.with_job(replace(job, has_started=True)), job)
         if any(id not in waits_after or waits_after[id] is not None for id in ahead):
             return WaitReason("its turn", len(ahead))
     return None
+
+
+def share_idle_room(state: QueueState, wanted: Mapping[str, int]) -> dict[str, int]:
+    """How many trials each sweep may borrow now. `wanted` has the trials beyond its first that each sweep could use, by
+    its job's id; the job's request is one trial. A higher priority is served first, and equal priorities take turns."""
+    state = _infer_starts(state)
+    shares = dict.fromkeys(wanted, 0)
+    sweeps = [job for job in state.jobs if job.id in wanted and job.has_started and not job.is_shared]
+    if not sweeps:
+        return shares
+
+    _, idle = _simulate(state, sweeps[0])
+    capacity = _make_capacity(state, sweeps[0])
+    trials = {job.id: _resolve_cores(job, capacity) for job in sweeps if job.request and job.request.workers}
+    while trials:
+        id = min(trials, key=lambda id: (-trials[id].priority, shares[id]))
+        if shares[id] < wanted[id] and idle.take(trials[id]):
+            shares[id] += 1
+        else:
+            del trials[id]
+    return shares
 
 
 def is_skipped(wait_reason: str) -> bool:
@@ -158,6 +187,18 @@ def _is_coming_back(job: QueuedJob, state: QueueState) -> bool:
     return job.had_turn and job.is_endpoint and not _is_deployed(job, state)
 
 
+def _drop_preemptible(state: QueueState) -> QueueState:
+    """`state` without the resources that a new endpoint need not wait for, since its replicas can take them."""
+    jobs = []
+    for job in state.jobs:
+        request = job.request or ResourceRequest()
+        if request.is_elastic:
+            job = replace(job, request=replace(request, max_workers=request.workers))
+        if not request.is_preemptible:
+            jobs.append(job)
+    return replace(state, jobs=tuple(jobs))
+
+
 def _infer_starts(state: QueueState) -> QueueState:
     """`state` in which the jobs that do not say that they have started count as started if they must have, and
     in which no GPU is optional any more."""
@@ -166,7 +207,8 @@ def _infer_starts(state: QueueState) -> QueueState:
         job = _resolve_gpus(job, state)
         if not job.has_started:
             has_left_queue = job.is_fifo and _passes_fifo_rule(job, state.jobs[:index], state)
-            job = replace(job, has_started=has_left_queue or _is_deployed(job, state))
+            if has_left_queue or _is_deployed(job, state):
+                job = replace(job, has_started=True)
         jobs.append(job)
     return replace(state, jobs=tuple(jobs))
 
@@ -193,12 +235,9 @@ def _resolve_cores(job: QueuedJob, capacity: Capacity) -> ResourceRequest:
         return request
 
     # Replicas, and the jobs of older releases, take their share of whole nodes, whatever else runs there.
-    cores = count_cores(request, capacity.nodes)
     if job.is_endpoint or job.is_fifo:
-        return replace(request, cpus=cores)
-    if not capacity.can_fit(request):
-        return replace(request, cpus=1)
-    return replace(request, cpus=capacity.share_cores(request, cores))
+        return replace(request, cpus=count_cores(request, capacity.nodes))
+    return replace(request, cpus=capacity.choose_cores(request))
 
 
 def _line_up(state: QueueState) -> list[QueuedJob]:
@@ -229,43 +268,89 @@ def _line_up(state: QueueState) -> list[QueuedJob]:
 
 
 def _sort_by_priority(jobs: Sequence[QueuedJob]) -> list[QueuedJob]:
-    """First the endpoints and then the other jobs that have had their turn, then the highest priority. Equals keep
-    their order."""
-    resumed = sorted((job for job in jobs if job.had_turn), key=lambda job: not job.is_endpoint)
-    others = [job for job in jobs if not job.had_turn]
-    return resumed + sorted(others, key=lambda job: -job.request.priority if job.request else 0)
+    """First the endpoints and then the other jobs that have had their turn, then the highest priority, with its
+    preempted jobs in front. Equals keep their order."""
+
+    def rank(job: QueuedJob) -> tuple[int, ...]:
+        if job.had_turn and not job.was_preempted:
+            return 0, not job.is_endpoint
+        priority = job.request.priority if job.request else 0
+        return 1, -priority, not job.was_preempted
+
+    return sorted(jobs, key=rank)
 
 
-def _simulate(state: QueueState, viewer: QueuedJob) -> dict[str, WaitReason | None]:
-    """Places the started jobs, and then the waiting ones, on what `viewer` can have. Returns each waiting job's reason
-    to wait by its id, in the order of the line."""
+def _simulate(state: QueueState, viewer: QueuedJob) -> tuple[dict[str, WaitReason | None], FreeResources]:
+    """Places the started jobs, and then the waiting jobs, on what `viewer` can have.
+
+    Returns:
+        Each waiting job's reason to wait by its id, in the order of the line up to `viewer`; and the resources that
+        stay idle once the jobs that may start have started.
+    """
     capacity = _make_capacity(state, viewer)
-    free = FreeResources(capacity.left)
-    started = [job for job in state.jobs if job.has_started and not job.is_endpoint]
+    free, num_lacking = _place_started(state, capacity, counts_extra_replicas=not viewer.is_endpoint)
+    idle = copy(free)
     line = [job for job in _line_up(state) if not (job.is_endpoint and viewer.is_shared)]
 
     waits: dict[str, WaitReason | None] = {}
-    num_lacking = 0
+    misfits: dict[ResourceRequest, str] = {}  # what each request lacks of `free`; a long queue has few different ones
     awaits_endpoint = any(job.has_started and _is_coming_back(job, state) for job in state.jobs)
-    for job in (*started, *line):
+    for job in line:
         request = _resolve_cores(job, capacity)
-        if not capacity.can_fit(request):  # a started job that has lost its nodes, or one that runs elsewhere
-            continue
-        if job.has_started and capacity.find_blockage(request) is not None:  # no autoscaler may ever make room for it
+        if not capacity.can_fit(request):  # it runs elsewhere
             continue
 
-        # A started job that does not fit waits in Ray, so it holds the others back like a waiting one.
-        fits = job.request is not None and free.take(request)
-        if not job.has_started:
-            # With unknown node types a job starts even if it does not fit: only its request makes the autoscaler act.
-            # But Ray would give it the place of a resumed endpoint that has yet to ask for its replicas.
-            may_ask_for_nodes = capacity.cluster.has_unknown_node_types and (job.is_endpoint or not awaits_endpoint)
-            may_start = num_lacking == 0 and (fits or may_ask_for_nodes)
-            waits[job.id] = None if may_start else WaitReason(describe_shortage(request, free), num_lacking)
-            awaits_endpoint = awaits_endpoint or _is_coming_back(job, state)
+        fits = job.request is not None and request not in misfits and free.take(request)
+        if fits:
+            misfits.clear()
+        lacking = misfits.get(request) or describe_shortage(request, free)
+
+        # With unknown node types a job starts even if it does not fit: only its request makes the autoscaler act.
+        # But Ray would give it the place of a resumed endpoint that has yet to ask for its replicas.
+        may_ask_for_nodes = capacity.cluster.has_unknown_node_types and (job.is_endpoint or not awaits_endpoint)
+        may_start = num_lacking == 0 and (fits or may_ask_for_nodes)
+        waits[job.id] = None if may_start else WaitReason(lacking, num_lacking)
+        awaits_endpoint = awaits_endpoint or _is_coming_back(job, state)
         if not fits:
+            misfits[request] = lacking
             num_lacking += 1
-    return waits | _find_head_waits(state, [job for job in line if job.id in waits and waits[job.id] is None])
+        if job.id == viewer.id:
+            break
+
+    fitting = [job for job in line if job.id in waits and waits[job.id] is None]
+    head_waits = _find_head_waits(state, fitting)
+    for job in fitting:
+        if job.id not in head_waits:
+            idle.take(_resolve_cores(job, capacity))
+    return waits | head_waits, idle
+
+
+def _place_started(state: QueueState, capacity: Capacity, *, counts_extra_replicas: bool) -> tuple[FreeResources, int]:
+    """What the replicas and the started jobs leave of `capacity`, and the number of started jobs that do not fit. Such
+    a job waits in Ray, so it holds the other jobs back like a waiting job."""
+    free = FreeResources(capacity.left_now if counts_extra_replicas else capacity.left)
+    num_lacking = 0
+    growth = []
+    for job in state.jobs:
+        if not job.has_started or job.is_endpoint:
+            continue
+        request = _resolve_cores(job, capacity)
+        if not capacity.can_fit(request):  # it has lost its nodes, or runs elsewhere
+            continue
+        if capacity.find_blockage(request) is not None:  # no autoscaler may ever make room for it
+            continue
+
+        if job.request is None or not free.take(replace(request, max_workers=request.workers)):
+            num_lacking += 1
+        elif request.max_workers > request.workers:
+            growth.append(replace(request, workers=0, max_workers=request.max_workers - request.workers))
+
+    if counts_extra_replicas:
+        for request in capacity.pending:
+            free.set_aside(request)
+    for request in growth:
+        free.take(request)
+    return free, num_lacking
 
 
 def _find_head_waits(state: QueueState, fitting: Sequence[QueuedJob]) -> dict[str, WaitReason]:

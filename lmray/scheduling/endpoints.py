@@ -44,6 +44,8 @@ class Endpoint:
     """Its minimum replicas. Those above the minimum, and the spare one of a rolling update, go away by themselves."""
     spare: ResourceRequest | None = None
     """The size of the replica that it adds for a rolling update, or when it wakes from zero."""
+    extra: tuple[Replica, ...] = ()
+    """The replicas that it has or waits for now, beyond `replicas`."""
 
     @classmethod
     def from_request(cls, name: str, request: ResourceRequest, nodes: Sequence[NodeSpec]) -> Endpoint:
@@ -85,10 +87,19 @@ class Capacity:
         self.nodes = cluster.list_possible_nodes()
         """The nodes with their total resources."""
         self._holders = tuple(endpoint for endpoint in endpoints if endpoint.replicas)
+        self._fitting: dict[ResourceRequest, bool] = {}
+        self._shares: dict[ResourceRequest, int] = {}
+        """Both remember answers, since a long queue has few different requests."""
 
         replicas = [replica for endpoint in endpoints for replica in endpoint.replicas]
         self.left = _subtract(self.nodes, replicas)
         """The nodes with what the minimum replicas leave."""
+
+        extra = [replica for endpoint in endpoints for replica in endpoint.extra]
+        self.left_now = _subtract(self.left, [replica for replica in extra if replica.node_id is not None])
+        """The nodes with what all running replicas leave."""
+        self.pending = tuple(replica.request for replica in extra if replica.node_id is None)
+        """The requests of the replicas above the minimum that wait for resources."""
 
         spares = [Replica(endpoint.spare) for endpoint in endpoints if endpoint.spare is not None]
         self._left_beside_spares = _subtract(self.left, spares)
@@ -99,8 +110,10 @@ class Capacity:
 
     def _fits_known_nodes(self, request: ResourceRequest) -> bool:
         # By the placement that the queue simulates: a job that passed here but not there would block it for good.
-        fewest = replace(request, cpus=request.cpus or 1, max_workers=request.workers)
-        return FreeResources(self.left).take(fewest)
+        if request not in self._fitting:
+            fewest = replace(request, cpus=request.cpus or 1, max_workers=request.workers)
+            self._fitting[request] = FreeResources(self.left).take(fewest)
+        return self._fitting[request]
 
     def find_blockage(self, request: ResourceRequest) -> Blockage | None:
         """None unless it is because of the endpoints that `request` cannot fit. Nodes of unknown types are left out:
@@ -108,6 +121,14 @@ class Capacity:
         if self._fits_known_nodes(request) or _count_workers(request, self.nodes) < request.workers:
             return None
         return Blockage(request, self._holders)
+
+    def choose_cores(self, request: ResourceRequest) -> int:
+        """Cores per worker of a job that names none; 1 if the job cannot fit at all."""
+        if not self.can_fit(request):
+            return 1
+        if request not in self._shares:
+            self._shares[request] = self.share_cores(request, count_cores(request, self.nodes))
+        return self._shares[request]
 
     def share_cores(self, request: ResourceRequest, max_cores: int) -> int:
         """Cores per worker of a job that names none, and would get `max_cores` on a cluster without endpoints."""

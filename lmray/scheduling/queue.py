@@ -26,6 +26,10 @@ HAD_TURN_KEY = PREFIX + "had_turn"
 """Marks a submission that resumes a job which had left the queue when it was lost."""
 OPTIONAL_GPU_KEY = PREFIX + "optional_gpu"
 """Marks a request with `is_gpu_optional`."""
+PREEMPTIBLE_KEY = PREFIX + "preemptible"
+"""Marks a request with `is_preemptible`."""
+ELASTIC_KEY = PREFIX + "elastic"
+"""Marks a request with `is_elastic`."""
 
 WAIT_PREFIX = "waits for "
 """The start of a waiting job's log line."""
@@ -66,6 +70,11 @@ class ResourceRequest:
     """Among waiting jobs, the one with the higher priority starts first."""
     is_gpu_optional: bool = False
     """Whether the workers go without their `gpus` on a cluster that has none, as with `gpus_per_worker: auto`."""
+    is_preemptible: bool = False
+    """Whether the job saves and waits again when an endpoint needs its resources."""
+    is_elastic: bool = False
+    """Whether the job gives the workers above its minimum back to an endpoint. A sweep with a fixed number of trials
+    also has a maximum above its minimum, and gives nothing back."""
 
     @property
     def size(self) -> tuple[float, float]:
@@ -82,6 +91,10 @@ class ResourceRequest:
         metadata[PRIORITY_KEY] = str(self.priority)
         if self.is_gpu_optional:
             metadata[OPTIONAL_GPU_KEY] = "true"
+        if self.is_preemptible:
+            metadata[PREEMPTIBLE_KEY] = "true"
+        if self.is_elastic:
+            metadata[ELASTIC_KEY] = "true"
 
         hardware = [self.memory_bytes, self.accelerator_type, dict(self.label_selector)]
         if any(hardware):
@@ -169,6 +182,8 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
             label_selector=labels,
             priority=int(metadata.get(PRIORITY_KEY, "0")),
             is_gpu_optional=OPTIONAL_GPU_KEY in metadata,
+            is_preemptible=PREEMPTIBLE_KEY in metadata,
+            is_elastic=ELASTIC_KEY in metadata,
         )
     except (TypeError, ValueError):
         return None
@@ -385,6 +400,25 @@ class FreeResources:
             return False
         self.left = free
         return True
+
+    def set_aside(self, request: ResourceRequest) -> None:
+        """Takes the resources of one worker. If they are not free yet, takes their free part on the node that has most,
+        so that small jobs cannot keep that node full. Takes nothing if no node is large enough."""
+        if self.take(request):
+            return
+        candidates = [index for index, node in enumerate(self.nodes) if request.count_workers(node)]
+        if not candidates:
+            return
+
+        best = max(candidates, key=lambda index: (min(self.left[index].gpus, request.gpus), self.left[index].cpus))
+        node = self.left[best]
+        self.left = list(self.left)
+        self.left[best] = replace(
+            node,
+            cpus=max(0, node.cpus - (request.cpus or 0)),
+            gpus=max(0, node.gpus - request.gpus),
+            memory_bytes=max(0, node.memory_bytes - request.memory_bytes),
+        )
 
 
 def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
