@@ -17,6 +17,7 @@ from lmray.storage.store import Store
 
 MAIN_METRICS = (
     "eval.accuracy",
+    "eval.macro_f1",
     "eval.ndcg_at_10",
     "eval.json_match",
     "eval.judge_score",

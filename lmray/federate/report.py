@@ -9,6 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from lmray.context import Result
+from lmray.evaluate.headline import choose_headline_metric, render_headline
 from lmray.federate.plan import get_plans
 from lmray.federate.privacy import compute_epsilon
 from lmray.federate.record import RoundRecord, SiteOutcome
@@ -70,10 +71,12 @@ def _render_body(job: FederateJob, rounds: Sequence[RoundRecord], result: Result
     last = rounds[-1] if rounds else None
     summary = f"{len(job.sites)} sites, {counted} of {len(rounds)} rounds accepted, {job.aggregator.name}"
     yield page.render_paragraph(summary, "quiet")
+    if result is not None and (headline := choose_headline_metric(result.metrics)):
+        yield from render_headline(headline, result.metrics)
     if last is not None and last.best_loss is not None:
-        facts = [(f"{last.best_loss:.4f}", "held-out loss, nats/token")]
-        facts += [(human_seconds(sum(record.virtual_seconds for record in rounds)), "with one machine per site")]
-        facts += [(human_bytes(sum(record.num_bytes for record in rounds)), "transferred")]
+        facts = [("held-out loss, nats/token", f"{last.best_loss:.4f}")]
+        facts += [("with one machine per site", human_seconds(sum(record.virtual_seconds for record in rounds)))]
+        facts += [("transferred", human_bytes(sum(record.num_bytes for record in rounds)))]
         yield page.render_cards(facts)
     yield page.render_image(png, "loss by round, and each site's work per round")
     if result is not None and (metrics := {name: value for name, value in result.metrics.items() if "." in name}):

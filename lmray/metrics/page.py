@@ -29,6 +29,8 @@ img { width: 100%; height: auto; display: block }
 .cards { display: grid; grid-template-columns: repeat(auto-fit, minmax(9rem, 1fr)); gap: .7rem; margin: 1rem 0 }
 .card { background: var(--soft); border-radius: 6px; padding: .6rem .8rem }
 .card b { display: block; font-size: 1.25rem; font-variant-numeric: tabular-nums }
+.cards.lead { grid-template-columns: repeat(auto-fit, minmax(9rem, 15rem)) }
+.lead .card b { font-size: 1.9rem; line-height: 1.3; color: var(--accent) }
 .split { display: flex; height: 1.1rem; border-radius: 4px; overflow: hidden; background: var(--line) }
 .split span { min-width: 2px } .key { display: inline-block; width: .8em; height: .8em; border-radius: 2px }
 .answer { border: 1px solid var(--line); border-radius: 6px; padding: .7rem .9rem; margin: .7rem 0 }
@@ -102,10 +104,11 @@ def render_paragraph(text: str, style: str = "") -> str:
     return f'<p class="{style}">{escape(text)}</p>' if style else f"<p>{escape(text)}</p>"
 
 
-def render_cards(figures: Iterable[tuple[str, str]]) -> str:
-    """Headline figures, from pairs of label and value."""
+def render_cards(figures: Iterable[tuple[str, str]], style: str = "") -> str:
+    """Headline figures, from pairs of label and value. With the `style` `lead`, they are the page's answer."""
     items = (f'<div class="card"><b>{escape(value)}</b><small>{escape(name)}</small></div>' for name, value in figures)
-    return f'<div class="cards">{"".join(items)}</div>'
+    classes = f"cards {style}".strip()
+    return f'<div class="{classes}">{"".join(items)}</div>'
 
 
 def render_stacked_bar(parts: Sequence[tuple[str, float, str]]) -> str:

@@ -71,17 +71,25 @@ def plot_losses(events: Sequence[Mapping[str, Any]], path: Path, *, title: str, 
     figure.savefig(path, dpi=140)
 
 
-def plot_metric(events: Sequence[Mapping[str, Any]], name: str) -> bytes | None:
-    """A small PNG of one of SECONDARY_METRICS by step; None if no event has it."""
+def plot_metric(
+    events: Sequence[Mapping[str, Any]], name: str, *, title: str = "", best_step: float | None = None
+) -> bytes | None:
+    """A small PNG of a metric by step; None if no event has it. One of SECONDARY_METRICS needs no `title`."""
     steps, values = extract_series(events, name)
     if not steps:
         return None
     figure, axis = _make_figure((4.6, 2.3))
     scale = 2**20 if name.endswith("_bytes") else 1
-    axis.plot(steps, [value / scale for value in values], color="#1f4e8c", linewidth=1.5)
+    if name.startswith("eval."):  # as in the plot of the losses; a single validation would draw no line
+        axis.plot(steps, values, "o-", color="#c8502d", linewidth=1.5, markersize=4)
+    else:
+        axis.plot(steps, [value / scale for value in values], color="#1f4e8c", linewidth=1.5)
+    if best_step is not None:
+        axis.axvline(best_step, color="#7a7a7a", linestyle=":", label="best step")
+        axis.legend(frameon=False)
     if name in ("train.tokens_per_s", "train.peak_memory_bytes", "train.peak_gpu_memory_bytes"):
         axis.set_ylim(0, 1.1 * max(values) / scale or 1)
-    axis.set_title(SECONDARY_METRICS[name], fontsize=10, loc="left")
+    axis.set_title(title or SECONDARY_METRICS[name], fontsize=10, loc="left")
     return render_png(figure)
 
 
@@ -102,9 +110,10 @@ def plot_comparison(curves: Sequence[Curve], name: str, *, by: str, title: str) 
         if name == "train.loss":
             values = smooth(values)
         xs = cumulative_tokens(curve.events, steps) if by == "tokens" else steps
-        style = "o-" if name == "eval.loss" else "-"
+        style = "o-" if name.startswith("eval.") else "-"
         axis.plot(xs, values, style, color=f"C{index}", linewidth=1.8, markersize=4, label=curve.label)
-    axis.set(title=title, xlabel="tokens trained on" if by == "tokens" else "optimizer step", ylabel="loss")
+    xlabel = "tokens trained on" if by == "tokens" else "optimizer step"
+    axis.set(title=title, xlabel=xlabel, ylabel=name.partition(".")[2])
     axis.legend(frameon=False)
     return render_png(figure)
 

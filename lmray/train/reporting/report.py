@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -10,11 +11,12 @@ from typing import Any
 
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.headline import choose_headline_metric, render_headline
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, select_table_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
 from lmray.metrics.events import read_events
-from lmray.metrics.names import get_metric
+from lmray.metrics.names import get_metric, is_metric
 from lmray.metrics.page import (
     Cell,
     number_cell,
@@ -27,7 +29,7 @@ from lmray.metrics.page import (
     render_stacked_bar,
     render_table,
 )
-from lmray.metrics.plots import SECONDARY_METRICS, plot_lengths, plot_losses, plot_metric
+from lmray.metrics.plots import SECONDARY_METRICS, extract_series, plot_lengths, plot_losses, plot_metric
 from lmray.metrics.pruning_plots import find_freeze_step, plot_retained, plot_search
 from lmray.storage.files import write_atomic
 from lmray.train.out_of_memory import describe_oom
@@ -59,14 +61,16 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
     body = [
         render_heading(run.name, 1),
         render_paragraph(_format_status(run), "quiet"),
-        *_attempts_section(run),
         *_divergence_section(run.diverged),
-        *_oom_section(run),
         *_headline_section(run),
+        *_attempts_section(run),
+        *_oom_section(run),
         *render_base_vs_tuned(run.metrics, run.deltas),
         *render_confusions(dict(reversed([*run.completions.items()]))),  # `tuned` first
         *render_judge_section(folder),
         render_heading("Training curves"),
+        render_cards(_list_training_figures(run)),
+        *_score_curves_section(run),
         render_image(losses.read_bytes(), "Loss over steps"),
         '<div class="grid">',
         *(render_image(png, alt) for name, alt in SECONDARY_METRICS.items() if (png := plot_metric(run.events, name))),
@@ -131,6 +135,38 @@ def _oom_section(run: RunRecord) -> Iterator[str]:
 
 
 def _headline_section(run: RunRecord) -> Iterator[str]:
+    name = choose_headline_metric(run.metrics, run.plan.fields.get("train.metric_for_best_model"))
+    if name is None:
+        yield render_paragraph("The result has no validation score." if run.result else "No validation has run yet.")
+    elif run.result is None:
+        steps, _ = extract_series(run.events, name)
+        yield from render_headline(name, run.metrics, tuned=f"at step {steps[-1]}")
+    else:
+        yield from render_headline(name, run.metrics, run.deltas.get(name))
+        if run.plan.fields.get("train.load_best_model_at_end") and "train.best_step" in run.metrics:
+            chosen = f"The result is step {run.metrics['train.best_step']:.0f}, which the validation rows chose"
+            yield render_paragraph(f"{chosen}, so new rows may score a little worse.", "quiet")
+
+
+def _score_curves_section(run: RunRecord) -> Iterator[str]:
+    """The scores of the task and of the method at each validation, if there were several."""
+    counts = Counter(name for event in run.events for name in event if name.startswith("eval."))
+    best_step = run.metrics.get("train.best_step")
+    images = []
+    for name, count in counts.items():
+        is_score = bool(get_metric(name).better) or not is_metric(name)
+        if is_score and count > 1 and name not in ("eval.loss", *SECONDARY_METRICS):
+            title = f"validation {name.removeprefix('eval.')}"
+            if png := plot_metric(run.events, name, title=title, best_step=best_step):
+                images.append(render_image(png, title))
+
+    if images:
+        yield f'<div class="grid">{"".join(images)}</div>'
+    if best_step is not None and (reason := run.plan.reasons.get("best_metric")):
+        yield render_paragraph(f"The best step, {best_step:.0f}, has {reason.replace('`', '')}.", "quiet")
+
+
+def _list_training_figures(run: RunRecord) -> list[tuple[str, str]]:
     metrics = run.metrics
     figures = [("steps", f"{run.step} of {run.plan.steps}")]
     for name, label in HEADLINE_METRICS.items():
@@ -142,7 +178,7 @@ def _headline_section(run: RunRecord) -> Iterator[str]:
         figures.append(("MFU, median" if run.result else "MFU", f"{metrics['train.mfu']:.1%}"))
     if "train.peak_memory_bytes" in metrics:
         figures.append(("peak memory of a worker", human_bytes(metrics["train.peak_memory_bytes"])))
-    yield render_cards(figures)
+    return figures
 
 
 def render_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Mapping[str, float]]) -> Iterator[str]:

@@ -73,6 +73,8 @@ def test_report_has_all_sections_and_no_external_resources(job, tmp_path):
     assert page.headings == ["実験", *sections]
     assert page.addresses and all(address.startswith("data:image/png;base64,") for address in page.addresses)
     assert len(page.addresses) == 1 + 4 + 1, "loss; rate, norm, speed, memory; lengths"
+    opening = text.partition("<h2>")[0]
+    assert "json match, base" in opening and "json match, tuned" in opening and "tokens/s" not in opening
     assert 'name="viewport"' in text and "青" in text
     assert all(name in text for name in result.metrics)
     assert {"run.prepare_seconds", "run.train_seconds", "run.evaluate_seconds"} <= result.metrics.keys()
@@ -92,6 +94,12 @@ def test_unfinished_run_has_a_report(job, tmp_path):
     run_here(config, tmp_path / "scratch", stop_at=3)
     text, page = parsed(write_report(run_folder(config)))
     assert "not finished, step 3 of 6" in text and "Training curves" in page.headings
+
+    events = [{"step": 1, "eval.accuracy": 0.25}, {"step": 2, "eval.accuracy": 0.75}, {"step": 3}]
+    write_jsonl(run_folder(config) / "events.jsonl", events)
+    text, _ = parsed(write_report(run_folder(config)))
+    assert "<b>0.75</b><small>accuracy, at step 2" in text and 'alt="validation accuracy"' in text
+
     (run_folder(config) / "events.jsonl").unlink()
     assert "not finished, step 0 of 6" in parsed(write_report(run_folder(config)))[0]
 
