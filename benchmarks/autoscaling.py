@@ -18,7 +18,7 @@ import subprocess
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
@@ -142,6 +142,17 @@ class Replica:
     kv_cache_tokens: int = 0
 
 
+@contextmanager
+def drive_ray_serve(get_time: Callable[[], float]) -> Iterator[None]:
+    """Gives Ray Serve's delay logic a simulated clock, and lmray's rule for starts from zero."""
+    clock = SimpleNamespace(time=get_time)
+    count_by_ray = autoscaling_policy._get_cold_start_scale_up_replicas
+    with mock.patch.multiple(autoscaling_policy, time=clock, _get_cold_start_scale_up_replicas=count_by_ray):
+        if HAS_WAIT_BOUND:
+            customize_cold_start(count_cold_start_replicas)
+        yield
+
+
 class Simulation:
     """One gateway and its replicas. The trace begins at 0, a minute after the endpoint's first replica runs."""
 
@@ -180,21 +191,23 @@ class Simulation:
 
     def run(self) -> Counter[str]:
         """Counts `requests`, of them `on_time`, `served` and `refused`, their `wait_s`, `starts` and `replica_s`."""
+        self.schedule_trace()
+        with drive_ray_serve(self._get_time):
+            self.advance(math.inf)
+        return self.counts
+
+    def schedule_trace(self) -> None:
         for second in range(int(self._now_s), self.trace.duration_s):
             self._schedule(second, self._control)
         for arrived_s in draw_arrivals(self.trace, self._rng):
             completion_tokens = round(self.trace.completion_tokens * self._rng.uniform(0.5, 1.5))
             self._schedule(arrived_s, self._arrive, Request(arrived_s, completion_tokens))
 
-        clock = SimpleNamespace(time=self._get_time)
-        count_by_ray = autoscaling_policy._get_cold_start_scale_up_replicas
-        with mock.patch.multiple(autoscaling_policy, time=clock, _get_cold_start_scale_up_replicas=count_by_ray):
-            if HAS_WAIT_BOUND:
-                customize_cold_start(count_cold_start_replicas)
-            while self._events:
-                self._now_s, _, action, arguments = heapq.heappop(self._events)
-                action(*arguments)
-        return self.counts
+    def advance(self, until_s: float) -> None:
+        """Handles the events up to `until_s`, within `drive_ray_serve`."""
+        while self._events and self._events[0][0] <= until_s:
+            self._now_s, _, action, arguments = heapq.heappop(self._events)
+            action(*arguments)
 
     def _get_time(self) -> float:
         return self._now_s
@@ -309,9 +322,12 @@ class Simulation:
         desired, self._policy_state = self._policy(context)
         return min(max(desired, self.trace.min_replicas), self.trace.max_replicas)
 
+    def _add_replica(self) -> None:
+        self._ready_s.append(self._now_s + self.trace.start_s)
+
     def _scale_to(self, target: int) -> None:
         while len(self._running) + len(self._ready_s) < target:
-            self._ready_s.append(self._now_s + self.trace.start_s)
+            self._add_replica()
             self._scaled_up_s = self._now_s
             self.counts["starts"] += 1
         while len(self._running) + len(self._ready_s) > target:
