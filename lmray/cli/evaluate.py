@@ -18,7 +18,8 @@ Targets = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="TARGET...",
-        help="`base` (the base model), NAME, NAME@STAGE, NAME@VERSION or a folder. With --votes: the run.",
+        help="`base` (the base model), NAME, NAME@STAGE, NAME@VERSION, a folder, or a chat server as "
+        "`server:model=NAME:url=URL:api_key_file=FILE`. With --votes: the run.",
     ),
 ]
 Data = Annotated[list[str] | None, typer.Option(help="Evaluation data: a file, glob, folder or pypi:PACKAGE.")]

@@ -27,6 +27,7 @@ from lmray.cli.output import (
 from lmray.cli.owners import confirm_restart
 from lmray.cli.retraining import describe_finished_federation, explain_new_labels, make_run_command, suggest_retraining
 from lmray.cli.targets import note_local_work
+from lmray.hosted.usage import describe_usage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -258,6 +259,7 @@ def format_result(result: Result) -> list[str]:
     lines += [f"output    {result.details['answers']}"] if "answers" in result.details else []
     lines += [f"data      {result.details['data']}"] if "data" in result.details else []
     lines += [f"dropped   {count} {reason}" for reason, count in result.details.get("dropped", {}).items()]
+    lines += [f"server    {line}" for line in describe_usage(result.details.get("servers", {}))]
     lines += [f"regressed {text}" for text in result.details.get("worse", ())]
     lines += [f"failed    {text}" for text in result.details.get("failed", ())]
     for group in result.details.get("failures", ()):  # of a sweep

@@ -34,6 +34,8 @@ from lmray.storage.store import open_store
 
 BASE = "base"
 """The target name of the base model."""
+SERVER_PREFIX = "server:"
+"""Begins a target that is a chat server, whose fields follow like a task's."""
 logger = get_logger(__name__)
 
 
@@ -42,7 +44,7 @@ class EvaluateCommand:
     """The arguments of `lmray evaluate`."""
 
     targets: Sequence[str]
-    """`base`, artifacts, or folders of adapters or models."""
+    """`base`, artifacts, folders of adapters or models, or chat servers."""
     tasks: str
     """Such as `json_match,loss`; fields follow a colon: `bleu:tokenize=char`, `lm_eval:tasks=[arc_easy,hellaswag]`."""
     data: Sequence[str]
@@ -75,10 +77,16 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         raise ConfigError("TARGET", "none given", allowed="base, NAME, NAME@STAGE, NAME@VERSION, a folder")
     if args.by and args.split is None:
         raise ConfigError("--by", f"`{args.by}` groups a split, but no split is given", hint="add `--split 0.2`")
-    targets = [target.removeprefix(ARTIFACT_PREFIX) for target in args.targets]
-    labels = _make_labels(targets)
+    named = [target.removeprefix(ARTIFACT_PREFIX) for target in args.targets]
+    servers = {target: _parse_server(target) for target in named if target.startswith(SERVER_PREFIX)}
+    labels = _make_labels([str(servers[target]["model"]) if target in servers else target for target in named])
+    targets = [target for target in named if target not in servers]
     saved = {target: _read_target(target) for target in sorted(set(targets) - {BASE})}
     model = _make_model_section(args, saved, with_base=BASE in targets)
+    fields = servers | {target: _target_fields(target, saved.get(target)) for target in targets}
+    if not args.model:
+        for target, source in _find_other_bases(saved, model["source"]).items():
+            fields[target] = {**fields[target], "model": source}
     if args.mapping:
         sources = [{"source": source, "mapping": _parse_mapping(args.mapping)} for source in args.data]
     else:
@@ -95,10 +103,7 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         "name": args.name or "-".join(["evaluate", *labels])[:64],
         "model": model,
         **({"data": {"train": sources, "eval": held_out}} if sources else {}),
-        "targets": [
-            {"label": label, **_target_fields(target, saved.get(target))}
-            for label, target in zip(labels, targets, strict=True)
-        ],
+        "targets": [{"label": label, **fields[target]} for label, target in zip(labels, named, strict=True)],
         "evaluate": {"tasks": tasks} | {key: value for key, value in limits.items() if value is not None},
         "resources": {"gpus_per_worker": args.gpus or 0},
     }
@@ -109,6 +114,27 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
     if args.gpus is None and job.engine is not None and job.engine.spans_gpus:
         return job.changed({"resources.gpus_per_worker": torch.cuda.device_count()})
     return job
+
+
+def _parse_server(text: str) -> dict[str, object]:
+    """The fields of the target `server:model=NAME:url=URL`. Those that are not a target's own are its server's."""
+    server = _parse_component("TARGET", text)
+    del server["name"]
+    if missing := [name for name in ("model", "url") if name not in server]:
+        hint = "write it like `server:model=gpt-4.1-mini:url=https://api.openai.com/v1:api_key_file=~/.openai-key`"
+        raise ConfigError("TARGET server", f"has no `{missing[0]}`", hint=hint)
+    own = {name: server.pop(name) for name in ("model", "system") if name in server}
+    return own | {"server": server}
+
+
+def _find_other_bases(saved: dict[str, SavedModel], source: str) -> dict[str, str]:
+    """The base model of each adapter that does not run on the job's, which is `source`."""
+    bases = {target: model.base for target, model in saved.items() if model.is_adapter and model.base.source}
+    if all(base.source == source for base in bases.values()):
+        return {}
+    digests = {target: _find_digest(target, base) for target, base in bases.items() if not _is_elsewhere(base)}
+    of_job = {digest for target, digest in digests.items() if bases[target].source == source}
+    return {target: str(bases[target].source) for target, digest in digests.items() if digest not in of_job}
 
 
 def _splits_by_label(targets: Sequence[str]) -> bool:
@@ -291,11 +317,11 @@ def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[
         if bases[other].prompts != bases[chosen].prompts:  # they would apply to all embedders
             found = f"{chosen} and {other} were trained with different prompts"
             raise ConfigError("TARGET", found, hint="add `--model MODEL`, or leave out `base`")
-        if digests.get(other) in (None, digests.get(chosen)):
+        if not with_base or digests.get(other) in (None, digests.get(chosen)):
             continue
         found = f"{chosen} and {other} have different base models"
         if adapters:
-            raise ConfigError("TARGET", found, hint="evaluate them separately")
+            raise ConfigError("TARGET", found, hint="leave out `base`, or evaluate them separately")
         logger.warning(f"{found}; `base` is that of {chosen}, unless `--model MODEL` names another")
     return bases[chosen].to_model_section()
 
@@ -303,10 +329,15 @@ def _infer_base_model(saved: dict[str, SavedModel], *, with_base: bool) -> dict[
 def _find_digest(target: str, base: SavedBase) -> str | None:
     """None, with a warning, if an adapter's folder names a path on the machine that trained it."""
     source = str(base.source)
-    if base.digest is None and source.startswith(("/", ".", "~")) and not Path(source).expanduser().exists():
+    if _is_elsewhere(base):
         logger.warning(f"{target}: its base model {source} is not here, so it gets that of the other targets")
         return None
     return base.digest or find_model(source, base.revision, weights=False).digest
+
+
+def _is_elsewhere(base: SavedBase) -> bool:
+    source = str(base.source)
+    return base.digest is None and source.startswith(("/", ".", "~")) and not Path(source).expanduser().exists()
 
 
 def _parse_mapping(text: str) -> Any:

@@ -39,6 +39,7 @@ from lmray.evaluate.loss import example_losses
 from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
 from lmray.evaluate.retrieval import RetrievalScores, score_retrieval
+from lmray.hosted.usage import ServerUsage
 from lmray.job import EvaluateArgs
 from lmray.logs import get_logger
 from lmray.metrics.progress_state import ProgressCallback, ignore_progress
@@ -94,6 +95,8 @@ class TargetResult:
     """Each task with the per-example scores behind its metrics, in the same order for all targets."""
     question: PosedQuestion | None = None
     """The question of the task `decision`, with the calibration that was applied."""
+    usage: ServerUsage | None = None
+    """For a chat server, its replies and tokens."""
 
 
 @dataclass(frozen=True)

@@ -89,7 +89,9 @@ def _add_judgments(task: Judge, result: TargetResult, judgments: Sequence[Judgme
         scores = score | consistency | {"judge_unparsed": float(not score)}
         scored.append(ScoredExample(record.expected, record.answer, scores))
     metrics = result.metrics | {f"{prefix}.{name}": value for name, value in task.aggregate(scored).items()}
-    return TargetResult(metrics, tuple(records), (*result.task_scores, (task, tuple(scored))))
+    return replace(
+        result, metrics=metrics, completions=tuple(records), task_scores=(*result.task_scores, (task, tuple(scored)))
+    )
 
 
 def _summarize(judgments: Sequence[Judgment]) -> dict[str, Any]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from heapq import nsmallest
 from typing import Any
+
+from transformers import PreTrainedTokenizerBase
 
 from lmray.config import dump
 from lmray.data.base import Example
@@ -53,6 +55,7 @@ from lmray.models.loading.source import ResolvedModel, find_job_model, find_mode
 from lmray.models.pooling.spec import check_no_prompts, read_pooling_spec, require_pooling_task
 from lmray.models.rope import check_positions, get_max_positions
 from lmray.models.vision.processor import ImageProcessor
+from lmray.tasks._judge.chat import read_server_key
 from lmray.tasks._judge.plan import check_judge, find_judges
 from lmray.tasks.retention import Retention
 
@@ -65,20 +68,29 @@ class PreparedEvaluation:
 
     model: ResolvedModel
     models: Mapping[str, ResolvedModel]
-    """Each target's model by label: `model`, or the target's own."""
+    """Each local target's model by label: `model`, or the target's own."""
     tokenizer: Any
     held_out: EvalData
     few_shot_pool: Sequence[Example]
     """Training examples, for few-shot prompts."""
+    tokenizers: Mapping[str, PreTrainedTokenizerBase] = field(default_factory=dict)
+    """The tokenizers that differ from `tokenizer`, by the label of their target."""
+
+    def for_target(self, label: str) -> PreparedEvaluation:
+        """This with the tokenizer of the target `label`."""
+        return replace(self, tokenizer=self.tokenizers.get(label, self.tokenizer))
 
 
 def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     """Resolve the models and read the data. Raises DataError without held-out data, ArtifactError for an unknown or
-    mismatched adapter or a model with another tokenizer, and ConfigError if `data.max_length` exceeds a context length
+    mismatched adapter or a loss over another tokenizer, and ConfigError if `data.max_length` exceeds a context length
     or the engine cannot run the job."""
     if job.evaluate.is_pooling:
         return _prepare_retrieval(job)
     check_no_prompts(job.model)
+    for target in job.targets:
+        if target.server is not None:
+            read_server_key(target.server, f"target `{target.label}`")
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
     base = find_job_model(job, adapters)
     examples = DatasetSplits((), (), ())
@@ -92,7 +104,12 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         )
         _warn_of_unread(job, examples, base)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
-    models = {target.label: _resolve_model(job, target, base) for target in job.targets}
+    models = {}
+    for target in job.local_targets:
+        model = _resolve_model(job, target, base)
+        if target.model is not None:
+            model = apply_plain_template(model, examples, trust_remote_code=job.model.trust_remote_code)
+        models[target.label] = model
     distinct = {model.folder: open_target_model(job, model, base) for model in (base, *models.values())}.values()
     configs = [opened.load_config() for opened in distinct]
     job = _fit_default_length(job, [get_max_positions(config) for config in configs])
@@ -109,33 +126,61 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
                 "auto"
             )
     resolve_versions(job)
-    found = {target.label: find_target_adapter(job, target.adapter, models[target.label]) for target in job.targets}
+    found = {
+        target.label: find_target_adapter(job, target.adapter, models[target.label]) for target in job.local_targets
+    }
     if job.data and not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
     _check_few_shot(job)
     for judge in find_judges(job.evaluate.tasks):
         check_judge(judge, job.storage)
-    chats = any(example.text is None for example in examples.eval)
-    tokenizer = load_tokenizer(base.folder, chat=chats, trust_remote_code=job.model.trust_remote_code)
-    tokenizer.chat_template = remove_template_shims(tokenizer.chat_template)
-    for resolved in models.values():
-        _check_tokenizer(resolved, tokenizer, base, trust_remote_code=job.model.trust_remote_code)
-        if examples.has_images:
-            _check_processor(resolved, base)
-    add_template_shims(tokenizer, examples.features | FEATURES if episode_task else examples.features)
-    if episode_task is not None:
-        check_episode_task(episode_task, tokenizer, examples.eval, make_episode_target(job), engine=job.engine)
-    if reads_answers(job.evaluate.tasks):
-        check_responses(tokenizer, f"model `{job.model.source}`", action="score")
+    tokenizer, tokenizers = _load_tokenizers(job, base, models, examples)
     is_test_file = job.data and job.data.eval and job.data.eval.sources == job.data.train  # from `lmray evaluate`
     trained = () if is_test_file else examples.train
     check_retention(job.evaluate.tasks, tokenizer, trained, stop_token_ids=read_stop_token_ids(base.folder))
     held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
-    prepared = PreparedEvaluation(base, models, tokenizer, held_out, examples.train)
+    prepared = PreparedEvaluation(base, models, tokenizer, held_out, examples.train, tokenizers)
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared
+
+
+def _load_tokenizers(
+    job: EvaluateJob, base: ResolvedModel, models: Mapping[str, ResolvedModel], examples: DatasetSplits
+) -> tuple[PreTrainedTokenizerBase, dict[str, PreTrainedTokenizerBase]]:
+    """The tokenizer of `base`, and by label those of `models` that differ from it."""
+    chats = any(example.text is None for example in examples.eval)
+
+    def load(model: ResolvedModel) -> PreTrainedTokenizerBase:
+        loaded = load_tokenizer(model.folder, chat=chats, trust_remote_code=job.model.trust_remote_code)
+        loaded.chat_template = remove_template_shims(loaded.chat_template)
+        return loaded
+
+    tokenizer = load(base)
+    others = {}
+    for label, model in models.items():
+        if model.folder == base.folder:
+            continue
+        own = load(model)
+        if hash_tokenizer(own) != hash_tokenizer(tokenizer):
+            _check_no_task_counts_tokens(job, model, base)
+            _fit_tokenizer(job, own, model.source, examples)
+            others[label] = own
+        if examples.has_images:
+            _check_processor(model, base)
+    _fit_tokenizer(job, tokenizer, job.model.source, examples)
+    return tokenizer, others
+
+
+def _fit_tokenizer(job: EvaluateJob, tokenizer: PreTrainedTokenizerBase, source: str, examples: DatasetSplits) -> None:
+    """Fits the chat template of the model `source` to the rows, and checks that the tasks can read its answers."""
+    episode_task = find_episode_task(job.evaluate.tasks)
+    add_template_shims(tokenizer, examples.features | FEATURES if episode_task else examples.features)
+    if episode_task is not None:
+        check_episode_task(episode_task, tokenizer, examples.eval, make_episode_target(job), engine=job.engine)
+    if reads_answers(job.evaluate.tasks):
+        check_responses(tokenizer, f"model `{source}`", action="score")
 
 
 def _fit_default_length(job: EvaluateJob, context_lengths: Sequence[int | None]) -> EvaluateJob:
@@ -156,6 +201,8 @@ def measure_target_lengths(job: EvaluateJob, prepared: PreparedEvaluation, num_f
 
 def find_length_warning(job: EvaluateJob, prepared: PreparedEvaluation) -> str | None:
     """The warning if `evaluate.max_new_tokens` is far beyond the longest reference."""
+    if len(job.local_targets) < len(job.targets):  # a server may reason before it answers
+        return None
     lengths = measure_target_lengths(job, prepared, max(target.num_fewshot for target in job.targets))
     return find_limit_warning(job.evaluate, lengths, flag="--max-new-tokens")
 
@@ -212,8 +259,9 @@ def _check_engine(
             where = f"evaluate.{error.where}" if error.where.startswith("engine") else error.where
             raise ConfigError(where, error.found, allowed=error.allowed, hint=error.hint) from None
     config = open_target_model(job, prepared.model, prepared.model).load_config()
-    if lengths := list(_list_request_lengths(job, prepared, get_max_positions(config))):
-        check_engine_length(engine, *max(lengths, key=sum))
+    for one in (prepared, *map(prepared.for_target, prepared.tokenizers)):
+        if lengths := list(_list_request_lengths(job, one, get_max_positions(config))):
+            check_engine_length(engine, *max(lengths, key=sum))
 
 
 def _list_request_lengths(
@@ -320,17 +368,14 @@ def _check_processor(other: ResolvedModel, model: ResolvedModel) -> None:
         raise ArtifactError(f"model `{other.source}`", problem, allowed="models that share a processor", hint=hint)
 
 
-def _check_tokenizer(other: ResolvedModel, tokenizer: Any, model: ResolvedModel, *, trust_remote_code: bool) -> None:
-    """Checks that `other` has the tokenizer of `model`: per-token losses are comparable only then."""
-    if other.folder == model.folder:
-        return
-    other_tokenizer = load_tokenizer(other.folder, chat=False, trust_remote_code=trust_remote_code)
-    other_tokenizer.chat_template = remove_template_shims(other_tokenizer.chat_template)
-    if hash_tokenizer(other_tokenizer) != hash_tokenizer(tokenizer):
-        problem = f"has a different tokenizer than `{model.source}`"
-        hint = "evaluate it separately, as `model.source`"
-        allowed = "models that share tokenizer and template"
-        raise ArtifactError(f"model `{other.source}`", problem, allowed=allowed, hint=hint)
+def _check_no_task_counts_tokens(job: EvaluateJob, other: ResolvedModel, model: ResolvedModel) -> None:
+    """Raises ArtifactError for a task whose score is per token, since `other` has other tokens than `model`."""
+    for task in job.evaluate.tasks:
+        if task.needs in ("loss", "own_loss") or task.name == "decode_speed":
+            problem = f"has a different tokenizer than `{model.source}`, and the task `{task.name}` scores per token"
+            hint = f"remove `{task.name}`, or evaluate the model separately, as `model.source`"
+            allowed = "tasks that score text or labels, or models that share tokenizer and template"
+            raise ArtifactError(f"model `{other.source}`", problem, allowed=allowed, hint=hint)
 
 
 def find_target_adapter(job: EvaluateJob, adapter: str | None, base: ResolvedModel) -> ResolvedAdapter | None:

@@ -48,6 +48,7 @@ from lmray.evaluate.prepare import (
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
 from lmray.evaluate.score_digests import hash_scores
+from lmray.evaluate.servers import list_server_targets
 from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.evaluate.versions import make_version_job
 from lmray.job import EvaluateJob, Target
@@ -65,7 +66,7 @@ from lmray.models.precision import resolve_dtype
 from lmray.redaction import redact_urls
 from lmray.resources.hardware import limit_onednn_cache
 from lmray.runs.owner import take_over_evaluation
-from lmray.storage.files import folder_digests, read_json, write_atomic, write_json
+from lmray.storage.files import folder_digests, read_json, sha256_json, write_atomic, write_json
 from lmray.tasks._judge.plan import find_judges, plan_judge
 
 RESULT = "result.json"
@@ -81,8 +82,9 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
     that others are compared with), `deltas` (differences with intervals, by label and metric), `judge` (a judge's
-    summary), `score_digests` (by label and metric) and, with `tolerances`, `worse` (regressions, which fail the run).
-    Unless `prepared` is given, raises the errors of `prepare_evaluation`.
+    summary), `score_digests` (by label and metric), `servers` (the usage of chat servers, by label) and, with
+    `tolerances`, `worse` (regressions, which fail the run). Unless `prepared` is given, raises the errors of
+    `prepare_evaluation`.
     """
     started = time.time()
     torch.set_num_threads(ctx.threads)
@@ -110,6 +112,8 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         "deltas": deltas_json({label: target.task_scores for label, target in results.items()}),
         "score_digests": _hash_results(pinned, prepared, results),
     }
+    if servers := {label: target.usage for label, target in results.items() if target.usage}:
+        details["servers"] = servers
     if summary := read_judge_summary(ctx.folder):
         details["judge"] = summary
     if artifact_versions:
@@ -140,9 +144,7 @@ def _hash_results(
     opponent = ()
     if any(task.needs_base for task in job.evaluate.tasks):
         reference = next(target for target in job.targets if target.label == reference_label([*results]))
-        model = prepared.models[reference.label]
-        adapter = find_target_adapter(job, reference.adapter, model)
-        opponent = (model.digest, adapter.digest if adapter else None, reference.num_fewshot)
+        opponent = _identify_target(job, prepared, reference)
 
     digests = {}
     for target in job.targets:
@@ -157,6 +159,15 @@ def _hash_results(
             storage=job.storage,
         )
     return digests
+
+
+def _identify_target(job: EvaluateJob, prepared: PreparedEvaluation, target: Target) -> tuple[str | int | None, ...]:
+    """What the completions of `target` depend on, beside the rows and the task."""
+    if target.server is not None:
+        return target.model, sha256_json(dump_for_run_key(target.server)), target.system, target.num_fewshot
+    model = prepared.models[target.label]
+    adapter = find_target_adapter(job, target.adapter, model)
+    return model.digest, adapter.digest if adapter else None, target.num_fewshot
 
 
 def _score_version(job: EvaluateJob, ctx: RunContext, target: Target, version: Artifact) -> Scores:
@@ -183,10 +194,14 @@ def _evaluate_targets(
         plan = plan_judge(judge, storage=job.storage, dtype=resolve_dtype("auto", ctx.device)[0])
         logger.info(f"judge      {plan.summary}")
     results: dict[str, TargetResult] = {}
+    for server in list_server_targets(job, prepared):  # first, so that a wrong key shows before a model is loaded
+        logger.info(server.describe())
+        results[server.label] = server.evaluate(ctx.report_progress)
     for targets in _group_targets(job, prepared):
         if results:
             _free_models()
-        results |= _evaluate_on_model(prepared.models[targets[0].label], targets, job, prepared, ctx, folder)
+        label = targets[0].label
+        results |= _evaluate_on_model(prepared.models[label], targets, job, prepared.for_target(label), ctx, folder)
     results = {target.label: results[target.label] for target in job.targets}
     if find_judges(job.evaluate.tasks):
         _free_models()
@@ -204,7 +219,7 @@ def _evaluate_targets(
 def _group_targets(job: EvaluateJob, prepared: PreparedEvaluation) -> list[list[Target]]:
     """The targets that can share a loaded model without changing each other's scores."""
     groups: dict[tuple[Path, Path | None], list[Target]] = {}
-    for target in job.targets:
+    for target in job.local_targets:
         model = prepared.models[target.label]
         adapter = find_target_adapter(job, target.adapter, model)
         own = adapter.folder if adapter is not None and _changes_base(adapter) else None

@@ -75,7 +75,7 @@ def _apply_rewards(rows: Sequence[NewRow], job: SynthesizeJob, tokenizer: Any) -
     totals = np.zeros(len(rows))
     for row in rows:
         text = row.example.completion.encode("utf-8", "replace").decode()  # lone surrogates break tokenizers
-        ids = tuple(tokenizer(text, add_special_tokens=False)["input_ids"])
+        ids = tuple(tokenizer(text, add_special_tokens=False)["input_ids"]) if tokenizer is not None else ()
         items.append(RewardInput(row.example, text, len(ids), ids))
     for reward in job.filters.rewards:
         for index, value in enumerate(reward.score_new_rows(items, storage=job.storage, folder=run_folder(job))):

@@ -20,6 +20,7 @@ from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts, describe_synthesis
 from lmray.generate.tool_calls import check_tool_format
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
+from lmray.job.synthesize import has_server_teacher
 from lmray.models.kinds import get_image_inputs
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
@@ -41,6 +42,7 @@ from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan, is_same_plan
 from lmray.storage.files import check_writable, read_json, sha256_json
 from lmray.storage.store import open_store, run_folder
+from lmray.tasks._judge.chat import read_server_key
 
 PLAN = "plan.json"
 OWNER = "run.json"
@@ -242,6 +244,37 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     run_key = sha256_json([fields, model["digest"], data["digest"], digests])
     num_shards = -(-len(prompts) // job.output.shard_size)
     return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards)
+
+
+def plan_generation(job: BatchJob) -> GeneratePlan:
+    """The plan of any batch job, with the identity of the run that it resumes. Raises like `prepare_generation`."""
+    if has_server_teacher(job):
+        return adopt_stored_identity(job, make_server_plan(job, read_server_prompts(job)))
+    return adopt_stored_identity(job, make_plan(job, prepare_generation(job)))
+
+
+def read_server_prompts(job: SynthesizeJob) -> TeacherPrompts:
+    """The prompts for a chat server. Not every server takes a JSON schema, so only the recipe can ask for one."""
+    asks_for_json = isinstance(job.recipe, PairRecipe) and bool(job.recipe.structured_output)
+    return TeacherPrompts(job, asks_for_json=asks_for_json)
+
+
+def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePlan:
+    """A chat server is known only by its address and the model's name. Raises ConfigError for a missing key."""
+    assert job.server is not None
+    read_server_key(job.server, "teacher")
+    fields = _identity_fields(job) | {f"server.{name}": value for name, value in dump_for_run_key(job.server).items()}
+    source = f"{job.model.source} at {job.server.base_url}"
+    model = {"source": source, "digest": sha256_json(source)}
+    data = {
+        "digest": prompts.digest,
+        "rows": len(prompts),
+        "formats": list(prompts.formats),
+        "synthesis": prompts.summarize(job) | {"host": job.server.host},
+    }
+    run_key = sha256_json([fields, model["digest"], prompts.digest, {}])
+    num_shards = -(-len(prompts) // job.output.shard_size)
+    return GeneratePlan(job.name, run_key, fields, model, {}, data, num_shards)
 
 
 def _identity_fields(job: BatchJob) -> dict[str, Any]:

@@ -22,15 +22,13 @@ from lmray.generate.plan import (
     OWNER,
     PLAN,
     GeneratePlan,
-    adopt_stored_identity,
     check_can_start,
-    make_plan,
     output_folder,
-    prepare_generation,
+    plan_generation,
 )
 from lmray.generate.shards import ShardRecord, busy_seconds
 from lmray.generate.synthesis import has_current_rows, write_rows
-from lmray.generate.worker import GenerateWorker, open_shard_store
+from lmray.generate.worker import open_shard_store, start_worker
 from lmray.job import BatchJob, SynthesizeJob
 from lmray.metrics.display import ProgressDisplay
 from lmray.metrics.events import EventLog
@@ -47,7 +45,7 @@ ShardRunner = Callable[[BatchJob, GeneratePlan, Sequence[int]], Iterator[ShardRe
 
 def run_batch_inference(job: BatchJob, ctx: RunContext) -> Result:
     """Run batch inference in this process. Planning errors are raised before anything is written."""
-    plan = adopt_stored_identity(job, make_plan(job, prepare_generation(job)))
+    plan = plan_generation(job)
     check_can_start(job, plan)
     workers = partial(generate_in_process, device=ctx.device, threads=ctx.threads)
     return load_finished_result(job, plan) or generate(job, plan, workers)
@@ -65,7 +63,7 @@ def generate_in_process(
     resources = job.resources
     device = device or select_device(resources.num_gpus)
     threads = threads or resources.cpus_per_worker or 1
-    with closing(GenerateWorker(job, plan, device=device, threads=threads)) as worker:
+    with closing(start_worker(job, plan, device=device, threads=threads)) as worker:
         for index in shards:
             yield worker.generate_shard(index)
 

@@ -7,15 +7,26 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from transformers import PreTrainedTokenizerBase
+
 from lmray.data.base import Example
 from lmray.data.provenance import COLUMN, make_provenance
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 from lmray.generate.filters import NewRow, apply_filters
-from lmray.generate.plan import GeneratePlan, check_worker_plan, make_plan, output_folder, prepare_generation
+from lmray.generate.plan import (
+    GeneratePlan,
+    check_worker_plan,
+    make_plan,
+    make_server_plan,
+    output_folder,
+    prepare_generation,
+    read_server_prompts,
+)
 from lmray.generate.shards import OutputRow
 from lmray.generate.teacher import TeacherPrompts
-from lmray.generate.tool_calls import split_calls
+from lmray.generate.tool_calls import INVALID_CALL, Tools, read_valid_calls, split_calls
+from lmray.hosted.usage import ServerUsage, describe_usage
 from lmray.job import SynthesizeJob
 from lmray.metrics.page import (
     number_cell,
@@ -46,27 +57,31 @@ def write_rows(
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Writes the kept and the dropped rows and the report; returns the result's further metrics and details. `outputs`
     are the teacher's completions, `spent` their metrics. Raises DataError if no row is kept, and rewards' errors."""
-    prepared = prepare_generation(job, plan)
-    check_worker_plan(plan, make_plan(job, prepared))
-    prompts = prepared.prompts
+    prompts, tokenizer = _read_prompts(job, plan)
     folder = output_folder(job)
-    assert isinstance(prompts, TeacherPrompts)
     rows = list[NewRow]()
     num_samples = 0
+    counts = Counter[str]()
     for request, output in zip(prompts.requests, outputs, strict=True):
-        samples = _read_samples(output, job.sampling.n)
-        if tools := request.prompt.tools:
-            samples = [item if item.failure else split_calls(item, prepared.tokenizer, tools) for item in samples]
+        tools = request.prompt.tools or ()
+        samples = _read_samples(output, job.sampling.n, tools)
+        if tools and tokenizer is not None:
+            samples = [item if item.failure else split_calls(item, tokenizer, tools) for item in samples]
         rows += _make_rows(job, plan, request, samples)
         num_samples += len(output["choices"])
-    apply_filters(rows, job, train=prompts.train, held_out=prompts.held_out, tokenizer=prepared.tokenizer)
+        counts.update(output.get("server_counts", {}))
+    servers = {}
+    if job.server is not None:
+        servers["teacher"] = ServerUsage(model=job.model.source, host=job.server.host, counts=dict(counts))
+
+    apply_filters(rows, job, train=prompts.train, held_out=prompts.held_out, tokenizer=tokenizer)
     kept = [row for row in rows if row.reason is None]
     dropped = [row for row in rows if row.reason is not None]
     reasons = dict(Counter(str(row.reason) for row in dropped).most_common())
     metrics: dict[str, float] = {"synthesize.samples": num_samples, "synthesize.rows": len(kept)}
     metrics |= {"synthesize.dropped": len(dropped), "synthesize.yield": len(kept) / len(rows)}
     write_atomic(folder / DROPPED, _to_jsonl(dropped))
-    page = render_report(plan, rows, {**spent, **metrics}, prompts.skipped)
+    page = render_report(plan, rows, {**spent, **metrics}, prompts.skipped, describe_usage(servers))
     write_atomic(run_folder(job) / REPORT, page.encode("utf-8", "replace"))
     if not kept:
         (folder / ROWS).unlink(missing_ok=True)
@@ -75,7 +90,21 @@ def write_rows(
         raise DataError(f"run `{job.name}`", found, hint=hint)
     write_atomic(folder / ROWS, _to_jsonl(kept))
     details = {"data": str(folder / ROWS), "data_sha256": sha256_file(folder / ROWS), "dropped": reasons}
+    if servers:
+        details["servers"] = servers
     return metrics, details | {"selection": plan.data["synthesis"]["selection"]}
+
+
+def _read_prompts(job: SynthesizeJob, plan: GeneratePlan) -> tuple[TeacherPrompts, PreTrainedTokenizerBase | None]:
+    """The prompts of `plan`, and the teacher's tokenizer unless it is a chat server."""
+    if job.server is not None:
+        prompts = read_server_prompts(job)
+        check_worker_plan(plan, make_server_plan(job, prompts))
+        return prompts, None
+    prepared = prepare_generation(job, plan)
+    check_worker_plan(plan, make_plan(job, prepared))
+    assert isinstance(prepared.prompts, TeacherPrompts)
+    return prepared.prompts, prepared.tokenizer
 
 
 def has_current_rows(job: SynthesizeJob, plan: GeneratePlan, details: Mapping[str, Any]) -> bool:
@@ -85,18 +114,24 @@ def has_current_rows(job: SynthesizeJob, plan: GeneratePlan, details: Mapping[st
     return is_current and path.is_file() and sha256_file(path) == details.get("data_sha256")
 
 
-def _read_samples(output: OutputRow, count: int) -> list[TeacherSample]:
+def _read_samples(output: OutputRow, count: int, tools: Tools) -> list[TeacherSample]:
     if output["error"] is not None:
         return [TeacherSample(output["error"], "teacher error")] * count
     samples = []
     for choice in output["choices"]:
         text = split_reasoning(choice["text"])[1].strip()
         failure = None
+        calls = ()
         if choice["finish_reason"] == "length":
             failure = "truncated"
+        elif choice["finish_reason"] == "content_filter":
+            failure = "refused"
+        elif choice.get("functions"):  # a chat server has parsed its calls itself
+            calls = read_valid_calls(choice["functions"], tools)
+            failure = None if calls else INVALID_CALL
         elif not text:
             failure = "empty"
-        samples.append(TeacherSample(choice["text"] if failure else text, failure, choice.get("logprob")))
+        samples.append(TeacherSample(choice["text"] if failure else text, failure, choice.get("logprob"), calls))
     return samples
 
 
@@ -132,7 +167,11 @@ def _to_jsonl(rows: Sequence[NewRow]) -> bytes:
 
 
 def render_report(
-    plan: GeneratePlan, rows: Sequence[NewRow], metrics: Mapping[str, float], skipped: Mapping[str, Sequence[str]]
+    plan: GeneratePlan,
+    rows: Sequence[NewRow],
+    metrics: Mapping[str, float],
+    skipped: Mapping[str, Sequence[str]],
+    notes: Sequence[str] = (),
 ) -> str:
     """The page. `skipped` has the locations of the input that the teacher did not see, by reason."""
     by_reason = dict[str | None, list[NewRow]]()
@@ -148,6 +187,7 @@ def render_report(
         render_heading(plan.name, 1),
         render_paragraph("These rows are model-generated and may be wrong. Read some before training.", "quiet"),
         render_cards(_list_figures(metrics)),
+        *map(render_paragraph, notes),
         render_table(counts, ("outcome", "rows", "share")),
         render_heading("Kept"),
         _render_rows(kept, NUM_KEPT_SHOWN, "passage" if kept and "passage" in kept[0].provenance else "source"),

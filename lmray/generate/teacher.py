@@ -107,6 +107,8 @@ def describe_synthesis(facts: Mapping[str, Any]) -> list[str]:
         f"held out   {compared if facts['held_out'] else 'nothing: set `data.eval` to keep new rows away from it'}",
         *(f"judge      on the driver, {summary}" for summary in facts.get("judges", ())),
     ]
+    if "host" in facts:
+        lines.append(f"remote     up to {facts['samples']} requests, with the text of your data, go to {facts['host']}")
     if facts["remote_teacher"]:
         lines.append(f"remote     the prompts, with the text of your data, are sent to {facts['remote_teacher']}")
     return lines + [f"remote     the new rows are sent to {url} for their reward" for url in facts["remote_rewards"]]

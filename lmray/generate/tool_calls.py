@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from lmray.data.chat.tool_calls import read_calls
@@ -49,13 +49,18 @@ def split_calls(sample: TeacherSample, tokenizer: Any, tools: Tools) -> TeacherS
         return sample
 
     # Without the parser's random ids, so that the same completions always give the same rows.
+    calls = read_valid_calls([call["function"] for call in (*parsed, *last)], tools)
+    return TeacherSample(text, None, sample.logprob, calls) if calls else failed
+
+
+def read_valid_calls(functions: Sequence[Mapping[str, object]], tools: Tools) -> tuple[dict[str, Any], ...]:
+    """The calls of `functions`; none if one is malformed or does not fit `tools`."""
     try:
-        calls = read_calls([call["function"] for call in (*parsed, *last)], "")
+        calls = read_calls(list(functions), "")
     except DataError:
-        return failed
-    if not all(_fits(call["function"], schemas) for call in calls):
-        return failed
-    return TeacherSample(text, None, sample.logprob, tuple(calls))
+        return ()
+    schemas = _get_schemas(tools)
+    return tuple(calls) if all(_fits(call["function"], schemas) for call in calls) else ()
 
 
 def _get_schemas(tools: Tools) -> dict[str, dict[str, Any]]:

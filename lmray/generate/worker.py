@@ -35,9 +35,11 @@ from lmray.generate.plan import (
 )
 from lmray.generate.requests import RequestFile
 from lmray.generate.responder import BACKOFF_S, Responder, is_row_error
+from lmray.generate.server_worker import ServerWorker
 from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
 from lmray.generate.tool_calls import Tools, make_call_parser
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
+from lmray.job.synthesize import has_server_teacher
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.source import format_version
@@ -192,6 +194,14 @@ class GenerateWorker:
                     whole = join_reasoning("".join(thoughts), "".join(pieces))
                     return {"text": whole, "finish_reason": reason, **mean}, count
         raise LmrayError(f"request {request.id}", "the completion ended prematurely")
+
+
+def start_worker(
+    job: BatchJob, plan: GeneratePlan, *, device: str, threads: int, flush: Callable[[], None] = lambda: None
+) -> GenerateWorker | ServerWorker:
+    if has_server_teacher(job):
+        return ServerWorker(job, plan, open_shard_store(job, plan), flush)
+    return GenerateWorker(job, plan, device=device, threads=threads, flush=flush)
 
 
 def open_shard_store(job: BatchJob, plan: GeneratePlan) -> ShardStore:

@@ -4,28 +4,53 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, field_validator, model_serializer, model_validator
 
-from lmray.config import Config, HoldsPath, Name
+from lmray.config import Config, HoldsPath, Name, OmitDefaultFromRunKey
 from lmray.data.spec import DataSpec
 from lmray.engines.base import EngineConfig
 from lmray.job.base import EvaluateArgs, Job
 from lmray.metrics.names import get_metric
 from lmray.models.spec import MODEL_PATH, ModelSpec
 from lmray.resources.spec import Resources
+from lmray.tasks._judge.config import ChatServer
 
 
 class Target(Config):
-    """One model to evaluate: the job's or another, with or without an adapter."""
+    """One model to evaluate: the job's or another, with or without an adapter, or one behind a chat server."""
 
     label: Name
     """The target's name in tables and reports, unique within the job."""
     model: Annotated[str | None, MODEL_PATH] = None
-    """Another model with the same tokenizer, written like `model.source`. Empty: the job's."""
+    """Another model, written like `model.source`; with `server`, its name there. For a loss, it must have the
+    tokenizer of the job's model. Empty: the job's."""
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
     """An artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or an adapter folder. Empty: no adapter."""
     num_fewshot: Annotated[int, Field(ge=0)] = 0
     """Few-shot examples from the training data before each prompt."""
+    server: Annotated[ChatServer | None, OmitDefaultFromRunKey()] = None
+    """A server with OpenAI's chat completions API that runs `model`, and to which the prompts are sent."""
+    system: Annotated[str | None, OmitDefaultFromRunKey()] = None
+    """With `server`: the system message, which explains the task that other targets have learned. Default: that of
+    each row."""
+
+    @model_validator(mode="after")
+    def _check_server(self):
+        if self.server is None:
+            if self.system is not None:
+                raise ValueError("`system` is for a target with a `server`; hint: remove it")
+        elif not self.model or self.model.startswith("artifact:") or self.adapter:
+            raise ValueError("`server` needs the model's name there, and no `adapter`; hint: `model: gpt-4.1-mini`")
+        return self
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_server(self, handler) -> dict[str, object]:
+        """Digests of dumps from before these fields are stored."""
+        fields = handler(self)
+        if self.server is None:
+            fields.pop("server", None)
+            fields.pop("system", None)
+        return fields
 
 
 class EvaluateJob(Job):
@@ -50,6 +75,11 @@ class EvaluateJob(Job):
         """`evaluate.engine` as it starts: it holds one adapter at a time."""
         max_adapters = int(any(target.adapter for target in self.targets))
         return self.evaluate.engine and self.evaluate.engine.model_copy(update={"max_adapters": max_adapters})
+
+    @property
+    def local_targets(self) -> tuple[Target, ...]:
+        """The targets that no chat server runs."""
+        return tuple(target for target in self.targets if target.server is None)
 
     @field_validator("tolerances")
     @classmethod
@@ -88,9 +118,22 @@ class EvaluateJob(Job):
             if not task.generates and not engine.supports_logprobs:
                 found = f"task `{task.name}` needs log-probabilities, which engine `{engine.name}` does not return"
                 raise ValueError(f"{found} as configured; hint: set `evaluate.engine.tokens: ids`")
-        if not engine.loads_job_model and (labels := [target.label for target in self.targets if target.model]):
+        labels = [target.label for target in self.local_targets if target.model]
+        if labels and not engine.loads_job_model:
             found = f"target `{labels[0]}` has its own `model`, which engine `{engine.name}` does not load"
             raise ValueError(f"{found}; hint: `evaluate.engine: vllm`, or evaluate it separately")
+        return self
+
+    @model_validator(mode="after")
+    def _check_servers(self):
+        servers = [target.label for target in self.targets if target.server is not None]
+        if servers and not self.evaluate.tasks:
+            raise ValueError(f"no task scores the replies of target `{servers[0]}`; hint: set `evaluate.tasks: [f1]`")
+        for task in self.evaluate.tasks:
+            if servers and task.needs not in ("answers", "decisions"):
+                found = f"task `{task.name}` needs more than the text that the server of target `{servers[0]}` gives"
+                allowed = "tasks that score text or labels, such as `decision`, `accuracy`, `f1` and `judge`"
+                raise ValueError(f"{found}; allowed: {allowed}; hint: remove `{task.name}`")
         return self
 
     @model_validator(mode="after")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Any, Literal, TypeGuard, cast
 
 from pydantic import Field, model_validator
 
 from lmray.components import ENGINES, RECIPES, REWARDS
-from lmray.config import Component, Config, HoldsPath
+from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.bad_rows import BadRows
 from lmray.data.spec import DataSource, EvalData
@@ -18,6 +18,7 @@ from lmray.models.spec import ModelSpec
 from lmray.recipes.base import Recipe
 from lmray.resources.spec import Resources
 from lmray.rewards.base import Reward
+from lmray.tasks._judge.config import ChatServer
 
 
 class RealData(Config):
@@ -76,7 +77,11 @@ class SynthesisOutput(OutputFiles):
 class SynthesizeJob(Job):
     kind: Literal["synthesize"] = "synthesize"
     model: ModelSpec
-    """The teacher. With `engine: openai`, only its tokenizer and config are loaded."""
+    """The teacher. With `engine: openai`, only its tokenizer and config are loaded. With `server`, `source` is its
+    name there, and nothing is loaded."""
+    server: Annotated[ChatServer | None, OmitDefaultFromRunKey()] = None
+    """A server with OpenAI's chat completions API that runs the teacher, and to which the prompts are sent. Default:
+    `engine`."""
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
     """The teacher's adapter: an artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or a folder. Empty: no adapter."""
     data: RealData = RealData()
@@ -97,6 +102,31 @@ class SynthesizeJob(Job):
     """The number of workers, and the hardware of each."""
 
     @model_validator(mode="after")
+    def _check_server(self):
+        if self.server is None:
+            return self
+        is_set = {
+            "`adapter`": self.adapter is not None,
+            "`engine`": self.engine != ENGINES.load("auto")(),
+            "all of `model` but `source`": self.model != ModelSpec(source=self.model.source),
+            "`resources.gpus_per_worker`": bool(self.resources.gpus_per_worker),
+        }
+        if unused := [name for name in is_set if is_set[name]]:
+            raise ValueError(f"`server` runs the teacher itself; hint: remove {' and '.join(unused)}")
+
+        for name in ("top_k", "min_p", "repetition_penalty"):
+            if getattr(self.sampling, name) != TeacherSampling.model_fields[name].default:
+                hint = "move it to `server.extra_body` if this server knows it"
+                raise ValueError(f"OpenAI's chat API has no `sampling.{name}`; hint: {hint}")
+        if self.recipe.needs_logprobs:
+            hint = "use `recipe.min_agreement` in place of `recipe.min_confidence`"
+            raise ValueError(f"the recipe needs log-probabilities, and `server` gives only text; hint: {hint}")
+        if any(reward.name == "length" for reward in self.filters.rewards):
+            hint = "set `sampling.max_tokens` instead, which drops longer completions"
+            raise ValueError(f"the reward `length` needs the teacher's tokenizer, which `server` lacks; hint: {hint}")
+        return self
+
+    @model_validator(mode="after")
     def _check_recipe(self):
         self.engine.check_resources(self.resources.num_gpus)
         check_engine(self.engine, self.model, self.sampling)
@@ -111,3 +141,8 @@ class SynthesizeJob(Job):
 
 BatchJob = GenerateJob | SynthesizeJob
 """The jobs that the batch inference program runs."""
+
+
+def has_server_teacher(job: Job) -> TypeGuard[SynthesizeJob]:
+    """Whether `job` is a synthesis whose teacher is a chat server, so that it has no model to load."""
+    return isinstance(job, SynthesizeJob) and job.server is not None

@@ -69,12 +69,12 @@ class GeneratePreamble:
     """Preamble of batch inference. `result` is set if the run is already done."""
 
     def __init__(self, job: BatchJob, *, logs_plan: bool):
-        from lmray.generate.plan import adopt_stored_identity, check_can_start, make_plan, prepare_generation
+        from lmray.generate.plan import check_can_start, plan_generation
         from lmray.generate.program import load_finished_result
 
         self.storage = open_run_storage(job)
         self.storage.pull()
-        self.plan = adopt_stored_identity(job, make_plan(job, prepare_generation(job)))
+        self.plan = plan_generation(job)
         check_can_start(job, self.plan)
         if logs_plan:
             logger.info("\n".join(self.plan.lines()))

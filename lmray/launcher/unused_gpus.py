@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lmray.job import FederateJob, Job, PipelineJob, ServeJob, SweepJob
+from lmray.job.synthesize import has_server_teacher
 from lmray.logs import get_logger
 
 logger = get_logger(__name__)
@@ -12,7 +13,7 @@ def warn_of_unused_gpus(job: Job, num_gpus: float, *, place: str) -> None:
     """Logs a warning if `job` computes on CPUs, although `place` has `num_gpus` that it could use."""
     request = job.request_resources()
     engine = getattr(job, "engine", None)
-    is_remote = engine is not None and not engine.loads_job_model
+    is_remote = has_server_teacher(job) or (engine is not None and not engine.loads_job_model)
     # A label selector has chosen the job's nodes, and sites behind Flower have hardware of their own.
     has_chosen_nodes = bool(request.label_selector) or (isinstance(job, FederateJob) and job.superlink is not None)
     if num_gpus < 1 or request.gpus or not request.workers or is_remote or has_chosen_nodes:

@@ -23,8 +23,9 @@ from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.generate.plan import GeneratePlan
 from lmray.generate.program import generate as generate_program
+from lmray.generate.server_worker import ServerWorker
 from lmray.generate.shards import ShardRecord
-from lmray.generate.worker import GenerateWorker
+from lmray.generate.worker import GenerateWorker, start_worker
 from lmray.job import BatchJob
 from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.metrics.display import make_display
@@ -103,7 +104,7 @@ class _GenerateActor:
         self._storage = call_in_workdir(folder, open_run_storage, job)  # the store's path may be relative
         self._marker = marker
         self._attempt = attempt
-        self._worker: GenerateWorker | None = None
+        self._worker: GenerateWorker | ServerWorker | None = None
 
     def __call__(self, batch: dict[str, Any]) -> dict[str, list[str]]:
         try:
@@ -117,13 +118,13 @@ class _GenerateActor:
             replies = [{"error": type(error).__name__, "fields": fields}]
         return {"reply": [json.dumps(reply) for reply in replies]}
 
-    def _start_worker(self) -> GenerateWorker:
+    def _start_worker(self) -> GenerateWorker | ServerWorker:
         resources = self._job.resources
         device = select_device(resources.num_gpus)
         threads = resources.cpus_per_worker or 1
         return call_in_workdir(
             self._folder,
-            GenerateWorker,
+            start_worker,
             self._job,
             self._plan,
             device=device,

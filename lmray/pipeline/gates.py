@@ -61,7 +61,7 @@ def evaluate_gates(
     wanted = {gate.production for gate in parsed if gate.production}
     production = find_production_version(job.storage, artifact) if artifact and wanted else None
     if production is None:
-        return tuple(_check_gate(gate, metrics, None) for gate in parsed)
+        return tuple(_check_gate(gate, metrics, None, _name_base(job)) for gate in parsed)
 
     candidate = Scores(metrics, digests or {})
     measurable = {name for name in wanted if can_score_again(job, name)}
@@ -89,7 +89,7 @@ def evaluate_gates(
     verdicts = []
     for gate in parsed:
         if gate.production is None:
-            verdicts.append(_check_gate(gate, metrics, None))
+            verdicts.append(_check_gate(gate, metrics, None, _name_base(job)))
             continue
         verdict = _check_gate(gate, comparison.candidate.metrics, (production.ref, comparison.production))
         if verdict.bound is not None:
@@ -141,15 +141,27 @@ def is_current(verdict: GateResult, production: str | None) -> bool:
     return production is None or verdict.digest is not None or not is_score(metric)
 
 
+def _name_base(job: Job) -> str:
+    """What the metrics `base.*` of `job` are of."""
+    if isinstance(job, EvaluateJob):
+        for target in job.targets:
+            if target.label == "base" and target.server is not None:
+                return f"{target.model} at {target.server.host}"
+    return BASE_MODEL
+
+
 def _check_gate(
-    gate: Gate, metrics: Mapping[str, float], production: tuple[str, Mapping[str, float]] | None
+    gate: Gate,
+    metrics: Mapping[str, float],
+    production: tuple[str, Mapping[str, float]] | None,
+    base_name: str = BASE_MODEL,
 ) -> GateResult:
     value = metrics.get(gate.metric)
     if gate.base is not None:
         if (base := metrics.get(gate.base)) is None:
-            return GateResult(gate.text, False, value, None, BASE_MODEL)
+            return GateResult(gate.text, False, value, None, base_name)
         passed = value is not None and gate.passes(value, base)
-        return GateResult(gate.text, passed, value, base + gate.number, BASE_MODEL)
+        return GateResult(gate.text, passed, value, base + gate.number, base_name)
     if gate.production is None:
         return GateResult(gate.text, value is not None and gate.passes(value), value, gate.number)
     if production is None:

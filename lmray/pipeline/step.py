@@ -12,8 +12,10 @@ from lmray.audit.log import record as record_in_audit_log
 from lmray.config import Config
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError
+from lmray.evaluate.metric_table import format_delta
 from lmray.evaluate.recheck import pin_versions
 from lmray.evaluate.versions import get_artifact_ref
+from lmray.hosted.usage import describe_usage
 from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of, find_references
@@ -164,6 +166,7 @@ def _run_job_step(step: ReadyStep, config: Job, started: StepRecord, run: JobRun
     result = _run_job(config, run)
     if result.status == "stopped":
         return started.finish(STOPPED, gives=extract_outputs(result))
+    _log_servers(step.name, result)
     outputs = extract_outputs(result)
     metrics = {**result.metrics, **_get_base(result)}
     if result.status == "failed":
@@ -175,6 +178,17 @@ def _run_job_step(step: ReadyStep, config: Job, started: StepRecord, run: JobRun
         record_evaluation(config, result.metrics, run=result.run, digests=digests)
     version = version or result.artifact
     return started.finish(SUCCEEDED, gives=outputs, metrics=metrics, digests=digests, version=version)
+
+
+def _log_servers(name: str, result: Result) -> None:
+    """Says what the step `name` asked of chat servers, and how sure a comparison with one is."""
+    servers = result.details.get("servers", {})
+    for line in describe_usage(servers):
+        logger.info(f"{name}: {line}")
+    if (reference := result.details.get("reference")) in servers:
+        for label, deltas in result.details["deltas"].items():
+            differences = ", ".join(f"{metric} {format_delta(delta)}" for metric, delta in deltas.items())
+            logger.info(f"{name}: {label} minus {reference}, with 95 % intervals: {differences}")
 
 
 def _get_base(result: Result) -> dict[str, float]:

@@ -8,10 +8,12 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Annotated, Any, ClassVar
 
-from pydantic import Field
+from pydantic import Field, model_serializer
 
+from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example, Prompt
 from lmray.data.conversations import normalize_json
 from lmray.data.spec import PromptSource, PromptSpec
@@ -25,6 +27,7 @@ from lmray.recipes.base import (
     list_parents,
     replace_user_text,
 )
+from lmray.tasks._labels import ask_for_label, find_label
 from lmray.tasks._words import tokenize_answer
 
 Fraction = Annotated[float, Field(gt=0.0, le=1.0)]
@@ -36,6 +39,9 @@ class Label(Recipe):
 
     unlabeled: Annotated[tuple[PromptSource, ...], Field(min_length=1)]
     """The prompts. Completions in these files are ignored."""
+    labels: Annotated[tuple[Annotated[str, Field(min_length=1)], ...], OmitDefaultFromRunKey()] = ()
+    """For classification: the labels, which the teacher is told. A completion becomes the first label that it names,
+    and is dropped if it names none. Default: free text."""
     min_agreement: Fraction | None = None
     """Minimum fraction of a prompt's completions that equal the chosen one, as in the task `exact_match`. Tool calls
     are equal if their functions and arguments are."""
@@ -47,6 +53,14 @@ class Label(Recipe):
     """System message for the teacher. Default: that of the row, which the row keeps in any case."""
     placeholders: ClassVar[tuple[str, ...]] = ("prompt",)
     excluded_from_run_key: ClassVar[frozenset[str]] = frozenset({"min_agreement", "min_confidence"})
+
+    @model_serializer(mode="wrap")
+    def _with_name(self, handler) -> dict[str, Any]:
+        """Unused `labels` are left out, since digests of dumps from before that field are stored."""
+        fields = super()._with_name(handler)  # type: ignore[operator]
+        if not self.labels:
+            fields.pop("labels", None)
+        return fields
 
     @property
     def needs_logprobs(self) -> bool:
@@ -65,13 +79,24 @@ class Label(Recipe):
         return [TeacherRequest(self._rewrite(seed), list_parents(seed), seed) for seed in seeds]
 
     def _rewrite(self, seed: Example) -> Prompt:
-        turns = replace_user_text(seed.prompt, self.fill(prompt=find_user_text(seed.prompt)))
+        text = self.fill(prompt=find_user_text(seed.prompt))
+        if self.labels:
+            text = ask_for_label(text, self.labels)
+        turns = replace_user_text(seed.prompt, text)
         if self.system is not None:
             turns = ({"role": "system", "content": self.system}, *(turn for turn in turns if turn["role"] != "system"))
         return Prompt(turns, seed.where, tools=seed.tools)
 
+    def _reduce_to_label(self, sample: TeacherSample) -> TeacherSample:
+        if sample.failure is not None:
+            return sample
+        label = find_label(sample.text, self.labels)
+        return replace(sample, failure="no label") if label is None else replace(sample, text=label)
+
     def make_candidates(self, request: TeacherRequest, samples: Sequence[TeacherSample]) -> Iterator[Candidate]:
         assert request.seed is not None
+        if self.labels:
+            samples = [self._reduce_to_label(sample) for sample in samples]
         votes = dict[tuple[str, ...], list[TeacherSample]]()
         for sample in samples:
             if sample.failure is None:

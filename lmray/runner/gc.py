@@ -35,6 +35,7 @@ STORE_KINDS = {
     "job-inputs": ("uploaded inputs", GC),
     snapshots.FOLDER: ("data snapshots", GC),
     "endpoints": ("teams' files", "DELETE /v1/files/ID"),
+    "chat-replies": ("replies of chat servers", None),
     "audit": ("audit log", None),
 }
 """A folder of the store -> the kind of its content, and what removes that."""

@@ -39,14 +39,25 @@ class LabelTask(Task):
         return self
 
     def extract_label(self, completion: str) -> str | None:
-        """The label that equals the completion, or else the first one that occurs in it as whole words (the longest at
-        that position); None if there is none."""
-        if completion.strip() in self.labels:
-            return completion.strip()
-        tokens = split_words(completion, keep_symbols=True)
-        patterns = {label: split_words(label, keep_symbols=True) for label in self.labels}
-        for start in range(len(tokens)):
-            matches = [label for label, word in patterns.items() if word and tokens[start : start + len(word)] == word]
-            if matches:
-                return max(matches, key=lambda label: len(patterns[label]))
-        return None
+        return find_label(completion, self.labels)
+
+
+def find_label(completion: str, labels: Sequence[str]) -> str | None:
+    """The label that equals the completion, or else the first one that occurs in it as whole words (the longest at
+    that position); None if there is none."""
+    if completion.strip() in labels:
+        return completion.strip()
+    tokens = split_words(completion, keep_symbols=True)
+    patterns = {label: split_words(label, keep_symbols=True) for label in labels}
+    for start in range(len(tokens)):
+        matches = [label for label, word in patterns.items() if word and tokens[start : start + len(word)] == word]
+        if matches:
+            return max(matches, key=lambda label: len(patterns[label]))
+    return None
+
+
+def ask_for_label(text: str, labels: Sequence[str]) -> str:
+    """A user turn about `text`, for a model that was not trained on `labels`. They come first, for prefix caches.
+    Cached replies depend on this wording."""
+    listed = "".join(f"- {label}\n" for label in labels)
+    return f"Answer with exactly one of these labels, and nothing else:\n{listed}\n{text}\n\nLabel:"

@@ -49,11 +49,24 @@ class Decision(Task):
             labels[expected], labels[predicted], {"accuracy": float(predicted == expected)}, statistics
         )
 
+    def score_label(self, example: Example, label: str | None) -> ScoredExample:
+        """For a model that gives no probabilities, whose reply names `label`, or none. The statistics are only the
+        two indices."""
+        assert example.question is not None
+        labels = example.question.labels
+        statistics = (labels.index(example.completion), -1 if label is None else labels.index(label))
+        return ScoredExample(
+            example.completion, label or "", {"accuracy": float(label == example.completion)}, statistics
+        )
+
     def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
+        metrics = {"accuracy": fmean(item.scores["accuracy"] for item in scored), "macro_f1": compute_macro_f1(scored)}
+        has_probabilities = len(scored[0].statistics) > 2
+        if not has_probabilities:
+            return metrics
+
         decisions = [(item.statistics[2], item.scores["accuracy"]) for item in scored]
-        return {
-            "accuracy": fmean(item.scores["accuracy"] for item in scored),
-            "macro_f1": compute_macro_f1(scored),
+        return metrics | {
             "calibration_error": compute_calibration_error(decisions),
             "log_loss": fmean(item.statistics[3] for item in scored),
         }

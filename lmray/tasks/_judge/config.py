@@ -1,7 +1,8 @@
-"""The settings of a judge."""
+"""The settings of a judge, and of a chat server."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Literal
 from urllib.parse import urlsplit
 
@@ -44,6 +45,21 @@ class ChatServer(Config):
         if reserved := sorted(value.keys() & {"model", "messages", "stream", "n"}):
             raise ValueError(f"cannot set `{reserved[0]}`; hint: remove it")
         return value
+
+    @property
+    def base_url(self) -> str:
+        """The address that `/chat/completions` is appended to."""
+        url = self.url.rstrip("/").removesuffix("/chat/completions")
+        return url if urlsplit(url).path else f"{url}/v1"
+
+    @property
+    def host(self) -> str:
+        """The host in `url`, with its port if it has one."""
+        return urlsplit(self.url).netloc
+
+    def make_body(self, fields: Mapping[str, object]) -> dict[str, object]:
+        """The `fields` of a request with `extra_body` applied, and without those that are None."""
+        return {name: value for name, value in {**fields, **self.extra_body}.items() if value is not None}
 
 
 class JudgeConfig(Config):

@@ -25,7 +25,7 @@ def estimate_evaluation_seconds(
     machines = find_eligible_nodes(machines, job.resources)
     dtype, _ = choose_common_dtype(job.model.dtype, machines, on_gpu=on_gpu)
     speeds = [machine.flops_per_s[dtype] for machine in machines if dtype in machine.flops_per_s]
-    if not speeds:
+    if not speeds or not job.local_targets:
         return None
 
     get_shape = cache(
@@ -39,8 +39,8 @@ def estimate_evaluation_seconds(
 
     works = []
     with_loss = set()
-    for target in job.targets:
-        lengths = measure_target_lengths(job, prepared, target.num_fewshot)
+    for target in job.local_targets:
+        lengths = measure_target_lengths(job, prepared.for_target(target.label), target.num_fewshot)
         if lengths is None:
             return None
         shape = get_shape(prepared.models[target.label].folder)

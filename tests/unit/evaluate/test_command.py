@@ -205,7 +205,9 @@ def test_the_order_of_targets_chooses_no_base_model(adapter, tiny_model):
     for name in ("three", "four"):
         Artifacts(open_store()).register(name, adapter, base={"source": name, "digest": name})
     with pytest.raises(ConfigError, match="different base models"):
-        build(command("three", "four"))
+        build(command("base", "three", "four"))
+    both = build(command("three", "four"))
+    assert [target.model or both.model.source for target in both.targets] == ["three", "four"]
 
 
 @pytest.mark.parametrize("named", [None, "/another/machine/model"])

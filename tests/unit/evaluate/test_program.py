@@ -12,6 +12,7 @@ from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.evaluate import evaluator as measuring
+from lmray.evaluate.completions import read_completions
 from lmray.evaluate.prepare import prepare_evaluation
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.result_cache import ResultCache
@@ -89,7 +90,23 @@ def test_full_model_is_evaluated_next_to_the_base_model(job, tiny_model, tmp_pat
     assert alone.details["targets"]["one"] == measured["whole"]
 
 
-def test_model_with_another_tokenizer_is_rejected(job, tmp_path):
+def test_model_with_another_tokenizer_answers_as_it_does_alone(job, tmp_path):
+    folder = tiny_model_folder(tmp_path / "other")
+    tokenizer = json.loads((folder / "tokenizer.json").read_text(encoding="utf-8"))
+    vocabulary = tokenizer["model"]["vocab"]
+    plain = list(vocabulary)[3:]
+    vocabulary.update(zip(plain, [vocabulary[token] for token in reversed(plain)], strict=True))
+    (folder / "tokenizer.json").write_text(json.dumps(tokenizer), encoding="utf-8")
+
+    args = {"tasks": ["f1"], "max_new_tokens": 4, "max_examples": 3}
+    both = run(job(targets=[{"label": "base"}, {"label": "other", "model": str(folder)}], evaluate=args), tmp_path)
+    beside = read_completions(run_folder(job()))
+    run(job(model={"source": str(folder), "dtype": "float32"}, targets=[{"label": "other"}], evaluate=args), tmp_path)
+    assert read_completions(run_folder(job()))["other"] == beside["other"] != beside["base"]
+    assert "eval.f1" in both.details["deltas"]["other"]
+
+
+def test_loss_over_another_tokenizer_is_rejected(job, tmp_path):
     folder = tiny_model_folder(tmp_path / "other")
     (folder / "chat_template.jinja").write_text("{{ messages }}", encoding="utf-8")
     with pytest.raises(ArtifactError, match="different tokenizer") as caught:

@@ -1,0 +1,168 @@
+"""Chat servers as targets of an evaluation: their prompts, and the scores of their replies.
+
+A server is mostly the baseline that another model must reach. So whatever would lower its score without being its own
+answer, such as a failed request, ends the run instead.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+
+from lmray.data.base import Example, Prompt
+from lmray.data.chat.tool_calls import read_calls
+from lmray.data.question import format_choice
+from lmray.data.reasoning import split_reasoning
+from lmray.data.values import parse_bool
+from lmray.errors import DataError, RemoteError
+from lmray.evaluate.completions import CompletionRecord, sample_evenly
+from lmray.evaluate.evaluator import TargetResult
+from lmray.evaluate.prepare import PreparedEvaluation, select_shortest
+from lmray.hosted.requests import ChatRequest
+from lmray.hosted.session import HINTS, ChatSession, Outcome, count_usage, describe_requests
+from lmray.hosted.usage import ServerUsage, describe_counts
+from lmray.job import EvaluateJob, Target
+from lmray.metrics.progress_state import ProgressCallback
+from lmray.recipes.base import find_user_text, replace_user_text
+from lmray.tasks._judge.chat import ChatReply
+from lmray.tasks._judge.session import MAX_LISTED, UNANSWERED
+from lmray.tasks._labels import LabelTask, ask_for_label, find_label
+from lmray.tasks.base import ScoredExample, Task
+from lmray.tasks.decision import Decision
+
+MAX_WITHOUT_ANSWER = 0.2
+"""Above this fraction of refused, empty and unlabeled replies, a score measures the prompt and not the model."""
+
+
+class ServerTarget:
+    """One target with a `server`."""
+
+    def __init__(self, job: EvaluateJob, target: Target, prepared: PreparedEvaluation):
+        assert target.server is not None
+        self.label = target.label
+        self._job = job
+        self._target = target
+        self._server = target.server
+        self._where = f"target `{target.label}` at {target.server.host}"
+        self._tasks = [task.for_examples(prepared.held_out.examples) for task in job.evaluate.tasks]
+        self._examples = sample_evenly(prepared.held_out.examples, job.evaluate.max_examples)
+        self._shots = select_shortest(prepared.few_shot_pool, target.num_fewshot)
+
+    def describe(self) -> str:
+        """The line of the plan. Sends nothing."""
+        requests = describe_requests(self._make_requests(), self._server, self._job.storage)
+        return f"server     {self.label}, {self._target.model}: {requests}"
+
+    def evaluate(self, progress: ProgressCallback) -> TargetResult:
+        """Raises RemoteError, ConfigError or DataError unless the replies are a fair measure of the server."""
+        with closing(ChatSession(self._server, f"target `{self.label}`", storage=self._job.storage)) as session:
+            outcomes = session.ask(self._make_requests(), partial(progress, f"{self.label}: requests"))
+        self._check_requests(outcomes)
+
+        answers = [_read_answer(outcome.reply) for outcome in outcomes]
+        unanswered = [row for row, answer in enumerate(answers) if not self._is_answer(self._examples[row], answer)]
+        self._check_answers(outcomes, unanswered)
+        counts = count_usage(outcomes)
+        counts["without_answer"] = len(unanswered) - counts["refused"]
+        usage = ServerUsage(model=str(self._target.model), host=self._server.host, counts=dict(counts))
+
+        tasks = [task for task in self._tasks if not task.is_deferred]
+        scores = tuple((task, tuple(map(partial(_score, task), self._examples, answers))) for task in tasks)
+        metrics = {f"eval.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}
+        records = []
+        for row, (example, outcome) in enumerate(zip(self._examples, outcomes, strict=True)):
+            text = f"(refused) {outcome.reply.text}" if outcome.reply.is_refusal else answers[row]
+            of_row = {name: value for _, items in scores for name, value in items[row].scores.items()}
+            records.append(replace(CompletionRecord.from_example(example, text), scores=of_row))
+        return TargetResult(metrics, tuple(records), scores, usage=usage)
+
+    def _make_requests(self) -> list[ChatRequest]:
+        fields = {"model": self._target.model, "temperature": 0.0, "max_tokens": self._job.evaluate.max_new_tokens}
+        return [ChatRequest(self._make_prompt(example), fields) for example in self._examples]
+
+    def _make_prompt(self, example: Example) -> Prompt:
+        turns = example.prompt
+        text = find_user_text(turns)
+        if text and (labels := self._list_labels(example)):
+            if example.question is not None:
+                text = f"{example.question.instructions}\n\n{text}"
+            turns = replace_user_text(turns, ask_for_label(text, labels))
+
+        # Many servers take a system message only at the start, so the few-shot examples follow it, without their own.
+        system = turns[:1] if turns and turns[0]["role"] == "system" else ()
+        turns = turns[len(system) :]
+        if self._target.system is not None:
+            system = ({"role": "system", "content": self._target.system},)
+        few_shot = [turn for shot in self._shots for turn in shot.messages if turn["role"] != "system"]
+        return Prompt((*system, *few_shot, *turns), example.where, tools=example.tools)
+
+    def _list_labels(self, example: Example) -> tuple[str, ...]:
+        """Empty unless a task scores labels."""
+        if example.question is not None:
+            return example.question.labels
+        return next((task.labels for task in self._tasks if isinstance(task, LabelTask)), ())
+
+    def _is_answer(self, example: Example, text: str) -> bool:
+        if example.question is not None:
+            return _find_choice(example, text) is not None
+        labels = self._list_labels(example)
+        return find_label(text, labels) is not None if labels else bool(text)
+
+    def _check_requests(self, outcomes: Sequence[Outcome]) -> None:
+        if failed := [row for row, outcome in enumerate(outcomes) if outcome.failure]:
+            failure = str(outcomes[failed[0]].failure)
+            error_type = RemoteError if failure == UNANSWERED else DataError
+            found = self._describe_rows("got no reply", failed, outcomes)
+            raise error_type(self._where, found, allowed="none, as they would lower its score", hint=HINTS[failure])
+
+    def _check_answers(self, outcomes: Sequence[Outcome], unanswered: Sequence[int]) -> None:
+        if cut := [row for row in unanswered if outcomes[row].reply.is_truncated]:
+            hint = "raise `--max-new-tokens` or `evaluate.max_new_tokens`, or the limit in `server.extra_body`"
+            found = self._describe_rows("were cut off before their answer", cut, outcomes)
+            raise DataError(self._where, found, hint=f"{hint}; only replies that were cut off are requested again")
+        if len(unanswered) > MAX_WITHOUT_ANSWER * len(outcomes):
+            found = self._describe_rows("were refused, or got an empty reply or no label", unanswered, outcomes)
+            hint = "explain the task in the target's `system`, or name another model"
+            raise DataError(self._where, found, allowed=f"up to {MAX_WITHOUT_ANSWER:.0%}", hint=hint)
+
+    def _describe_rows(self, problem: str, rows: Sequence[int], outcomes: Sequence[Outcome]) -> str:
+        places = ", ".join(self._examples[row].where for row in rows[:MAX_LISTED])
+        first = outcomes[rows[0]].reply.text[:300]
+        counts = describe_counts(count_usage(outcomes))
+        return f"{len(rows)} of {len(outcomes)} rows {problem}, such as {places}; the first got {first!r}. {counts}"
+
+
+def list_server_targets(job: EvaluateJob, prepared: PreparedEvaluation) -> list[ServerTarget]:
+    return [ServerTarget(job, target, prepared) for target in job.targets if target.server is not None]
+
+
+def _read_answer(reply: ChatReply) -> str:
+    """The text that is scored. Tool calls are written as in `Example.completion`, without the words beside them."""
+    if reply.is_refusal:  # a word of its reason must not pass for a label
+        return ""
+    if not reply.functions:
+        return split_reasoning(reply.text)[1].strip()
+    try:
+        calls = [call["function"] for call in read_calls(list(reply.functions), "")]
+    except DataError:  # malformed arguments are a wrong answer
+        calls = list(reply.functions)
+    return json.dumps(calls[0] if len(calls) == 1 else calls, ensure_ascii=False)
+
+
+def _find_choice(example: Example, text: str) -> str | None:
+    """The label of a decision that `text` names. `Yes` names the choice `true`."""
+    assert example.question is not None
+    label = find_label(text, example.question.labels)
+    flag = parse_bool(text.partition(",")[0].strip(" .!*"))
+    if text != label and flag is not None and flag in example.question.choices:
+        return format_choice(flag)
+    return label
+
+
+def _score(task: Task, example: Example, text: str) -> ScoredExample:
+    if isinstance(task, Decision):
+        return task.score_label(example, _find_choice(example, text))
+    return ScoredExample(example.completion, text, task.score(example, text), task.statistics(example, text))
