@@ -27,7 +27,7 @@ from lmray.sweep.uncertainty import compute_interval, resample_losses
 SEARCHERS = ("staged", "optuna", "random")
 NUM_SEEDS = 20
 WORKERS = 2
-CONCURRENCIES = (2, 3, 4, 6, 8, 16)
+CONCURRENCIES = (2, 3, 4, 6, 8)
 TOLERANCE = 0.005
 Curves = dict[tuple[int, float], dict[int, float]]
 """The validation loss by step, for each rank and rate. A cell that is missing has diverged."""
@@ -95,18 +95,15 @@ def to_curves(cells: list[list]) -> Curves:
 def compare_concurrency() -> str:
     """What it costs to run more trials at once: the winner's mean loss above the best cell's, and the steps spent."""
     recorded = [to_curves(grid["cells"]) for grid in json.loads(RECORD.read_bytes()).values()]
-    cases = (("published", read_published(), 8, 4), ("recorded", recorded, 8, 20), ("recorded", recorded, 16, 10))
+    cases = (("published", read_published()), ("recorded", recorded))
     lines = [f"| trials at once | {' | '.join(map(str, CONCURRENCIES))} |", "|---" * (len(CONCURRENCIES) + 1) + "|"]
-    for (label, grids, num_trials, num_seeds), name in product(cases, SEARCHERS):
-        cells = [
-            describe_replays(grids, name, num_seeds, num_trials, workers) if workers <= num_trials else ""
-            for workers in CONCURRENCIES
-        ]
-        lines.append(f"| {label}, {num_trials} trials, `{name}` | {' | '.join(cells)} |")
+    for (label, grids), name in product(cases, ("staged", "optuna")):  # `random` learns nothing from earlier trials
+        cells = [describe_replays(grids, name, workers) for workers in CONCURRENCIES]
+        lines.append(f"| {label}, `{name}` | {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"
 
 
-def describe_replays(grids: list[Curves], name: str, num_seeds: int, num_trials: int, workers: int) -> str:
+def describe_replays(grids: list[Curves], name: str, workers: int, *, num_seeds: int = 4, num_trials: int = 8) -> str:
     excess = []
     steps = []
     for curves, seed in product(grids, range(num_seeds)):

@@ -166,7 +166,12 @@ class SearchConfig(_Named):
     @property
     def useful_concurrency(self) -> int:
         """The most trials that can run at once while the algorithm still learns enough from those that have ended."""
-        return self.num_trials if self.name == "random" else 4
+        if self.name == "random" and self.plateau is None:
+            return self.num_trials
+        # What costs nothing among eight trials, by `lmray bench sweep --parts concurrency`. A longer search keeps the
+        # four rounds that eight trials have at the default of two.
+        measured = 4 if self.name == "staged" else 3
+        return max(measured, self.num_trials // 4)
 
     @field_validator("name")
     @classmethod

@@ -1,0 +1,73 @@
+"""How many trials a sweep with `max_concurrent_trials: auto` runs at once: in its plan, and on a busy cluster."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from copy import copy
+from dataclasses import replace
+
+from lmray.job import SweepJob
+from lmray.scheduling.admission import QueuedJob, QueueState, share_idle_room
+from lmray.scheduling.queue import FreeResources, NodeSpec, ResourceRequest, count_cores, to_request
+
+CPU_TRIALS_PER_NODE = 2
+"""Trials that name no cores divide those of a node. More of them would be no faster, and each takes its own memory."""
+
+
+def estimate_concurrency(job: SweepJob, nodes: Sequence[NodeSpec], worker_bytes: int) -> int:
+    """The trials that run at once if `nodes`, which suit the job, are idle. A worker needs `worker_bytes` of memory."""
+    limit = min(job.concurrency_limit, job.num_trials)
+    if job.max_concurrent_trials != "auto":
+        return limit
+
+    request = replace(to_request(job.job.resources), accelerator_type=None, label_selector={})
+    if not request.gpus:
+        request = replace(request, memory_bytes=max(request.memory_bytes, worker_bytes))
+        if request.cpus is None and request.max_workers == 1:
+            limit = min(limit, CPU_TRIALS_PER_NODE * len(nodes))
+            request = replace(request, cpus=1)
+    return count_fitting_trials(replace(request, cpus=count_cores(request, nodes)), nodes, limit=limit)
+
+
+def count_fitting_trials(
+    trial: ResourceRequest, nodes: Sequence[NodeSpec], *, limit: int, waiting: Sequence[Sequence[ResourceRequest]] = ()
+) -> int:
+    """The trials that `nodes` hold, from 1 to `limit`. Each group of `waiting` workers that fits beside the first trial
+    goes before the other trials."""
+    free = FreeResources(nodes)
+    free.take(trial)
+    for group in waiting:
+        tried = copy(free)
+        if all(tried.take(worker) for worker in group):
+            free = tried
+
+    count = 1
+    while count < limit and free.take(trial):
+        count += 1
+    return count
+
+
+def share_with_queue(
+    state: QueueState, job_id: str, trial: ResourceRequest, *, num_wanted: int, others: Mapping[str, int]
+) -> tuple[int, int]:
+    """The trials that the queue allows a sweep which could use `num_wanted`, and the sweep's entry in the argument
+    `wanted` of `share_idle_room`. `others` has the other sweeps' entries."""
+    own = next((job for job in state.jobs if job.id == job_id), None)
+    if own is None or own.request is None or not own.request.workers:  # `lmray run` has not passed through the queue
+        jobs = [job for job in state.jobs if job is not own]
+        state = replace(state, jobs=(*jobs, QueuedJob(job_id, trial, has_started=True)))
+        per_request = 1
+    else:
+        request = own.request.resolve_gpus(state.cluster)
+        per_request = _count_trials_within(request, trial, state.cluster.list_possible_nodes())
+
+    wanted = math.ceil(num_wanted / per_request) - 1
+    share = share_idle_room(state, {**others, job_id: wanted})[job_id]
+    return (1 + share) * per_request, wanted
+
+
+def _count_trials_within(request: ResourceRequest, trial: ResourceRequest, nodes: Sequence[NodeSpec]) -> int:
+    """The queue counts in whole requests. A pipeline's is its largest step, and one without cores or GPUs is a node."""
+    per_worker = request.gpus / trial.gpus if trial.gpus else count_cores(request, nodes) / count_cores(trial, nodes)
+    return max(1, int(per_worker * request.workers / trial.workers))
