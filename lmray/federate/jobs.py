@@ -72,7 +72,7 @@ def make_site_job(job: FederateJob, site: Site) -> TrainJob:
         changes["train.per_device_train_batch_size"] = job.job.micro_batch_size
         changes["train.gradient_accumulation_steps"] = math.ceil(job.job.global_batch_size / job.job.micro_batch_size)
         changes["train.global_batch_size"] = None
-    changes |= dict.fromkeys(("train.eval_steps", "train.early_stopping_patience"))
+    changes |= dict.fromkeys(("train.eval_steps", "train.early_stopping_patience", "train.metric_for_best_model"))
     return job.job.changed({**changes, "train.load_best_model_at_end": False})
 
 

@@ -224,6 +224,8 @@ class FederateJob(Job):
             raise ValueError("`job.output.quantize` needs the sites' data; hint: `lmray artifacts export --quantize`")
         if job.train.weight_averaging is not None:
             raise ValueError("sites send their last weights, not an average; hint: `job.train.weight_averaging: null`")
+        if job.best_metric != "eval.loss":
+            raise ValueError("rounds are judged by the sites' loss; hint: `job.train.metric_for_best_model: null`")
         if job.callbacks:
             raise ValueError("sites run no callbacks, which could end a round early; hint: `job.callbacks: []`")
         if any(task.name == "judge" for task in job.evaluate.tasks):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 BATCH_SIZE = 8
 """Sequences per optimizer step."""
@@ -17,6 +17,8 @@ MIN_EVAL_EXAMPLES = 10
 """Minimum validation examples for early stopping; the loss of fewer is mostly noise."""
 MIN_EVAL_STEPS = 5
 PATIENCE = 3
+MIN_ACCURACY_EXAMPLES = 200
+"""Minimum validation examples to select by accuracy; with fewer, one row is more than half a point."""
 
 
 @dataclass(frozen=True)
@@ -30,6 +32,7 @@ class Hyperparameters:
     eval_steps: int | None = None
     early_stopping_patience: int | None = None
     load_best_model_at_end: bool = False
+    metric_for_best_model: str | None = None
 
 
 def choose_eval_split(num_examples: int) -> float | None:
@@ -71,3 +74,20 @@ def choose_hyperparameters(num_sequences: int, num_eval: int, *, batch_size: int
         "load_best_model_at_end": "to memorize facts that only one row states, remove this line and the one above",
     }
     return Hyperparameters(rate, epochs, reasons, eval_steps, PATIENCE, load_best_model_at_end=True)
+
+
+def select_by_decisions(chosen: Hyperparameters, num_eval: int) -> Hyperparameters:
+    """`chosen` with a metric of the task `decision` for the best step, if it selects one."""
+    if not chosen.load_best_model_at_end:
+        return chosen
+
+    if num_eval >= MIN_ACCURACY_EXAMPLES:
+        metric = "accuracy"
+        reason = "selects the best step; `macro_f1` gives rare labels the same weight"
+    else:
+        metric = "log_loss"
+        reason = f"selects the best step; the `accuracy` of {num_eval} rows is too coarse"
+    reasons = dict(chosen.reasons)
+    reasons["early_stopping_patience"] = "stops after this many evaluations without a better score"
+    reasons["metric_for_best_model"] = reason
+    return replace(chosen, reasons=reasons, metric_for_best_model=metric)

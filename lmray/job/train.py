@@ -16,6 +16,7 @@ from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
 from lmray.episodes.args import EpisodeArgs
 from lmray.job.base import EvaluateArgs, GgufType, Job, Output
+from lmray.job.best_metric import FIELD, find_obstacle, find_task, list_allowed_metrics, normalize_metric
 from lmray.methods._online import OnlineMethod
 from lmray.methods.base import Method
 from lmray.models.spec import ModelSpec
@@ -23,6 +24,7 @@ from lmray.optim.base import OptimizerConfig
 from lmray.resources.spec import Resources
 from lmray.schedules.base import Schedule
 from lmray.sharding.base import Sharding
+from lmray.tasks.base import Task
 from lmray.trackers.base import Tracker
 
 Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
@@ -111,12 +113,16 @@ class TrainArgs(Config):
     save_interval_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitFromRunKey()] = 600.0
     """Also save once this many seconds have passed since the last checkpoint. Empty: by steps only. Not part of the run
     key."""
+    metric_for_best_model: Annotated[str | None, OmitDefaultFromRunKey()] = None
+    """The metric that selects the best step and stops early, such as `accuracy`: one of the method, or of a task in
+    `evaluate.tasks`. That task then runs at each validation, on `evaluate.max_examples` rows or else on 256. Empty: the
+    method's validation loss or reward."""
     early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
     """Early stopping after this many evaluations without improvement. Empty: off."""
     early_stopping_threshold: Annotated[float, Field(ge=0.0)] = 0.0
-    """Minimum decrease of the best validation loss that counts as an improvement, in nats/token."""
+    """Minimum gain over the best `metric_for_best_model` that counts as an improvement, in that metric's unit."""
     load_best_model_at_end: bool = False
-    """Return the model with the lowest validation loss instead of the last."""
+    """Return the model with the best `metric_for_best_model` instead of the last."""
     weight_averaging: Annotated[WeightAveraging | None, OmitDefaultFromRunKey()] = None
     """Evaluate and save an average of the weights (SWA or EMA) instead of the last step's, such as `{last_fraction:
     0.5}`. Takes 4 bytes per trained parameter. Empty: off."""
@@ -138,6 +144,11 @@ class TrainArgs(Config):
         validated = TrainArgs.model_validate(defaults)
         values = dict(self) | {name: getattr(validated, name) for name in defaults}
         return TrainArgs.model_construct({*self.model_fields_set, *(defaults if are_set else ())}, **values)
+
+    @field_validator("metric_for_best_model")
+    @classmethod
+    def _normalize_metric(cls, name: str | None):
+        return None if name is None else normalize_metric(name)
 
     @model_validator(mode="after")
     def _check_eval_steps(self):
@@ -206,6 +217,17 @@ class TrainJob(Job):
     def has_token_loss(self) -> bool:
         """Whether the result's `eval.loss` is the per-token cross-entropy, and not the method's own objective."""
         return bool(self.quantize) or not self.method.get_metric_settings("eval.loss")
+
+    @property
+    def best_metric(self) -> str:
+        """The validation metric that selects the best step."""
+        return self.train.metric_for_best_model or self.method.objective().metric_for_best
+
+    @property
+    def validation_task(self) -> Task | None:
+        """The task that runs at each validation, if `best_metric` is a task's."""
+        metric = self.train.metric_for_best_model
+        return None if metric is None else find_task(self, metric)
 
     @property
     def result_folder(self) -> str:
@@ -291,6 +313,8 @@ class TrainJob(Job):
         tree = self._omit_default_priority(handler)
         if self.train.global_batch_size is None:  # as for `priority`
             tree.get("train", {}).pop("global_batch_size", None)
+        if self.train.metric_for_best_model is None:
+            tree.get("train", {}).pop("metric_for_best_model", None)
         if self.method.prunes and not getattr(self.method, "keep_heads", False):
             tree.get("method", {}).pop("keep_heads", None)
         if info.context == WITH_ALL_DEFAULTS:
@@ -461,4 +485,19 @@ class TrainJob(Job):
             raise ValueError("has an `evaluate.engine`, but no task that generates completions; hint: remove it")
         if engine is not None and not engine.loads_job_model:
             raise ValueError(f"engine `{engine.name}` does not load the trained model; hint: `evaluate.engine: vllm`")
+        return self
+
+    @model_validator(mode="after")
+    def _check_best_metric(self):
+        metric = self.train.metric_for_best_model
+        if metric is None:
+            return self
+
+        found = f"`{FIELD}` is `{metric}`"
+        if self.data.eval is None:
+            raise ValueError(f"{found}, but there is no validation set; hint: add `eval: {{split: 0.1}}` under `data`")
+        if obstacle := find_obstacle(self, metric):
+            allowed = ", ".join(list_allowed_metrics(self))
+            hint = f"name one of these, or set `{FIELD}=null`; `lmray show tasks` lists tasks with other metrics"
+            raise ValueError(f"{found}, but {obstacle}; this job allows {allowed}; hint: {hint}")
         return self

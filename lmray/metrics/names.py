@@ -38,7 +38,7 @@ METRICS = {
     "train.peak_gpu_memory_bytes": Metric("bytes", "Peak GPU memory allocated by a worker's tensors.", "min"),
     "train.compile_seconds": Metric("s", "Time of each attempt's first step, which compiles the layers.", "min"),
     "train.steps": Metric("steps", "Optimizer steps completed."),
-    "train.best_step": Metric("", "Optimizer step with the lowest validation loss."),
+    "train.best_step": Metric("", "Optimizer step with the best `train.metric_for_best_model`."),
     "train.unquantized_loss": Metric("nats/token", "The last validation loss before `output.quantize`.", "min"),
     "train.baseline": Metric("", "The objective's baseline at a validation: for KTO, the step's KL estimate."),
     "train.averaged_steps": Metric("steps", "Optimizer steps whose weights are in the evaluated or saved average."),
@@ -99,7 +99,7 @@ METRICS = {
     "eval.stop_timeout": Metric("fraction", "Episodes that miss a deadline, and have no reward.", "min"),
     "eval.stop_error": Metric("fraction", "Episodes whose environment fails, and that have no reward.", "min"),
     "eval.rollout_loss": Metric("nats/token", "Training loss on completions sampled for held-out prompts.", "min"),
-    "eval.seconds": Metric("s", "Time spent computing the validation loss."),
+    "eval.seconds": Metric("s", "Time of a validation, with the task of `train.metric_for_best_model`."),
     "eval.json_match": Metric("fraction", "Completions that are JSON with only accepted values.", "max"),
     "eval.json_name_match": Metric("fraction", "Completions that are JSON and name the right function.", "max"),
     "eval.exact_match": Metric("fraction", "Exact match, ignoring case, punctuation, articles and spaces.", "max"),
@@ -259,6 +259,8 @@ UNQUANTIZED_PREFIX = "train.unquantized_"
 """Replaces `eval.` in the validation metrics that a model had before `output.quantize`."""
 QUANTIZED_PREFIX = "train.quantized_"
 """Replaces `eval.` in the metrics on a quantized base model, if the result is saved for the original weights."""
+FINAL_PREFIX = "final."
+"""Replaces `eval.` in the result's scores in a tracker, where the curves of the validations have those names."""
 
 
 def rename_scores(metrics: Mapping[str, float], prefix: str) -> dict[str, float]:

@@ -68,6 +68,8 @@ class StepProgress:
     pace: list[tuple[int, float]] = field(default_factory=list)
     """Step and time of the first and of the last event of this attempt."""
     attempt: int | None = None
+    best_metric: str | None = None
+    """The job's `train.metric_for_best_model`, which is shown beside the losses."""
 
     def add(self, events: list[dict[str, Any]]) -> None:
         """Applies new events in order."""
@@ -92,7 +94,10 @@ class StepProgress:
         return (self.total - last) * (now - started) / (last - first)
 
     def _format_metrics(self) -> str:
-        parts = (text.format(self.latest[name]) for name, text in _FORMATS.items() if name in self.latest)
+        parts = [text.format(self.latest[name]) for name, text in _FORMATS.items() if name in self.latest]
+        name = self.best_metric
+        if name in self.latest and name not in _FORMATS:  # near the start, since a narrow terminal cuts the line
+            parts.insert(1, f"val {name.removeprefix('eval.')} {self.latest[name]:.4f}")
         return "  ".join(parts)
 
 
@@ -113,6 +118,7 @@ class RunProgress:
         self._steps.add(events)
         if self._steps.total is None and self._steps.step:
             self._steps.total = read_total_steps(self._folder)
+            self._steps.best_metric = _read_plan(self._folder).get("fields", {}).get("train.metric_for_best_model")
         if events and (state := self._steps.state()) is not None:
             states.append(state)
         self._latest = states[-1:] or self._latest
@@ -127,7 +133,11 @@ def display_run_progress(folder: Path, *, stream: TextIO | None = None) -> Abstr
 
 def read_total_steps(folder: Path) -> int | None:
     """Total optimizer steps of the run in `folder`; None until its plan is written."""
+    return _read_plan(folder).get("steps")
+
+
+def _read_plan(folder: Path) -> dict[str, Any]:
     try:
-        return json.loads((folder / "plan.json").read_text(encoding="utf-8"))["steps"]
-    except (OSError, ValueError):
-        return None
+        return json.loads((folder / "plan.json").read_text(encoding="utf-8"))
+    except (OSError, ValueError):  # the next poll tries again
+        return {}

@@ -40,13 +40,18 @@ class LossMonitor:
     """Number of consecutive loss spikes up to the last step."""
     best_step: int | None = None
     best_loss: float | None = None
-    """Lowest held-out loss so far, and its step."""
+    """The best value of the selecting metric so far, negated if higher is better, and its step."""
     without_improvement: int = 0
     """Evaluations since the last one that improved by more than `early_stopping_threshold`."""
+    best_tiebreak: float | None = None
+    """The method's own metric at the best step, if another metric selects."""
 
     def to_json(self) -> dict[str, Any]:
         """The fields as JSON types; `LossMonitor(**state)` restores them."""
-        return asdict(self)
+        fields = asdict(self)
+        if self.best_tiebreak is None:  # so that earlier releases can resume the jobs that they know
+            del fields["best_tiebreak"]
+        return fields
 
     def record_step(self, metrics: Mapping[str, float], args: TrainArgs) -> str | None:
         """Records an optimizer step. Returns a description of the divergence, if there is one."""
@@ -73,17 +78,21 @@ class LossMonitor:
         median_loss = median(self.losses)
         return max(args.divergence_factor * median_loss, median_loss + MIN_RISE)
 
-    def record_evaluation(self, step: int, loss: float, args: TrainArgs, *, is_comparable: bool = True) -> str | None:
-        """Records a held-out loss, a candidate for the best if `is_comparable`. Returns the problem if not finite."""
+    def record_evaluation(
+        self, step: int, loss: float, args: TrainArgs, *, is_comparable: bool = True, tiebreak: float | None = None
+    ) -> str | None:
+        """Records a held-out loss, a candidate for the best if `is_comparable`. Returns the problem if not finite.
+        Of two steps with the same `loss`, as is common for an accuracy, the one with the lower `tiebreak` is better."""
         if not math.isfinite(loss):
             return f"the held-out loss is {loss}"
         if not is_comparable:
             return None
         improved = self.best_loss is None or self.best_loss - loss > args.early_stopping_threshold
         self.without_improvement = 0 if improved else self.without_improvement + 1
-        if self.best_loss is None or loss < self.best_loss:
+        if self.best_loss is None or (loss, tiebreak or 0.0) < (self.best_loss, self.best_tiebreak or 0.0):
             self.best_step = step
             self.best_loss = loss
+            self.best_tiebreak = tiebreak
         return None
 
 

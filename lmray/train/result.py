@@ -22,6 +22,7 @@ from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.evaluate.score_digests import hash_loss, hash_scores
 from lmray.job import TrainJob
+from lmray.job.best_metric import find_task
 from lmray.methods.base import list_validation_metrics
 from lmray.metrics.events import EventLog
 from lmray.metrics.names import rename_scores
@@ -183,6 +184,11 @@ def _train_metrics(trainer: Trainer) -> dict[str, float]:
         if trainer.job.train.load_best_model_at_end:
             # The monitor holds the metric times its sign, so that lower is better.
             metrics[trainer.metric_for_best] = trainer.metric_sign * monitor.best_loss
+
+    # The validations scored a sample. The result has the task's scores from the final evaluation only.
+    task = trainer.job.validation_task
+    if task is not None:
+        metrics = {name: value for name, value in metrics.items() if find_task(trainer.job, name) is not task}
     return metrics
 
 

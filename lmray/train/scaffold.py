@@ -39,7 +39,13 @@ from lmray.engines._native.slot_core import check_layer_types
 from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.task_choice import choose_tasks
 from lmray.job import TrainJob, decode_job
-from lmray.job.hyperparameters import BATCH_SIZE, Hyperparameters, choose_eval_split, choose_hyperparameters
+from lmray.job.hyperparameters import (
+    BATCH_SIZE,
+    Hyperparameters,
+    choose_eval_split,
+    choose_hyperparameters,
+    select_by_decisions,
+)
 from lmray.models.chat import ChatSettings
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.loading.load import has_template, load_config, load_tokenizer, read_stop_token_ids
@@ -150,6 +156,9 @@ def scaffold_train_job(
     prepared = prepare_training(first)
     plan = make_plan(first, prepared, machines=machines)
     chosen = choose_hyperparameters(plan.data["rows"], plan.data["eval_examples"])
+    # Decisions take one forward pass on any hardware. Generation is slow, and impossible on sharded weights.
+    if first.data.question is not None:
+        chosen = select_by_decisions(chosen, plan.data["eval_examples"])
 
     speeds = [machine.flops_per_s[plan.dtype] for machine in machines if plan.dtype in machine.flops_per_s]
     flops_per_s = min(speeds) if speeds else measure_flops(plan.dtype, plan.device)

@@ -9,6 +9,7 @@ metrics wait in `state.pending_metrics`, so a run that is stopped during an eval
 
 from __future__ import annotations
 
+import math
 import shutil
 import time
 from collections.abc import Iterator, Sequence
@@ -45,8 +46,10 @@ from lmray.train.peak_memory import peak_memory_bytes
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.schedule import count_epoch_samples
+from lmray.train.planning.task_validation import make_refusal
 from lmray.train.policy import MicroBatches, StepReport
 from lmray.train.prefetch import Prefetcher
+from lmray.train.task_validation import TaskValidator
 from lmray.train.trained import must_reload_base
 
 BASELINE_METRIC = "train.baseline"
@@ -82,7 +85,8 @@ class Trainer:
         self.micro_batch = collator.micro_batch
         self.shard = collator.shard
 
-        self.metric_for_best = self.policy.objective.metric_for_best
+        self._own_metric = self.policy.objective.metric_for_best
+        self.metric_for_best = job.train.metric_for_best_model or self._own_metric
         self.metric_sign = _get_metric_sign(self.metric_for_best)
         self.final_loss: float | None = None
         """Held-out loss of the final model, if it was computed."""
@@ -108,6 +112,8 @@ class Trainer:
 
         self._collator = collator
         self._source = source
+        task = job.validation_task
+        self._task_validator = None if task is None else TaskValidator(job, task, prepared, collator)
         step_starts = range(self.state.samples, plan.samples, plan.rows_per_step) if source.can_prefetch else ()
         self._prefetcher = Prefetcher(self._load_micro_batches, step_starts, device=self.ctx.device)
         self._loaded: MicroBatches | None = None
@@ -197,7 +203,8 @@ class Trainer:
         # A sharded model stays as it is: `gather_weights` hands on the folder instead.
         if self.policy.parallel.is_replicated:
             self.job.adapter.load(self.policy.model, self.ctx.localize(self.best_folder))
-        self.final_loss = self.monitor.best_loss
+        is_own = self.metric_for_best == self._own_metric
+        self.final_loss = self.monitor.best_loss if is_own else self.monitor.best_tiebreak
         self.final_losses = None  # those in memory are the last step's
 
     def _train_step(self) -> None:
@@ -326,10 +333,7 @@ class Trainer:
         should_evaluate = self._should_evaluate(step)
         if should_evaluate:
             metrics |= self._evaluate()
-            value = self.metric_sign * metrics[self.metric_for_best]
-            problem = self.monitor.record_evaluation(
-                step, value, self.job.train, is_comparable=self.control.is_loss_comparable
-            )
+            problem = self._record_evaluation(step, metrics)
             self._check_divergence(problem, metrics)
             self._save_example_values()
 
@@ -352,6 +356,21 @@ class Trainer:
         else:
             self._writer.poll()  # raises if a commit has failed on its thread
 
+    def _record_evaluation(self, step: int, metrics: dict[str, float]) -> str | None:
+        """Gives the monitor the validation `metrics`. Returns a description of the divergence, if there is one."""
+        record = partial(self.monitor.record_evaluation, is_comparable=self.control.is_loss_comparable)
+        own = _get_metric_sign(self._own_metric) * metrics[self._own_metric]
+        if self.metric_for_best == self._own_metric or not math.isfinite(own):
+            return record(step, own, self.job.train)
+
+        value = metrics.get(self.metric_for_best)
+        if value is None:  # a plug-in may list a metric that it does not report
+            reported = ", ".join(name for name in metrics if name.startswith("eval."))
+            raise make_refusal(self.job, f"the validation at step {step} reported only {reported}")
+        if not math.isfinite(value):
+            return f"`{self.metric_for_best}` is {value}"
+        return record(step, self.metric_sign * value, self.job.train, tiebreak=own)
+
     def _save_example_values(self) -> None:
         """Writes the last evaluation's values per example on rank 0, if this step is the run's result so far."""
         step = self.state.step
@@ -370,7 +389,8 @@ class Trainer:
         return is_last or bool(eval_steps and step % eval_steps == 0)
 
     def _evaluate(self) -> dict[str, float]:
-        """The evaluation metrics: the batch source's own, or else the objective's, or else the held-out loss."""
+        """The evaluation metrics: the batch source's own, or else the objective's, or else the held-out loss. Beside
+        them are those of the job's validation task."""
         started = time.perf_counter()
         with self._using_result_weights():
             metrics = self._source.evaluate()
@@ -380,6 +400,9 @@ class Trainer:
                     metrics, self._example_values = evaluate_objective(self._collator, self.prepared.eval_sequences)
                 else:
                     metrics = {"eval.loss": self._evaluate_loss()}
+            # A model that has diverged is reported as such, and not by whatever error its outputs cause in the task.
+            if self._task_validator is not None and math.isfinite(metrics[self._own_metric]):
+                metrics = self._task_validator.evaluate(self.state.step) | metrics
         if self.policy.objective.baseline is not None:  # a quantized result is validated against the same one
             metrics[BASELINE_METRIC] = float(self.policy.baseline)
         return metrics | {"eval.seconds": time.perf_counter() - started}
@@ -530,7 +553,7 @@ class Trainer:
 
     def release_model(self) -> None:
         """Drops the trainer's references to model and optimizer, so that their memory can be freed."""
-        del self.policy, self._collator, self._source
+        del self.policy, self._collator, self._source, self._task_validator
 
 
 def _get_metric_sign(name: str) -> float:

@@ -82,7 +82,8 @@ class Pooler:
         """(Q, C) the similarities of embeddings, by the model's own function, on the dimensions that it keeps."""
         spec = self.encoder.spec
         similarity = import_module("sentence_transformers.util").SimilarityFunction.to_similarity_fn(spec.similarity)
-        return similarity(queries_QD[:, : spec.truncate_dim], documents_CD[:, : spec.truncate_dim])
+        with torch.autocast(queries_QD.device.type, enabled=False):  # in 16 bits, many documents would tie
+            return similarity(queries_QD[:, : spec.truncate_dim], documents_CD[:, : spec.truncate_dim])
 
     def _forward(self, model: Any, ids_N: torch.Tensor, spans: Sequence[tuple[int, int, int]]) -> torch.Tensor:
         starts_E1, lengths_E1, firsts_E1 = copy_to_device(torch.tensor(spans), ids_N.device).split(1, dim=1)

@@ -18,6 +18,7 @@ from typing import Any
 from lmray.context import Result
 from lmray.logs import get_logger
 from lmray.metrics.events import extract_metrics, read_events
+from lmray.metrics.names import FINAL_PREFIX, rename_scores
 from lmray.metrics.progress import EventTail
 from lmray.storage.files import write_json
 from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
@@ -115,6 +116,10 @@ class _Forwarder:
         if self._status == "succeeded":
             in_events = {name for event in read_events(tail.path) for name in event}
             final = {name: value for name, value in self._final.items() if name not in in_events}
+            if "train.metric_for_best_model" in self.run.fields:
+                # These curves end with a sample's score at the last step, which is not the score of the result.
+                curved = [name for name in self._final if name in in_events and name.startswith("eval.")]
+                final |= rename_scores({name: self._final[name] for name in curved}, FINAL_PREFIX)
             session.log(cursor.step, time.time(), final)
         session.finish(self._status)
         cursor.ended = self._status == "succeeded"

@@ -77,6 +77,8 @@ class DataFacts(TypedDict):
     prefix_sharing: NotRequired[dict[str, Any]]
     generation: NotRequired[list[GenerationWork]]
     """The work of the completions after training: the tuned model's, then the base model's if it is evaluated."""
+    validation_generation: NotRequired[GenerationWork]
+    """The work of one worker's completions for `train.metric_for_best_model`, in all validations together."""
     stop: dict[str, Any]
     """The EOS token that ends the most examples."""
     num_choices: NotRequired[int]

@@ -38,7 +38,7 @@ def estimate_flops(
     tokens = rows_per_step * row_tokens
     step = count_step_flops(shape, tokens=tokens, supervised=supervised, seq_length=row_tokens)
     validation = count_forward_flops(shape, tokens=data["eval_tokens"])
-    passes = 1 + max(0, steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
+    passes = count_validations(job, steps)
     if any(task.needs == "loss" for task in job.evaluate.tasks):
         passes += job.evaluate.base
         # The tuned model's loss is that of the last validation, unless the result has other weights.
@@ -51,6 +51,11 @@ def estimate_flops(
         step += teacher_step
         total += teacher_step * (min(steps, data["rows"] / rows_per_step) if config.is_cached else steps)
     return {"step": step, "eval": validation, "total": total, **count_token_flops(job, shape, data)}
+
+
+def count_validations(job: TrainJob, steps: int) -> int:
+    """The validations of a run of `steps` that does not stop early."""
+    return 1 + max(0, steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
 
 
 def count_token_flops(job: TrainJob, shape: ModelShape, data: Mapping[str, Any]) -> dict[str, float]:

@@ -14,6 +14,7 @@ from lmray.models.kernels.attention import SDPA
 from lmray.models.kernels.length_buckets import round_up_to_bucket
 from lmray.models.shape import ModelShape
 from lmray.resources.hardware import Machine
+from lmray.tasks.base import Task
 from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.kernels import emulates_bfloat16, has_flash_kernel
 from lmray.train.planning.memory import (
@@ -128,16 +129,16 @@ def add_evaluation_memory(
     needed = 0 if job.method.rollout_config else estimate_forward_bytes(shape, eval_batch, dtype)
     extra = needed // training.context_parallel - parts["activations"] - parts["logits"]
 
+    # So does the task of `train.metric_for_best_model`, beside the optimizer's state.
+    if (task := job.validation_task) is not None:
+        task_bytes = _estimate_task_bytes(job, [task], prepared, shape, eval_batch, dtype)
+        extra = max(extra, task_bytes - parts["activations"] - parts["logits"])
+
     # After training, some tasks run on the unsharded model. The optimizer is freed by then, so their peak is compared
     # with the total of training.
     tasks = list_unsharded_tasks(job, loading)
-    if any(task.generates for task in tasks):
-        needed = max(needed, _estimate_completion_bytes(job, sequences, shape, dtype))
-    if tasks and job.method.pooling:  # retrieval has a batch size of its own
-        longest = int(max(prepared.train.examples.lengths.max(), prepared.eval.examples.lengths.max()))
-        texts = replace(eval_batch, count=job.evaluate.batch_size, tokens=longest)
-        needed = max(needed, estimate_forward_bytes(shape, texts, dtype))
     if tasks:
+        needed = max(needed, _estimate_task_bytes(job, tasks, prepared, shape, eval_batch, dtype))
         was_sharded = "gathered" in parts
         weights = shape.loaded_bytes if was_sharded and job.kept == "model" else shape.weights_bytes
         extra = max(extra, weights + parts["process"] + needed - parts["total"])
@@ -146,6 +147,24 @@ def add_evaluation_memory(
         return parts
     without_total = {name: size for name, size in parts.items() if name != "total"}
     return {**without_total, "evaluation": extra, "total": parts["total"] + extra}
+
+
+def _estimate_task_bytes(
+    job: TrainJob,
+    tasks: Sequence[Task],
+    prepared: PreparedTraining,
+    shape: ModelShape,
+    eval_batch: PlannedBatch,
+    dtype: str,
+) -> int:
+    """A GPU's peak beyond the weights while `tasks` generate or retrieve; 0 for other tasks."""
+    if any(task.generates for task in tasks):
+        return _estimate_completion_bytes(job, prepared.eval_sequences, shape, dtype)
+    if job.method.pooling:  # retrieval has a batch size of its own
+        longest = int(max(prepared.train.examples.lengths.max(), prepared.eval.examples.lengths.max()))
+        texts = replace(eval_batch, count=job.evaluate.batch_size, tokens=longest)
+        return estimate_forward_bytes(shape, texts, dtype)
+    return 0
 
 
 def _find_largest_eval_batch(job: TrainJob, sequences: batch.PackedDataset, training: PlannedBatch) -> PlannedBatch:

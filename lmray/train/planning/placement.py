@@ -25,6 +25,7 @@ from lmray.train.planning.job_memory import estimate_job_memory, find_largest_ba
 from lmray.train.planning.kernels import choose_kernels
 from lmray.train.planning.memory import USABLE_FRACTION, PlannedBatch, count_state_bytes, estimate_memory
 from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.task_validation import check_task_sharding
 from lmray.units import human_bytes
 
 Change = dict[str, Any]
@@ -94,6 +95,7 @@ class Planner:
     def _check(self, job: TrainJob, sharding: Sharding, loading: str, *, is_eager: bool) -> None:
         """Runs the checks that depend on the sharding strategy, or on another setting that a remedy changes."""
         steps.check_sharding(job, sharding)
+        check_task_sharding(job, sharding)
         steps.check_checkpointed_prefix(job)
         steps.check_loftq(job, self.shape)
         steps.check_context_parallel(job, self.shape, sharding, has_images=self.prepared.has_images, is_eager=is_eager)

@@ -36,7 +36,7 @@ from lmray.train.planning.data_facts import (
     summarize_data,
 )
 from lmray.train.planning.disk import describe_disk, estimate_disk
-from lmray.train.planning.duration import count_step_flops, estimate_flops
+from lmray.train.planning.duration import count_step_flops, count_validations, estimate_flops
 from lmray.train.planning.episodes import check_episodes
 from lmray.train.planning.evaluation import check_decisions, check_evaluation_engine, plan_generation
 from lmray.train.planning.identity import compute_identity, resume_defaults, resume_recovery
@@ -64,6 +64,12 @@ from lmray.train.planning.steps import (
     check_virtual_tokens,
     describe_chat_template,
     describe_steps,
+)
+from lmray.train.planning.task_validation import (
+    check_task_validation,
+    count_task_flops,
+    describe_best_metric,
+    plan_task_generation,
 )
 from lmray.train.planning.warnings import find_warnings
 from lmray.units import human_bytes, human_count
@@ -220,7 +226,7 @@ class TrainPlan:
             lines.append(f"teacher    {teacher['summary']}")
         lines += [f"judge      {summary}" for summary in model.get("judges", ())]
         lines.append(f"steps      {self.steps} of {self.rows_per_step} rows, {self.data['rows']} rows an epoch")
-        return lines
+        return lines + self._describe_reason("best step  ", "best_metric")
 
     def _describe_choices(self) -> list[str]:
         """What each `auto` was resolved to, and why."""
@@ -387,6 +393,7 @@ def _build_plan(
     job.train.optim.check(shape.trained_shapes, device=device)
     check_evaluation_engine(job, prepared, shape)
     check_decisions(job, prepared)
+    check_task_validation(job, prepared)
     check_rollouts(
         job, prepared.model.folder, shape, machines, rows_per_step=schedule.rows_per_step, steps=schedule.steps
     )
@@ -410,6 +417,7 @@ def _build_plan(
         identity=previous or identity,  # a resumed run keeps its key: the data may have moved since
         previous=previous,
     )
+    plan = _add_best_metric(plan, job, prepared, shape)
     plan = _add_judges(plan, job, machines)
     plan = _add_recomputation(plan, job, planner, placement)  # it gets only the memory that all else leaves
     if job.method.pooling:
@@ -507,6 +515,20 @@ def _place(job: TrainJob, planner: Planner) -> Placement:
     if not change:
         return placement
     return replace(placement, reasons=placement.reasons | {"memory": change})
+
+
+def _add_best_metric(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> TrainPlan:
+    """`plan` with what selects the best step, and the work that its task adds to the validations."""
+    data = plan.data.copy()
+    if generation := plan_task_generation(job, prepared, shape, dtype=plan.dtype, steps=plan.steps):
+        data["validation_generation"] = generation
+
+    task_flops = count_task_flops(job, prepared, shape)
+    flops = dict(plan.flops)
+    flops["eval"] += task_flops
+    flops["total"] += count_validations(job, plan.steps) * task_flops
+    reasons = {**plan.reasons, **describe_best_metric(job, prepared, plan.steps)}
+    return replace(plan, data=data, flops=flops, reasons=reasons)
 
 
 def _add_judges(plan: TrainPlan, job: TrainJob, machines: Sequence[Machine]) -> TrainPlan:

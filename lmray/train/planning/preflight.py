@@ -62,6 +62,8 @@ class Preflight:
     """The part of each of `total_seconds` in which the evaluation after training generates completions."""
     untimed: tuple[str, ...] = ()
     """The job's work that `total_seconds` leaves out."""
+    validation_generation_seconds: tuple[float, float, float] = (0.0, 0.0, 0.0)
+    """The part of each of `total_seconds` in which the validations generate completions."""
 
     def to_json(self) -> dict[str, Any]:
         fields = {name: value for name, value in asdict(self).items() if name not in ("plan", "warnings")}
@@ -77,6 +79,9 @@ class Preflight:
             fits = f"at most {self.max_micro_batch} sequences per micro-batch"
             lines.append(f"fits       {fits} in {USABLE_FRACTION:.0%} of {available} per worker")
         lines.append(describe_time(self.total_seconds, self.untimed))
+        if "validation_generation" in self.plan.data:
+            generating = human_seconds(self.validation_generation_seconds[1])
+            lines.append(f"           about {generating} of it to generate completions at the validations")
         num_completions = sum(work["completions"] for work in self.plan.data.get("generation", ()))
         if num_completions:
             generating = human_seconds(self.generation_seconds[1])
@@ -134,7 +139,12 @@ def preflight(
         efficiency=efficiency,
         num_gpus=min(workers * resources.num_gpus, max(machine.gpus for machine in machines)),
     )
-    total = add_seconds(estimate_seconds(plan.flops["total"], speed, efficiency), generation)
+    # At a validation, each worker generates its share with the native engine.
+    share = plan.data.get("validation_generation")
+    validation_generation = estimate_generation_seconds(
+        [share] if share else [], None, flops_per_s=worker_speed, efficiency=efficiency, num_gpus=resources.num_gpus
+    )
+    total = add_seconds(estimate_seconds(plan.flops["total"], speed, efficiency), validation_generation, generation)
     untimed = list_untimed(job.evaluate)
     if job.method.rollout_config:
         untimed.append("rollouts")
@@ -154,6 +164,7 @@ def preflight(
         efficiency=efficiency,
         generation_seconds=generation,
         untimed=tuple(untimed),
+        validation_generation_seconds=validation_generation,
     )
 
 

@@ -151,7 +151,12 @@ def write_comparison(comparison: RunComparison, path: Path) -> None:
 
 def _curves_section(comparison: RunComparison) -> Iterator[str]:
     curves = [Curve(label, run.events) for label, run in zip(comparison.labels, comparison.runs, strict=True)]
-    for name, caption in (("train.loss", "training loss, smoothed"), ("eval.loss", "validation loss")):
+    captions = {"train.loss": "training loss, smoothed", "eval.loss": "validation loss"}
+    for run in comparison.runs:
+        if metric := run.plan.fields.get("train.metric_for_best_model"):
+            captions[metric] = f"validation {metric.removeprefix('eval.')}"
+
+    for name, caption in captions.items():
         present = [curve for curve in curves if extract_series(curve.events, name)[0]]
         if not present:
             continue

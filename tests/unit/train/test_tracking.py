@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -79,6 +80,18 @@ def test_trackers_are_not_in_the_run_key(job):
 def test_invalid_report_to_is_rejected(job, value, found):
     with pytest.raises(ConfigError, match=found):
         job(report_to=value)
+
+
+def test_a_tracker_gets_the_scores_of_the_validations_and_of_the_result(job, tmp_path, monkeypatch):
+    session = Mock(id="session", last_step=0)
+    monkeypatch.setattr(Tensorboard, "open", lambda *_, **__: session)
+    evaluate = {"tasks": ["chrf"], "base": False, "max_new_tokens": 2}
+    one = job(evaluate=evaluate, train__metric_for_best_model="chrf", train__eval_steps=3)
+    result = run_here(one, tmp_path / "scratch")
+
+    logged = [call.args for call in session.log.call_args_list]
+    assert [step for step, _, metrics in logged if "eval.chrf" in metrics] == [3, 6]
+    assert logged[-1][2]["final.chrf"] == result.metrics["eval.chrf"]
 
 
 def test_tracker_position_is_stored(job, tmp_path):

@@ -1,0 +1,177 @@
+"""Scores the model in training with the task of `train.metric_for_best_model`. Runs on every rank.
+
+The code is that of the final evaluation, on a sample of its rows. Shapes: E examples, T tokens of a completion at most.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+
+import torch
+from peft import PeftModel
+
+from lmray.engines.base import SamplingParams
+from lmray.evaluate.decisions import DecisionTarget, read_distributed_logprobs
+from lmray.evaluate.evaluator import EvalData, ModelEvaluator, evaluate_model
+from lmray.evaluate.loss import distributed_example_losses
+from lmray.evaluate.result_cache import ResultCache
+from lmray.heartbeat import HEARTBEAT
+from lmray.job import TrainJob
+from lmray.logs import get_logger
+from lmray.models.precision import mixed_precision
+from lmray.models.vision.image import Image
+from lmray.tasks.base import Task
+from lmray.tasks.retrieval import Retrieval
+from lmray.train.checkpoint import get_rng_state, set_rng_state
+from lmray.train.interrupts import StepAbortedError, throttle
+from lmray.train.micro_batches import MicroBatchCollator
+from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.task_validation import make_task_args, sample_corpus, sample_rows
+
+MUTED_LOGGERS = ("lmray.evaluate.evaluator", "lmray.evaluate.decisions", "lmray.evaluate.retrieval")
+"""They warn of the validation rows. The final evaluation says that once, so not every rank at every validation must."""
+
+
+class TaskValidator:
+    """Runs `task` on the same sample at each validation. It has no state that a checkpoint must hold."""
+
+    def __init__(self, job: TrainJob, task: Task, prepared: PreparedTraining, collator: MicroBatchCollator):
+        self._collator = collator
+        self._policy = collator.policy
+        self._ctx = collator.ctx
+        self._tokenizer = prepared.tokenizer
+        self._adapter = "default" if isinstance(self._policy.model, PeftModel) else None
+
+        corpus = []
+        if isinstance(task, Retrieval):  # its file is read once, and on the rank that the final evaluation runs on
+            corpus = self._ctx.broadcast_from_rank0(partial(sample_corpus, job, task, prepared))
+            task = task.model_copy(update={"corpus": None})
+        self._task = task.for_examples(prepared.scored_examples)  # with the labels that the sample lacks
+        self._data = EvalData(sample_rows(job, prepared), (), corpus, prepared.pooler)
+
+        # A run that was out of memory retries with a smaller micro-batch, and the task may have been the cause.
+        batch_size = max(1, job.evaluate.batch_size * collator.micro_batch // job.micro_batch_size)
+        if task.needs == "choices":  # these are passes like those of the validation loss, whose memory is planned
+            batch_size = collator.micro_batch
+        self._args = make_task_args(job, self._task).model_copy(update={"batch_size": batch_size})
+
+    def evaluate(self, step: int) -> dict[str, float]:
+        """The task's metrics after `step`. All ranks get those of rank 0, so that they stop and save together. Raises
+        StepAbortedError on all ranks. Collective."""
+        model = self._policy.model
+        was_training = model.training
+        rng_state = get_rng_state()  # whatever a task draws, the next step's dropout masks stay the same
+        model.eval()
+        try:
+            with _muting_warnings():
+                return self._score_completions() if self._task.generates else self._score_forward_passes()
+        finally:
+            model.train(was_training)
+            set_rng_state(rng_state, step=step)
+
+    def _score_forward_passes(self) -> dict[str, float]:
+        # The other tasks choose their precision themselves.
+        precision = mixed_precision(self._policy.model) if self._task.needs == "pooling" else nullcontext()
+        with precision, self._policy.abort_points():
+            metrics = self._run_task(ResultCache())
+        return self._ctx.broadcast_from_rank0(lambda: metrics)
+
+    def _score_completions(self) -> dict[str, float]:
+        """All ranks generate. Only rank 0 scores, since a plug-in's scoring may run programs or call a service."""
+        evaluator = ModelEvaluator(
+            self._policy.model,
+            self._tokenizer,
+            self._adapter,
+            shots=(),
+            device=self._ctx.device,
+            threads=self._ctx.threads,
+            progress=self._report_progress,
+            cache=ResultCache(),
+            engine=self._generate,
+        )
+        evaluator.generate(self._data.examples, self._args)
+        with HEARTBEAT.suspend("scoring completions"):
+            return self._ctx.broadcast_from_rank0(partial(self._run_task, evaluator.cache))
+
+    def _run_task(self, cache: ResultCache) -> dict[str, float]:
+        """Collective, unless `cache` has the model's outputs."""
+        shard = self._collator.shard
+        all_reduce = self._policy.parallel.all_reduce_tensor
+        logprobs_fn = partial(read_distributed_logprobs, shard=shard, all_reduce=all_reduce)
+        result = evaluate_model(
+            self._policy.model,
+            self._tokenizer,
+            self._data,
+            self._args,
+            adapter=self._adapter,
+            loss_batch_size=self._collator.micro_batch,
+            device=self._ctx.device,
+            progress=self._report_progress,
+            cache=cache,
+            losses_fn=partial(distributed_example_losses, shard=shard, all_reduce=all_reduce),
+            decisions=DecisionTarget(fits_temperature=True, logprobs_fn=logprobs_fn),
+        )
+        return {name: float(value) for name, value in result.metrics.items()}
+
+    def _generate(
+        self,
+        model: torch.nn.Module,
+        prompts: Sequence[tuple[int, ...]],
+        *,
+        images: Sequence[tuple[Image, ...]],
+        max_new_tokens: int,
+        adapter: str | None,
+        progress: Callable[[int], None],
+        **options: object,
+    ) -> list[list[int]]:
+        """An `EngineFn` on the policy, with which the ranks split the prompts and all get every completion."""
+        rank, num_shards = self._collator.shard
+        parallel = self._policy.parallel
+        indices = range(rank, len(prompts), num_shards)
+        requests = [(prompts[index], SamplingParams(max_tokens=max_new_tokens), images[index]) for index in indices]
+        check_stop = throttle(self._check_stop)
+
+        def report(num_done: int) -> None:
+            progress(min(num_done * num_shards, len(prompts)))
+            check_stop()
+
+        # The ranks take unequal numbers of decoding steps, so each stops by itself, and they agree afterwards.
+        with self._ctx.sync_errors():
+            try:
+                samples = self._policy.sample(requests, progress=report, **options)
+            except StepAbortedError:
+                samples = None
+        if parallel.all_reduce_sum(float(samples is None)) or samples is None:
+            raise StepAbortedError("stop")
+
+        ids_ET = torch.zeros(len(prompts), max_new_tokens, dtype=torch.int64)
+        lengths_E = torch.zeros(len(prompts), dtype=torch.int64)
+        for index, sample in zip(indices, samples, strict=True):
+            ids_ET[index, : len(sample.token_ids)] = torch.tensor(sample.token_ids, dtype=torch.int64)
+            lengths_E[index] = len(sample.token_ids)
+        ids_ET = parallel.all_reduce_tensor(ids_ET)
+        lengths_E = parallel.all_reduce_tensor(lengths_E)
+        return [ids[:length] for ids, length in zip(ids_ET.tolist(), lengths_E.tolist(), strict=True)]
+
+    def _check_stop(self) -> None:
+        if self._ctx.is_stop_requested():
+            raise StepAbortedError("stop")
+
+    def _report_progress(self, activity: str, done: int, total: int) -> None:
+        HEARTBEAT.beat(f"validation {activity}: {done} of {total}")
+        self._ctx.report_progress(f"validation {activity}", done, total)
+
+
+@contextmanager
+def _muting_warnings() -> Iterator[None]:
+    def is_shown(record: logging.LogRecord) -> bool:
+        return record.levelno != logging.WARNING
+
+    with ExitStack() as stack:
+        for logger in map(get_logger, MUTED_LOGGERS):
+            logger.addFilter(is_shown)
+            stack.callback(logger.removeFilter, is_shown)
+        yield
