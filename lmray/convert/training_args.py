@@ -73,6 +73,16 @@ PEFT_TARGETS = {
     r"llama|mistral|mixtral|qwen[23]|qwen1\.5|gemma|smollm|opt-|gpt-j|gpt-neo-": ["q_proj", "v_proj"],
 }
 """Model name -> the layers that PEFT adapts by default."""
+_PAIR_METRICS = {"rewards/accuracies": "preference_accuracy", "rewards/margins": "preference_margin"}
+BEST_METRICS = {
+    "dpo": _PAIR_METRICS,
+    "simpo": _PAIR_METRICS,
+    "orpo": _PAIR_METRICS,
+    "reward": {"accuracy": "preference_accuracy", "margin": "preference_margin"},
+    "grpo": {"reward": "reward"},
+}
+"""By method, lmray's name for each value of `metric_for_best_model` that it measures too. The `accuracy` of supervised
+fine-tuning in LLaMA-Factory is not among them: it counts tokens, and lmray's counts labels."""
 
 
 def translate_training(c: Conversion) -> None:
@@ -145,10 +155,22 @@ def _translate_evaluation(c: Conversion) -> None:
             c.ignore(key, "off, or at its default")
         elif "train.eval_steps" not in c.fields:
             c.refuse(key, f"`train.{key}` with `train.eval_steps`, a number of steps, and a validation set")
-        elif c.get("metric_for_best_model", "loss") not in ("loss", "eval_loss"):
-            c.refuse("metric_for_best_model", f"`train.{key}`, which uses the validation loss")
         else:
             c.put(f"train.{key}", key == "load_best_model_at_end" or c.get(key), key)
+    if "train.load_best_model_at_end" in c.fields or "train.early_stopping_patience" in c.fields:
+        _translate_best_metric(c)
+
+
+def _translate_best_metric(c: Conversion) -> None:
+    key = "metric_for_best_model"
+    theirs = str(c.get(key, "loss")).removeprefix("eval_")
+    ours = BEST_METRICS.get(c.fields["method.name"], {}).get(theirs)
+    if ours is None and theirs != "loss":
+        c.refuse(key, f"`train.{key}` with a metric of the method, or of a task in `evaluate.tasks`")
+    elif c.has("greater_is_better") and c.is_on("greater_is_better") != (theirs != "loss"):
+        c.refuse("greater_is_better", f"`train.{key}`, which minimizes a loss and maximizes a score")
+    elif ours is not None:
+        c.put(f"train.{key}", ours, key, "greater_is_better")
 
 
 def _get_model_name(c: Conversion) -> str:

@@ -25,6 +25,7 @@ def trl(command: str, data: str) -> str:
 
 
 GRPO = trl("grpo", "pairs") + "reward_funcs: [a.b]\n"
+BEST = "val_size: 0.1\neval_strategy: steps\neval_steps: 5\nload_best_model_at_end: true\n"
 CASES = {
     FACTORY: "adapter.r=8 adapter.lora_alpha=16 train.learning_rate=5e-5 train.lr_scheduler_type.name=linear "
     "train.warmup_ratio=0 train.num_train_epochs=3 train.gradient_checkpointing=true train.seed=42 "
@@ -124,8 +125,17 @@ CASES = {
     "torchrun --nproc_per_node 4 --nnodes 2 " + LMFLOW[7:].replace("finetune", "reward_modeling"): (
         "method.name=reward resources.workers=8"
     ),
+    FACTORY + BEST + "stage: rm\nmetric_for_best_model: accuracy\ngreater_is_better: true": (
+        "train.metric_for_best_model=eval.preference_accuracy train.load_best_model_at_end=true"
+    ),
+    AXOLOTL + "rl: dpo\ndatasets: [{path: owner/pairs, type: chatml.intel}]\nval_set_size: 0.1\neval_steps: 5\n"
+    "early_stopping_patience: 2\nmetric_for_best_model: eval_rewards/margins": (
+        "train.metric_for_best_model=eval.preference_margin train.early_stopping_patience=2"
+    ),
 }
 REFUSED = {
+    FACTORY + BEST + "metric_for_best_model: accuracy": "metric_for_best_model",
+    FACTORY + BEST + "greater_is_better: true": "greater_is_better",
     FACTORY + "template: unheard_of": "template",
     FACTORY + "dataset: clips": "dataset",
     FACTORY + "dataset_dir: elsewhere": "dataset_dir",
