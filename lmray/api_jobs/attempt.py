@@ -13,6 +13,7 @@ import signal
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from lmray.launcher.state import JobRecord
 from lmray.launcher.tracker import describe_job, report_error
 from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import get_current_submission, publish_record, wait_in_queue
+from lmray.on_ray.jobs.requeue import supervise_with_requeues
 from lmray.on_ray.preflight import find_cluster_machines
 from lmray.scheduling.queue import SHARED_VARIABLE
 from lmray.teams.dispatcher import Q
@@ -52,11 +54,14 @@ class Attempt(BaseAttempt[Q]):
         with tempfile.TemporaryDirectory(prefix="lmray-job-") as folder, tracker.follow(on_change):
             path = Path(folder) / "job.yaml"
             path.write_text(json.dumps(job, ensure_ascii=False), encoding="utf-8")  # as JSON, all text stays text
+            arguments = (str(path), (), False, True)
+            supervise = partial(supervise_command, run_job_file, arguments, tracker, as_json=True, is_submitted=True)
             try:
-                if current is not None:
+                if current is None:
+                    exit_info = supervise()
+                else:
                     wait_in_queue(current, str(path), (), tracker)
-                arguments = (str(path), (), False, True)
-                exit_info = supervise_command(run_job_file, arguments, tracker, as_json=True, is_submitted=True)
+                    exit_info = supervise_with_requeues(supervise, current, str(path), (), tracker)
                 raise_if_died(exit_info, tracker, current)
             except LmrayError as error:
                 logger.error(f"error: {error}")

@@ -414,12 +414,12 @@ def _format_row(row: dict[str, Any]) -> list[object]:
 def _format_status(row: dict[str, Any]) -> str:
     """Has one word for the state. Ray's status and message would add others, so the message is shown only where
     nothing else explains a failure."""
-    hidden = {"status", "attempts", "resumed_as", "lmray_version"}
+    hidden = {"status", "attempts", "resumed_as", "lmray_version", "preempted_by"}
     has_error = row["why"] is not None and not row["why"].endswith("see its result")
     if row["state"] != "failed" or has_error:
         hidden.add("message")
     if row["waits"]:
-        hidden.add("why")
+        hidden.add("waits" if row.get("preempted_by") else "why")  # a cluster with an earlier release has no such key
 
     facts = {"id": row["id"], "state": row["state"]} | row | {"lmray": row["lmray_version"]}
     lines = [f"{key:<8} {value}" for key, value in facts.items() if value not in (None, "") and key not in hidden]

@@ -68,6 +68,7 @@ def run(
         run_supervised(run_job_file, arguments, tree, as_json=as_json)
         return
     from lmray.on_ray.jobs.queue import publish_record, wait_in_queue
+    from lmray.on_ray.jobs.requeue import supervise_with_requeues
     from lmray.on_ray.jobs.tracking import keep_job_files, raise_if_stopping, track_submission
 
     with track_submission(current, restart=restart) as tracker:
@@ -75,7 +76,8 @@ def run(
         decoded = keep_job_files(tracker, *arguments[:2])
         wait_in_queue(current, *arguments[:2], tracker, decoded)
         raise_if_stopping(tracker)
-        exit_info = supervise_command(run_job_file, arguments, tracker, as_json=as_json, is_submitted=True)
+        supervise = partial(supervise_command, run_job_file, arguments, tracker, as_json=as_json, is_submitted=True)
+        exit_info = supervise_with_requeues(supervise, current, *arguments[:2], tracker)
         raise_if_died(exit_info, tracker, current)
     _exit_like_driver(exit_info, tracker, as_json=as_json)
 
@@ -158,6 +160,7 @@ def supervise_command(
     *,
     as_json: bool,
     is_submitted: bool = False,
+    has_queue: bool = False,
 ) -> ExitInfo:
     """Supervises a driver that calls `work`, and prints its result or its error itself."""
     from lmray.launcher.supervisor import Call, supervise
@@ -167,7 +170,7 @@ def supervise_command(
     call = Call(
         _run_in_driver, (work, arguments, as_json), forwards_logs=has_handlers, is_signaled_directly=is_submitted
     )
-    return supervise(call, tracker)
+    return supervise(call, tracker, has_queue=has_queue)
 
 
 def _run_in_driver(work: Callable[..., None], arguments: tuple[Any, ...], as_json: bool) -> int:

@@ -126,13 +126,27 @@ class Job(Config):
     priority: Annotated[int, OmitFromRunKey()] = 0
     """Among the jobs that wait on a cluster, a higher number starts first. No running job is stopped for it. Only the
     submitted job's counts, not that of a sweep's `job` or of a pipeline's step."""
+    preemptible: Annotated[bool, OmitFromRunKey()] = False
+    """When an endpoint needs the resources of this job, the job saves, waits in the cluster's queue, and resumes. Only
+    the submitted job's counts. Not for an endpoint, or a federation with `superlink`."""
+
+    @model_validator(mode="after")
+    def _check_preemptible(self):
+        hint = "remove `preemptible`"
+        if self.preemptible and self.kind == "serve":
+            raise ValueError(f"an endpoint cannot be `preemptible`, since jobs give way to it; hint: {hint}")
+        if self.preemptible and getattr(self, "superlink", None) is not None:
+            raise ValueError(f"sites behind `superlink` hold nothing of the cluster to give back; hint: {hint}")
+        return self
 
     @model_serializer(mode="wrap")
     def _omit_default_priority(self, handler) -> Any:
-        """A submission's id is a hash of the dump, and must stay what it was before jobs had this field."""
+        """A submission's id is a hash of the dump, and must stay what it was before jobs had these fields."""
         tree = handler(self)
         if not self.priority:
             tree.pop("priority", None)
+        if not self.preemptible:
+            tree.pop("preemptible", None)
         return tree
 
     def changed(self, values: dict[str, Any]) -> Any:
@@ -151,8 +165,14 @@ class Job(Config):
         """What the job takes of a cluster, for its place in the queue."""
         resources = getattr(self, "resources", None)
         if resources is None:  # not every kind has this section
-            return ResourceRequest(priority=self.priority)
-        return replace(to_request(resources), priority=self.priority)
+            return self._add_queue_terms(ResourceRequest())
+        return self._add_queue_terms(
+            to_request(resources), is_elastic=self.kind == "train" and resources.workers.elastic
+        )
+
+    def _add_queue_terms(self, request: ResourceRequest, *, is_elastic: bool = False) -> ResourceRequest:
+        """`request` with this job's own priority and what it gives back, in place of those of an inner job."""
+        return replace(request, priority=self.priority, is_preemptible=self.preemptible, is_elastic=is_elastic)
 
     def resolve_gpus(self, cluster: Cluster) -> Self:
         """This job with each `gpus_per_worker: auto` replaced by its number on `cluster`, in inner jobs too. A job

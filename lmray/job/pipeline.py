@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field, StringConstraints, ValidationError, field_validator, model_validator
@@ -155,7 +154,7 @@ class PipelineJob(Job):
         """A pipeline requests the resources of its largest step."""
         requests = [step.job.request_resources() for step in self.steps.values() if step.job is not None]
         largest = max(requests, key=lambda request: request.size, default=ResourceRequest())
-        return replace(largest, priority=self.priority)
+        return self._add_queue_terms(largest)
 
     @model_validator(mode="wrap")
     @classmethod

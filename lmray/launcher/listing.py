@@ -176,6 +176,7 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
         "state": state,
         "waits": record.wait_reason if state == "waiting" else None,
         "why": explain(record) or None,
+        "preempted_by": (record.preempted_by or None) if is_active else None,
         "doing": progress and progress.what,
         "step": progress and progress.done,
         "steps": progress and progress.total,

@@ -28,6 +28,8 @@ LOST_AFTER_S = 180.0
 """A job counts as lost when its unfinished record has not been written for this long."""
 RESUMES_KEY = "lmray.resumes"
 """The key of a submission's metadata that has `TIME-ID` of the record that it resumes."""
+PREEMPTED_KEY = "lmray.preempted_by"
+"""The key of a submission's metadata that names the endpoint to which the job that it resumes had given way."""
 logger = get_logger(__name__)
 
 

@@ -89,12 +89,12 @@ def keeps_its_turn(record: JobRecord) -> bool:
     return record.state == "lost" and record.origin == "submission" and (bool(record.attempts) or record.had_turn)
 
 
-def _get_queue_position(record: JobRecord) -> tuple[bool, bool, float]:
+def _get_queue_position(record: JobRecord) -> tuple[bool, bool, bool, float]:
     """The jobs that had left the queue come first, since they may have passed earlier ones. Their endpoints lead, or
-    another job could start before those are submitted."""
+    another job could start before those are submitted. A preempted job follows those that ran in its place."""
     had_turn = keeps_its_turn(record)
     was_serving = had_turn and record.kind == "serve"
-    return not was_serving, not had_turn, record.submitted_at or record.created_at
+    return not was_serving, not had_turn, bool(record.preempted_by), record.submitted_at or record.created_at
 
 
 def explain_refusal(record: JobRecord) -> tuple[str, str] | None:

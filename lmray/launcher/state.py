@@ -27,13 +27,15 @@ class DriverAttempt:
     started_at: float
     ended_at: float | None = None
     cause: str = ""
-    """Why the driver died; empty while it runs, and if it ended by itself."""
+    """Why the driver died or had to stop; empty while it runs, and if it ended by itself."""
     max_failures: int = 0
     """How many deaths in a row are followed by a restart."""
     has_saved: bool = False
     """Whether the driver saved a part of the work, so that earlier deaths no longer count."""
     resumed_step: int | None = None
     """The step of the checkpoint that the driver resumed from, if any."""
+    preempted_by: str = ""
+    """The endpoint for which the driver was told to stop. Such an end uses no retry."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,8 @@ class JobRecord:
     resumed_at: float = 0.0
     lmray_version: str = ""
     """The lmray that runs the job. Empty in the record of an earlier release."""
+    preempted_by: str = ""
+    """The endpoint to which the job gives way, from the notice until its next driver starts."""
 
     @property
     def has_ended(self) -> bool:
@@ -103,12 +107,14 @@ class JobRecord:
             return True
 
         last = self.attempts[-1]
+        if last.preempted_by:
+            return True
         if not last.cause:  # it ended by itself
             return False
 
         # Deaths count from the last attempt that saved work, so a job that keeps advancing is not given up.
         saving_attempts = [index for index, attempt in enumerate(self.attempts) if attempt.has_saved]
-        num_deaths = len(self.attempts) - max(saving_attempts, default=0)
+        num_deaths = sum(not attempt.preempted_by for attempt in self.attempts[max(saving_attempts, default=0) :])
         return num_deaths <= last.max_failures
 
 
@@ -216,6 +222,13 @@ class Exited:
 
 
 @dataclass(frozen=True)
+class Preempted:
+    """The driver is told to save and exit, since `endpoint` needs its resources. The job then waits for a new turn."""
+
+    endpoint: str
+
+
+@dataclass(frozen=True)
 class StopRequested:
     """The job was asked to stop. No further driver is started."""
 
@@ -246,6 +259,7 @@ Event = (
     | ProgressState
     | Returned
     | Exited
+    | Preempted
     | StopRequested
     | Interrupted
     | Ended
@@ -270,7 +284,7 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
         case Launched() if record.may_launch and event.attempt == len(record.attempts):
             attempt = DriverAttempt(now, max_failures=record.retries)
             running = _set_wait_reason(record, "")
-            return replace(running, attempts=(*record.attempts, attempt))
+            return replace(running, attempts=(*record.attempts, attempt), preempted_by="")
         case Started():
             return _change_attempt(record, max_failures=event.max_failures)
         case Resumed():
@@ -280,9 +294,17 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
         case ProgressState():
             loss = record.loss if event.loss is None else event.loss
             return replace(record, progress=event, loss=loss)
+        case Preempted() if record.has_driver and record.state != "stopping":
+            if record.outcome is None and not record.preempted_by:
+                return _change_attempt(replace(record, preempted_by=event.endpoint), preempted_by=event.endpoint)
         case Returned():
+            # An error too may be the interruption's doing. If it is not, the next driver meets it again.
+            if _is_giving_way(record) and event.outcome.get("status") in ("stopped", "failed"):
+                return record
             return replace(record, outcome=event.outcome)
         case Exited() if record.has_driver and event.attempt == len(record.attempts) - 1:
+            if _is_giving_way(record):
+                return _end_preempted_attempt(record, event.cause, now)
             running = _set_wait_reason(record, "")  # what the driver waited for no longer matters
             return _change_attempt(running, ended_at=now, cause=event.cause)
         case StopRequested():
@@ -294,6 +316,19 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
             ended = _change_attempt(record, ended_at=now)
             return replace(ended, state=state, wait_reason="", updated_at=now)
     return record
+
+
+def _is_giving_way(record: JobRecord) -> bool:
+    """Whether the running driver stops for an endpoint, and another driver is to follow it."""
+    return bool(record.preempted_by) and record.has_driver and record.state != "stopping" and record.outcome is None
+
+
+def _end_preempted_attempt(record: JobRecord, death: str, now: float) -> JobRecord:
+    """The attempt gets a `cause` even if its driver has saved, since earlier releases show only that field."""
+    cause = f"was preempted by endpoint `{record.preempted_by}`"
+    if death:
+        cause += f" and {death}"
+    return _change_attempt(_set_wait_reason(record, "waits for its turn"), ended_at=now, cause=cause)
 
 
 def _set_wait_reason(record: JobRecord, reason: str) -> JobRecord:
@@ -342,7 +377,10 @@ def explain(record: JobRecord) -> str:
     elif record.wait_reason:
         parts.append(record.wait_reason)
 
-    if len(record.attempts) > 1:
+    if record.preempted_by and record.state in ("waiting", "running") and record.outcome is None:
+        verb = "is saving, to give way to" if record.has_driver else "was preempted by"
+        parts.append(f"{verb} endpoint `{record.preempted_by}`")
+    elif len(record.attempts) > 1:
         parts.append(_describe_restarts(record.attempts))
     if record.resumed_as:
         parts.append(f"was resumed as {record.resumed_as}")

@@ -14,17 +14,19 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
 from lmray.errors import LmrayError, RemoteError
+from lmray.launcher.preemption import Notice, NoticeInbox
 from lmray.launcher.signals import collect_signals
-from lmray.launcher.state import Exited, JobRecord, Launched, Started, StopRequested
+from lmray.launcher.state import Exited, JobRecord, Launched, Preempted, Started, StopRequested
 from lmray.launcher.tracker import JobTracker
 from lmray.libraries import DEFAULT_VARIABLES
 from lmray.logs import get_logger
@@ -152,11 +154,13 @@ def supervise(
     *,
     log: Callable[[LogLine], None] = LogLine.log,
     on_start: Callable[[subprocess.Popen[bytes]], None] = lambda child: None,
+    has_queue: bool = False,
 ) -> ExitInfo:
     """Runs `call` in a child process, and restarts it for as long as the job's record allows (`JobRecord.may_launch`).
     Returns how the last child exited. The first SIGINT or SIGTERM asks the child to stop, the second kills it.
 
     With a `tracker`, which keeps a job's record, the child is the driver of that job and reports its events to it.
+    `has_queue` lets a preemptible job be preempted. This function then returns, and its caller waits for a new turn.
     """
     is_driver = tracker is not None
     tracker = tracker or JobTracker()  # any other child needs a record too, which counts its attempts
@@ -180,6 +184,9 @@ def supervise(
             connection, child_end = Pipe()
             # The scratch folder is the parent's, so that it is removed even if the child is killed.
             with connection, tempfile.TemporaryDirectory(prefix="lmray-", ignore_cleanup_errors=True) as scratch:
+                inbox = _make_inbox(tracker.record, Path(scratch)) if has_queue else None
+                if inbox is not None:
+                    call = replace(call, environment={**call.environment, **inbox.to_variables()})
                 with child_end:  # closes the parent's copy, or the pipe would stay open after the child's exit
                     child = _spawn(call, child_end, attempt=attempt, scratch=scratch, is_driver=is_driver)
                 on_start(child)
@@ -187,9 +194,18 @@ def supervise(
 
                 has_missed_signal = bool(signals)  # it may have come before there was a child to receive it
                 forwards_first = has_missed_signal or not call.is_signaled_directly
-                monitor = _Monitor(connection, tracker, log)
+                monitor = _Monitor(connection, tracker, log, inbox)
                 exit_info = monitor.wait(child, signals, forwards_first=forwards_first)
             tracker.apply(Exited(attempt, exit_info.describe_death()))
+            if tracker.record.preempted_by and not signals:
+                return exit_info
+
+
+def _make_inbox(record: JobRecord, scratch: Path) -> NoticeInbox | None:
+    request = parse_request(record.resources)
+    if request is None or not request.is_preemptible:
+        return None
+    return NoticeInbox(scratch / "notice.json", request.priority)
 
 
 def _spawn(call: Call, link: Connection, *, attempt: int, scratch: str, is_driver: bool) -> subprocess.Popen[bytes]:
@@ -215,10 +231,18 @@ def _send_call(connection: Connection, call: Call, record: JobRecord) -> None:
 class _Monitor:
     """Follows one child until it exits: handles its messages, and forwards signals to it."""
 
-    def __init__(self, connection: Connection, tracker: JobTracker, log: Callable[[LogLine], None]):
+    def __init__(
+        self,
+        connection: Connection,
+        tracker: JobTracker,
+        log: Callable[[LogLine], None],
+        inbox: NoticeInbox | None = None,
+    ):
         self._connection = connection
         self._tracker = tracker
         self._log = log
+        self._inbox = inbox
+        self._notice: Notice | None = None
         self._exit_info = ExitInfo()
 
     def wait(self, child: subprocess.Popen[bytes], signals: list[int], *, forwards_first: bool) -> ExitInfo:
@@ -233,6 +257,7 @@ class _Monitor:
             if len(signals) > num_handled:
                 num_handled = len(signals)
                 self._stop_child(child, num_handled, forwards_first=forwards_first)
+            self._follow_notice(child)
             if not self._receive(POLL_S):
                 idle.wait(POLL_S / 10)  # the child has closed the pipe and is about to exit
 
@@ -254,6 +279,30 @@ class _Monitor:
             self._log(LogLine(STOPPING_MESSAGE))
         if forwards_first or started is not None:  # after `Started`, the child ignores a repeated signal
             child.send_signal(signal.SIGTERM)
+
+    def _follow_notice(self, child: subprocess.Popen[bytes]) -> None:
+        """Asks the child to stop when an endpoint needs its resources, and kills it at the notice's deadline."""
+        if self._inbox is None:
+            return
+        if self._notice is not None:
+            if time.time() >= self._notice.deadline_s:
+                self._log(
+                    LogLine("the job did not save in time, and resumes from its last checkpoint", logging.WARNING)
+                )
+                child.send_signal(signal.SIGKILL)
+                self._inbox = None
+            return
+
+        self._notice = self._inbox.read()
+        if self._notice is None:
+            return
+        self._drain()  # the job's result may be in the pipe
+        self._tracker.apply(Preempted(self._notice.endpoint))
+        if not self._tracker.record.preempted_by:  # the job has ended or is stopping anyway
+            self._inbox = None
+            return
+        self._log(LogLine(f"endpoint `{self._notice.endpoint}` needs the job's resources; the job will resume later"))
+        child.send_signal(signal.SIGTERM)
 
     def _drain(self) -> None:
         """Handles all messages that are in the pipe now."""

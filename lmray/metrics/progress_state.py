@@ -131,6 +131,14 @@ class ProgressFile:
             return
 
 
+def count_done_items(folder: Path) -> int:
+    """The finished items of all tasks in a run's `progress.json`."""
+    try:
+        return sum(state["done"] for state in json.loads((folder / PROGRESS_FILE).read_text(encoding="utf-8")))
+    except FileNotFoundError:
+        return 0
+
+
 class ProgressTail:
     """Tails a run's `progress.json`, after removing the file of an earlier run."""
 

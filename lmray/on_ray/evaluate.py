@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from ray.util.placement_group import placement_group, remove_placement_group
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.job import EvaluateJob
 from lmray.launcher.preamble import EvaluatePreamble, lock_run
+from lmray.launcher.preemption import find_inbox
+from lmray.metrics.progress_state import count_done_items
 from lmray.on_ray.cluster import connect_ray, read_cluster
-from lmray.on_ray.placement import list_live_nodes, to_options
+from lmray.on_ray.job_leases import offer_workers
+from lmray.on_ray.placement import list_live_nodes, to_bundle, to_options
 from lmray.on_ray.reservation import has_nodes, reserve_workers, resolve_on_cluster
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import run_on_one_rank
@@ -45,8 +53,12 @@ def evaluate(
             return stopped
         request = to_request(job.resources)
         options = to_options(request) if reserves else _place_unreserved(request)
-        task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(call_in_workdir)
-        with lock_run(storage, progress=progress, remote=True), mark_store(storage) as marker:
+        with (
+            lock_run(storage, progress=progress, remote=True),
+            mark_store(storage) as marker,
+            nullcontext(options) if find_inbox() is None else _place_preemptible(job, storage.folder) as options,
+        ):
+            task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(call_in_workdir)
             result = _await_result(task.remote(os.getcwd(), _evaluate_here, job, marker), should_stop)
         return result.with_run_folder(storage.folder) if result else stopped
 
@@ -72,6 +84,20 @@ def _place_unreserved(request: ResourceRequest) -> dict[str, Any]:
     _, largest = max(nodes, key=lambda node: (request.count_workers(node[0]) > 0, node[0].cpus))
     strategy = NodeAffinitySchedulingStrategy(largest, soft=True)
     return to_options(request) | {"num_cpus": 0, "scheduling_strategy": strategy}
+
+
+@contextmanager
+def _place_preemptible(job: EvaluateJob, folder: Path) -> Iterator[dict[str, Any]]:
+    """Yields the options of a task in a placement group, whose node the driver can know and offer to endpoints."""
+    request = to_request(job.resources)
+    selectors: Any = [dict(request.label_selector)] if request.label_selector else None
+    group = placement_group([to_bundle(request)], bundle_label_selector=selectors)
+    try:
+        with offer_workers(job.priority, partial(count_done_items, folder)):
+            options = to_options(replace(request, label_selector={}))
+            yield options | {"scheduling_strategy": PlacementGroupSchedulingStrategy(group)}
+    finally:
+        remove_placement_group(group)
 
 
 def _await_result(task: ray.ObjectRef, should_stop: Callable[[], bool]) -> Result | None:

@@ -26,6 +26,7 @@ from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.models.precision import with_measured_flops
 from lmray.on_ray.cluster import connect_ray, read_cluster_resources
 from lmray.on_ray.environment import joins_existing_cluster
+from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.site_actor import SiteActor
@@ -74,7 +75,8 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
             try:
                 with mark_store(storage) as marker:
                     sites.check_store(marker)
-                return run_federation(resolved, sites, setup)
+                with offer_workers(job.priority, lambda: sites.num_trained):
+                    return run_federation(resolved, sites, setup)
             finally:
                 sites.close()
 
@@ -114,6 +116,8 @@ class SiteActors:
         self._lock = threading.Lock()
         self._actors: dict[str, Any] = {}
         self._closed = False
+        self.num_trained = 0
+        """The training requests that sites have answered."""
         for storage in self._list_run_storages():  # clear the stop requests of an earlier attempt
             storage.clear_stop()
 
@@ -131,7 +135,9 @@ class SiteActors:
             pool.shutdown(wait=False)  # after an interrupt, `close` ends the calls
 
     def train(self, site: Site, request: TrainRequest) -> TrainResult:
-        return self._call(site, "train", make_site_job(self._job, site), request)
+        result = self._call(site, "train", make_site_job(self._job, site), request)
+        self.num_trained += 1
+        return result
 
     def evaluate(self, request: EvalRequest, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
         def evaluate_at(site: Site) -> Mapping[str, float]:

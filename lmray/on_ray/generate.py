@@ -31,6 +31,7 @@ from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.metrics.display import make_display
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.data_pool import make_data_context
+from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
 from lmray.on_ray.workdir import call_in_workdir
@@ -67,7 +68,8 @@ def _run_shards(
 ) -> Iterator[ShardRecord]:
     """Yields each shard's record as it finishes. `attempt`: an id shared by the processes that write the run."""
     resources = job.resources
-    with DataContext.current(make_data_context()):
+    num_done = 0
+    with offer_workers(job.priority, lambda: num_done), DataContext.current(make_data_context()):
         indices = ray.data.from_items([{"shard": index} for index in shards], override_num_blocks=len(shards))
         records = indices.map_batches(
             _GenerateActor,
@@ -90,6 +92,7 @@ def _run_shards(
             for reply in (json.loads(str(text)) for text in batch["reply"]):
                 if "error" in reply:
                     raise getattr(errors, reply["error"], LmrayError)(**reply["fields"])
+                num_done += 1
                 yield ShardRecord(**reply["record"])
     open_run_storage(job).refresh()  # with a bucket, the last shards are not on this node yet
 

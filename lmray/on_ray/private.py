@@ -95,7 +95,7 @@ LEASES = Feature(
         *WORKER_NOTICES.names,
         *FREE_RESOURCES.names,
         "ray._private.state:GlobalState._connect_and_get_accessor",
-        "ray._raylet:GcsClient.get_all_resource_usage",
+        "ray.experimental.internal_kv:internal_kv_get_gcs_client",
         "ray.core.generated.gcs_pb2:ActorTableData",
     ),
     "jobs do not give way to endpoints",
@@ -208,14 +208,22 @@ def get_available_resources() -> dict[str, dict[str, float]]:
     return available_resources_per_node()
 
 
-def list_unmet_demand() -> list[tuple[dict[str, float], int]]:
-    """The resources of the actors and tasks that wait for them, each with the number of those; up to a second old. One
-    that has its resources and waits for its process is not among them. No public API tells the two apart."""
+def read_unmet_demand() -> tuple[list[tuple[dict[str, float], int]], dict[str, list[dict[str, float]]]]:
+    """What waits for resources, up to a second ago. An actor that has its resources and waits for its process does not
+    count; no public API tells the two apart.
+
+    Returns:
+        The resources of the waiting actors and tasks, each with the number of those; and the bundles of each pending
+        placement group that has a name, by that name.
+    """
     from ray.experimental.internal_kv import internal_kv_get_gcs_client
 
     gcs: Any = internal_kv_get_gcs_client()
-    demands = gcs.get_all_resource_usage(timeout=30).resource_usage_data.resource_load_by_shape.resource_demands
-    return [(dict(one.shape), one.num_ready_requests_queued + one.num_infeasible_requests_queued) for one in demands]
+    usage = gcs.get_all_resource_usage(timeout=30).resource_usage_data
+    demands = usage.resource_load_by_shape.resource_demands
+    shapes = [(dict(one.shape), one.num_ready_requests_queued + one.num_infeasible_requests_queued) for one in demands]
+    named = [group for group in usage.placement_group_load.placement_group_data if group.name]
+    return shapes, {group.name: [dict(bundle.unit_resources) for bundle in group.bundles] for group in named}
 
 
 def list_own_actors() -> list[tuple[dict[str, float], str]]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 import time
 import urllib.request
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,6 +15,7 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlencode
 
+from lmray.launcher.records import PREEMPTED_KEY
 from lmray.on_ray.cluster_state import (
     LMRAY_ENTRYPOINT,
     NODES_PATH,
@@ -33,6 +34,8 @@ from lmray.scheduling.queue import HAD_TURN_KEY, PRIORITY_KEY, SHARED_VARIABLE, 
 
 STARTED_FILE = "job-started-{}"
 """An empty file beside the log of a submission that has left the queue, by its id. One listing shows all of a node."""
+PREEMPTED_FILE = STARTED_FILE + ".preempted"
+"""The same for a submission that has been preempted. Its name puts it into that listing."""
 GROUPS_PATH = (
     "/api/v0/placement_groups?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=CREATED"
 )
@@ -114,6 +117,7 @@ class QueueReader:
             is_fifo=is_fifo,
             is_shared=SHARED_VARIABLE in variables,
             had_turn=HAD_TURN_KEY in metadata,
+            was_preempted=PREEMPTED_KEY in metadata or PREEMPTED_FILE.format(id) in markers,
         )
 
     def _has_driver(self, submission: Mapping[str, Any]) -> bool:
@@ -133,19 +137,33 @@ class QueueReader:
 
 
 def parse_endpoints(details: Mapping[str, Any], groups: Sequence[Mapping[str, Any]] = ()) -> tuple[Endpoint, ...]:
-    """What Ray Serve's applications hold for good, from a response to SERVE_PATH and the rows of one to GROUPS_PATH."""
+    """What Ray Serve's applications hold and wait for, from the responses to SERVE_PATH and GROUPS_PATH."""
     bundles = {group["name"]: group["bundles"] for group in groups}
     deployments = defaultdict[str, list[Mapping[str, Any]]](list)
     for name, application in _list_lasting_applications(details["applications"]):
         deployments[name] += application["deployments"].values()
 
+    current = defaultdict[str, list[Replica]](list)
+    for name, deployment in list_deployments(details):
+        if any(read_replica_request(deployment).size):
+            current[name] += _list_current_replicas(deployment, bundles)
+
     endpoints = []
     for name, own in sorted(deployments.items()):
-        reserving = [deployment for deployment in own if any(_read_replica_request(deployment).size)]
+        reserving = [deployment for deployment in own if any(read_replica_request(deployment).size)]
         replicas = [replica for deployment in reserving for replica in _list_min_replicas(deployment, bundles)]
-        spare = max(map(_read_replica_request, reserving), key=lambda request: request.size, default=None)
-        endpoints.append(Endpoint(name, tuple(replicas), spare))
+        spare = max(map(read_replica_request, reserving), key=lambda request: request.size, default=None)
+        extra = Counter(current[name]) - Counter(replicas)
+        endpoints.append(Endpoint(name, tuple(replicas), spare, tuple(extra.elements())))
     return tuple(endpoints)
+
+
+def list_deployments(details: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """All deployments in a response to SERVE_PATH, also those that come or go, each with the name of its endpoint."""
+    for name, application in details.get("applications", {}).items():
+        endpoint = name.partition(":")[0] if application["route_prefix"] is None else name
+        for deployment in application["deployments"].values():
+            yield endpoint, deployment
 
 
 def _list_lasting_applications(applications: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
@@ -176,21 +194,30 @@ def _list_min_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, Any]
     each placement group; a replica that spans nodes has one of its own name."""
     scaling = deployment["deployment_config"].get("autoscaling_config") or {}
     count = scaling.get("min_replicas", deployment["target_num_replicas"])
-    request = _read_replica_request(deployment)
+    request = read_replica_request(deployment)
 
     placed = [one for one in deployment["replicas"] if one["state"] != "STOPPING" and one.get("node_id")]
     oldest = sorted(placed, key=lambda one: one["start_time_s"])[:count]
-    replicas = []
-    for one in oldest:
-        own_bundles = bundles.get(one.get("actor_name"))
-        if own_bundles:
-            replicas += [Replica(to_worker_request(part["unit_resources"]), part["node_id"]) for part in own_bundles]
-        else:
-            replicas.append(Replica(request, one["node_id"]))
+    replicas = [part for one in oldest for part in _list_parts(one, request, bundles)]
     return replicas + [Replica(request)] * (count - len(oldest))
 
 
-def _read_replica_request(deployment: Mapping[str, Any]) -> ResourceRequest:
+def _list_current_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, Any]) -> list[Replica]:
+    """The replicas that hold resources, as one that drains still does, and those that wait for them."""
+    request = read_replica_request(deployment)
+    current = [one for one in deployment["replicas"] if one.get("node_id") or one["state"] != "STOPPING"]
+    return [part for one in current for part in _list_parts(one, request, bundles)]
+
+
+def _list_parts(replica: Mapping[str, Any], request: ResourceRequest, bundles: Mapping[str, Any]) -> list[Replica]:
+    """What one replica holds on each of its nodes."""
+    own_bundles = bundles.get(replica.get("actor_name") or "")
+    if own_bundles:
+        return [Replica(to_worker_request(part["unit_resources"]), part["node_id"]) for part in own_bundles]
+    return [Replica(request, replica.get("node_id"))]
+
+
+def read_replica_request(deployment: Mapping[str, Any]) -> ResourceRequest:
     options = deployment["deployment_config"].get("ray_actor_options") or {}
     request = to_worker_request(deployment["required_resources"])
     selector = options.get("label_selector") or {}

@@ -9,9 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
-from ray.util.placement_group import placement_group, remove_placement_group
+from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 
 from lmray.errors import CapacityError, RemoteError
 from lmray.launcher.resources import resolve_resources
@@ -21,6 +22,7 @@ from lmray.metrics.polling import polling
 from lmray.on_ray import private
 from lmray.on_ray.cluster import get_job_api, read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.queue import WaitLog, check_fits, check_node_timeout
+from lmray.on_ray.lease_board import is_replica_waiting
 from lmray.on_ray.placement import count_workers, to_bundle
 from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch
 from lmray.runs.storage import RunStorage
@@ -37,6 +39,34 @@ logger = get_logger(__name__)
 
 class _BlockedError(Exception):
     """The workers that were to be reserved cannot fit beside the cluster's endpoints."""
+
+
+class _YieldingGroup:
+    """A placement group that is not pending while resources are freed for a replica: Ray might give them to it."""
+
+    def __init__(self, ask: Callable[[], PlacementGroup], *, is_endpoint: bool):
+        self._ask = ask
+        self._is_endpoint = is_endpoint
+        self._group: PlacementGroup | None = None
+
+    @property
+    def is_withdrawn(self) -> bool:
+        return self._group is None
+
+    def wait(self, timeout_s: int) -> bool:
+        """Whether the group is placed within that time."""
+        if not self._is_endpoint and is_replica_waiting():
+            self.remove()
+            time.sleep(timeout_s)
+            return False
+        if self._group is None:
+            self._group = self._ask()
+        return self._group.wait(timeout_s)
+
+    def remove(self) -> None:
+        if self._group is not None:
+            remove_placement_group(self._group)
+        self._group = None
 
 
 def read_capacity() -> Capacity:
@@ -136,7 +166,8 @@ def reserve(
     requested = [{name: amount for name, amount in bundle.items() if amount} for bundle in bundles]
     requested = requested or list_bundles(request, large)
     selectors: Any = [dict(request.label_selector)] * len(requested) if request.label_selector else None
-    group = placement_group(requested, strategy="PACK", bundle_label_selector=selectors)
+    ask = partial(placement_group, requested, strategy="PACK", bundle_label_selector=selectors)
+    group = _YieldingGroup(ask, is_endpoint=request.parts > 0)
     try:
         started = had_nodes = time.monotonic()
         wait = WaitLog(PLACED_MESSAGE)
@@ -156,6 +187,9 @@ def reserve(
                         pass
             had_nodes = now if has_nodes(request, cluster) else had_nodes
             check_node_timeout(request, cluster, waited_s=now - had_nodes)
+            if group.is_withdrawn:
+                wait.set(f"{WAIT_PREFIX}an endpoint's replica to take the resources that are freed for it")
+                continue
             if bundles:
                 wait.set(f"{WAIT_PREFIX}capacity for {len(bundles)} sites")
                 continue
@@ -170,7 +204,7 @@ def reserve(
         wait.set("")
         yield
     finally:
-        remove_placement_group(group)
+        group.remove()
 
 
 def list_bundles(request: ResourceRequest, large: ResourceRequest | None) -> list[dict[str, float]]:

@@ -12,6 +12,7 @@ from lmray.context import Result
 from lmray.data.parallel import use_pool
 from lmray.job import Job
 from lmray.launcher.failures import unwrap_errors
+from lmray.launcher.preemption import find_inbox
 from lmray.launcher.signals import treat_sigterm_as_interrupt
 from lmray.launcher.state import Returned
 from lmray.launcher.supervised import SupervisedProcess
@@ -48,6 +49,7 @@ def run(
     scratch. `download`: with a bucket as the store, fetch the weights of a training, so that the folder that its
     result's `details` name is whole on this machine."""
     _warn_of_idle_gpus(job)
+    _note_unused_preemptible(job)
 
     # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
     with (
@@ -87,6 +89,18 @@ def _resolve_hardware(job: Job) -> Job:
     if not on_cluster and not job.request_resources().gpus:
         warn_of_unused_gpus(job, count_local_gpus(), place="this machine")
     return job
+
+
+def _note_unused_preemptible(job: Job) -> None:
+    if find_inbox() is not None:
+        return
+    inner = getattr(job, "job", None)
+    if job.preemptible:
+        logger.info(
+            "note: `preemptible` has no effect here; it counts for a job that `lmray submit` queues on a cluster"
+        )
+    elif inner is not None and inner.preemptible:
+        logger.info("note: `job.preemptible` has no effect; set `preemptible: true` at the top of the file")
 
 
 def _warn_of_idle_gpus(job: Job) -> None:

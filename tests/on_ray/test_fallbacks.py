@@ -26,7 +26,7 @@ from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
 from lmray.config.endpoint import Http
 from lmray.errors import RemoteError
 from lmray.job import Resources
-from lmray.on_ray import autoscaler, cluster, driver_log, private
+from lmray.on_ray import autoscaler, cluster, driver_log, lease_board, leases, private
 from lmray.on_ray.compatibility import Feature, has_name, warn_once
 from lmray.on_ray.jobs.client import query_dashboard
 from lmray.on_ray.serve import controller, instance
@@ -138,6 +138,13 @@ def log_in_the_worker():
     log.assert_called_once_with("the store is back")
 
 
+def give_way_to_nobody():
+    poll = mock.Mock()
+    with mock.patch.object(leases, "polling") as polling, leases.keep_posting("01/a/", poll, interval_s=1, loss=""):
+        assert lease_board.read_leases() == [] and not lease_board.is_replica_waiting()
+    polling.assert_not_called()
+
+
 def wait_for_nodes():
     assert autoscaler.read_autoscaler(gcs=None).is_autoscaled
 
@@ -194,6 +201,7 @@ FALLBACKS = {
     private.AUTH_MODE_RELOAD: join_without_token,
     private.AUTH_HEADERS: send_the_users_token,
     private.WORKER_NOTICES: log_in_the_worker,
+    private.LEASES: give_way_to_nobody,
     private.AUTOSCALER_REPORT: wait_for_nodes,
     private.KUBERAY_CONFIG: know_no_node_types,
     private.CLIENT_REQUESTS: ask_the_dashboard,

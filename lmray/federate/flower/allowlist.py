@@ -236,7 +236,7 @@ TRAINING: Rule = {
     "resources": _RESOURCES,
     "sharding": Replaced("single"),
     "callbacks": REFUSED,
-    **_each(UNUSED, "storage priority output report_to"),
+    **_each(UNUSED, "storage priority preemptible output report_to"),
 }
 """The federation's `job`."""
 
@@ -263,7 +263,7 @@ FEDERATION: Rule = {
     # Its presence tells the decoder that the sites bring their data.
     "superlink": Replaced({"address": "localhost:0"}),
     **_each(PLAIN, "kind rounds local_steps send_dtype"),
-    **_each(UNUSED, "storage priority"),
+    **_each(UNUSED, "storage priority preemptible"),
 }
 """The whole job."""
 

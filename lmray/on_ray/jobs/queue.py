@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.launcher.records import RESUMES_KEY, encode_record
+from lmray.launcher.records import PREEMPTED_KEY, RESUMES_KEY, encode_record
 from lmray.launcher.signals import enable_stop_signals, treat_sigterm_as_interrupt
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import Described, JobRecord, Waiting
@@ -35,7 +35,7 @@ from lmray.on_ray.cluster_state import LOG_FILE, RECORD_FILE
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.on_ray.queue_state import READ_ERRORS, STARTED_FILE, QueueReader, make_fetch
+from lmray.on_ray.queue_state import PREEMPTED_FILE, READ_ERRORS, STARTED_FILE, QueueReader, make_fetch
 from lmray.on_ray.queue_state import RESPONSE_TIMEOUT_S as RESPONSE_TIMEOUT_S
 from lmray.scheduling.admission import NO_NODES_PREFIX, QueuedJob, QueueState, find_wait
 from lmray.scheduling.queue import (
@@ -127,13 +127,17 @@ def find_log_folder(current: Submission) -> Path | None:
 
 def _mark_started(current: Submission, has_started: bool) -> None:
     """Creates or removes the file that tells the other jobs that this one has left the queue."""
+    _set_marker(current, STARTED_FILE, has_started)
+
+
+def _set_marker(current: Submission, name: str, is_set: bool) -> None:
     folder = find_log_folder(current)
     if folder is None:
         return
 
-    path = folder / STARTED_FILE.format(current.id)
+    path = folder / name.format(current.id)
     try:
-        if has_started:
+        if is_set:
             path.touch()
         else:
             path.unlink(missing_ok=True)
@@ -154,6 +158,9 @@ def wait_in_queue(
     check_installed_ray(warn=False)  # the driver warns
     enable_stop_signals()
     mark_started = partial(_mark_started, current)
+    _set_marker(current, PREEMPTED_FILE, PREEMPTED_KEY in current.metadata)  # first, or a job could pass this one
+    if PREEMPTED_KEY in current.metadata:
+        atexit.register(_set_marker, current, PREEMPTED_FILE, False)
     mark_started(False)  # a killed submission may have had this id
     atexit.register(mark_started, False)  # every poll lists the markers, so none should outlive its job
 
@@ -185,11 +192,14 @@ def _take_position(
 
     name = entry.description.name if entry.description else ""
     is_shared = SHARED_VARIABLE in os.environ
-    job = QueuedJob(current.id, entry.request, name, is_shared=is_shared, had_turn=HAD_TURN_KEY in current.metadata)
-    reader = QueueReader(make_fetch(entry.url, entry.headers), entry.autoscaler)
-    return QueuePosition(
-        job, reader.read, mark_started, has_fitted=RESUMES_KEY in current.metadata, on_resolved=record_request
+    had_turn = HAD_TURN_KEY in current.metadata
+    was_preempted = PREEMPTED_KEY in current.metadata
+    job = QueuedJob(
+        current.id, entry.request, name, is_shared=is_shared, had_turn=had_turn, was_preempted=was_preempted
     )
+    has_fitted = was_preempted or RESUMES_KEY in current.metadata
+    reader = QueueReader(make_fetch(entry.url, entry.headers), entry.autoscaler)
+    return QueuePosition(job, reader.read, mark_started, has_fitted=has_fitted, on_resolved=record_request)
 
 
 def _leave_cluster(request: ResourceRequest) -> None:

@@ -24,6 +24,7 @@ from lmray.launcher.listing import find_stored_job, is_control_job, is_same_job
 from lmray.launcher.records import (
     HEARTBEAT_S,
     LOST_AFTER_S,
+    PREEMPTED_KEY,
     RESUMES_KEY,
     get_record_key,
     get_record_name,
@@ -271,6 +272,8 @@ def _claim_and_submit(view: _View, record: JobRecord, client: Any) -> Run | None
     }
     if keeps_its_turn(record):
         metadata[HAD_TURN_KEY] = "1"
+        if record.preempted_by:
+            metadata[PREEMPTED_KEY] = record.preempted_by
 
     with tempfile.TemporaryDirectory() as folder:
         job_files = restore_job_files(view.store, record, Path(folder))

@@ -15,7 +15,7 @@ from typing import Any
 
 from lmray.errors import ConfigError
 from lmray.launcher.job_log import is_harmless_variable
-from lmray.launcher.records import RESUMES_KEY
+from lmray.launcher.records import PREEMPTED_KEY, RESUMES_KEY
 from lmray.launcher.signals import find_session_starter, watch_sigterm
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import Described, Event, Interrupted, Resolved, StopRequested
@@ -45,6 +45,7 @@ def track_submission(current: Submission, *, restart: bool) -> Iterator[JobTrack
         restart=restart,
         resumes=current.metadata.get(RESUMES_KEY, ""),
         had_turn=HAD_TURN_KEY in current.metadata,
+        preempted_by=current.metadata.get(PREEMPTED_KEY, ""),
         submitted_at=read_submission_time(tracker.log_file),
     )
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from lmray.errors import CapacityError
@@ -13,6 +13,7 @@ from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import count_workers
 from lmray.on_ray.private import FREE_RESOURCES
 from lmray.on_ray.reservation import reserve
+from lmray.on_ray.serve.preemptor import can_free
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, find_wait_reason
 from lmray.serve.prepare import locate_model_errors
 
@@ -69,29 +70,37 @@ def size_replicas(job: ServeJob, running: Mapping[str, int] | None = None) -> tu
     return num_cpus, frozenset(idle)
 
 
-def await_nodes(job: ServeJob, ended: Callable[[], bool]) -> tuple[dict[str, int], frozenset[str]]:
-    """Waits for capacity for the first replicas, and returns as `size_replicas`."""
+def await_nodes(
+    job: ServeJob, ended: Callable[[], bool], waiting: dict[str, ResourceRequest] | None = None
+) -> tuple[dict[str, int], frozenset[str]]:
+    """Waits for capacity for the first replicas, and returns as `size_replicas`. Meanwhile `waiting` has the request
+    that is not placed yet, for a `Preemptor`."""
     jobs = job.split()
+    requests = {} if waiting is None else waiting
 
-    def check() -> object:
-        return size_replicas(job)
+    @contextmanager
+    def hold(request: ResourceRequest) -> Iterator[None]:
+        requests[job.name] = request
+        with reserve(request, check=lambda: size_replicas(job), should_stop=ended):
+            requests.clear()
+            yield
 
     for one in jobs.values():  # the share of cores depends on nodes that may have to be added first
-        with reserve(one.request_resources(), check=check, should_stop=ended):
+        with hold(one.request_resources()):
             pass
     num_cpus, idle = size_replicas(job)
     with ExitStack() as stack:
         for key in sorted(jobs.keys() - idle, key=lambda key: -num_cpus[key]):
-            stack.enter_context(reserve(to_replica_needs(jobs[key], num_cpus[key]), check=check, should_stop=ended))
+            stack.enter_context(hold(to_replica_needs(jobs[key], num_cpus[key])))
     return num_cpus, idle
 
 
 def has_spare_capacity(request: ResourceRequest) -> bool:
-    """Whether `request` fits into what is free now, and the nodes that an autoscaler may add."""
+    """Whether `request` fits into what is free now and the nodes that an autoscaler may add, or jobs give way to it."""
     cluster = read_cluster()
     added = sum(map(request.count_workers, cluster.list_possible_nodes()[len(cluster.nodes) :]))
     num_free = count_workers(request) if FREE_RESOURCES.is_available() else 0
-    return cluster.has_unknown_node_types or num_free + added >= request.workers
+    return cluster.has_unknown_node_types or num_free + added >= request.workers or can_free(request)
 
 
 def _place_gateways(job: ServeJob, cluster: Cluster) -> list[ResourceRequest]:

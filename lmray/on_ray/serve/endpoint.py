@@ -41,6 +41,7 @@ from lmray.on_ray.serve.instance import (
     leave_ray_serve,
 )
 from lmray.on_ray.serve.phases import PhaseReporter
+from lmray.on_ray.serve.preemptor import Preemptor, has_replicas, list_waiting_replicas
 from lmray.on_ray.serve.preflight import (
     Plans,
     await_plans,
@@ -51,6 +52,7 @@ from lmray.on_ray.serve.preflight import (
 )
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
+from lmray.scheduling.queue import ResourceRequest
 from lmray.serve.fallbacks import keep_planned_models
 from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.fleet.restarts import ModelRestarter
@@ -98,6 +100,13 @@ class Service:
             lambda: self._rollout.serving.job, self._stopping, run=evaluate_unreserved, reason=describe_failure
         )
         threading.Thread(target=self._renew_lease, name="lmray-lease", daemon=True).start()
+        preemptor = Preemptor(job.name, partial(list_waiting_replicas, job.name))
+        threading.Thread(target=self._preempt, args=(preemptor,), name="lmray-preemptor", daemon=True).start()
+
+    def _preempt(self, preemptor: Preemptor) -> None:
+        with preemptor.run():
+            while not self._should_stop():
+                self._stopping.wait(1.0)
 
     def _renew_lease(self) -> None:
         """On its own thread, because an update may take longer than a lease lasts."""
@@ -248,7 +257,10 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
             with nullcontext(plan) if plan else start_preflight(job, is_running=bool(details), ended=ended) as plans:
                 if plan is None:
                     await_plans(job, plans, ended)  # only a valid job may start something on a shared cluster
-                service = _start(job, plans, details, record, claim, phases, ended=ended)
+                # Between the reservation and the first replicas, nothing in Ray holds what the jobs have freed.
+                waiting: dict[str, ResourceRequest] = {}
+                with Preemptor(job.name, waiting.copy, keeps_room=lambda: not has_replicas(job.name)).run():
+                    service = _start(job, plans, details, record, claim, phases, waiting, ended=ended)
         record.origin = sha256_json(dump(job))
         record.write()
     except BaseException:
@@ -290,6 +302,7 @@ def _start(
     record: EndpointRecord,
     claim: Claim,
     phases: PhaseReporter,
+    waiting: dict[str, ResourceRequest],
     *,
     ended: Callable[[], bool],
 ) -> Service:
@@ -297,7 +310,7 @@ def _start(
     failure unless they were serving, as under another version of lmray."""
     has_leftovers = any(name in details.get("applications", {}) for name in record.applications)
     was_serving = bool(record.version) and is_deployed(job.name, details)
-    sizes = size_replicas(job) if has_leftovers else await_nodes(job, ended)
+    sizes = size_replicas(job) if has_leftovers else await_nodes(job, ended, waiting)
     service = None
     try:
         with join_ray_serve(job):

@@ -11,6 +11,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,10 +29,11 @@ from lmray.launcher.failures import find_lmray_error, is_retryable
 from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.supervisor import STOPPING_MESSAGE
 from lmray.logs import get_logger
-from lmray.metrics.events import read_attempts
+from lmray.metrics.events import read_attempts, read_events
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.driver_log import relay_worker_logs
 from lmray.on_ray.environment import joins_existing_cluster
+from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
 from lmray.on_ray.private import ELASTIC_POLICY, PREEMPTION_NOTICES, make_trainer
 from lmray.on_ray.reservation import report_waiting, reserve_workers
@@ -40,6 +42,7 @@ from lmray.on_ray.train.context import RayContext
 from lmray.on_ray.train.out_of_memory import AbortOnOom, restart_on_oom
 from lmray.on_ray.train.rendezvous import RendezvousConfig, finish_imports
 from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
+from lmray.on_ray.train.shrinking import Shrinker, count_unpromised_workers
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.resources.cuda import select_device
 from lmray.runs.marker import StoreMarker, mark_store
@@ -98,8 +101,22 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
 
             with start_rollout_workers(job, plan) as rollout_names, report_waiting(_to_train_request(job.resources)):
                 work = _work(job, plan, place, until=until, names=rollout_names, marker=marker)
-                result = _fit(job, work, storage)
+                shrinker = Shrinker(storage)
+                with _offer_workers(job, storage, shrinker) if place is None else nullcontext():  # else the sweep does
+                    result = _fit(job, work, storage, shrinker)
                 return result.with_run_folder(storage.folder)  # its paths are those of a worker's node
+
+
+def _offer_workers(job: TrainJob, storage: RunStorage, shrinker: Shrinker) -> AbstractContextManager[None]:
+    """Lets endpoints take an elastic run's extra workers, and all workers of a preemptible one."""
+
+    def count_steps() -> int:
+        events = read_events(storage.folder / "events.jsonl")
+        return events[-1]["step"] if events else 0
+
+    workers = job.resources.workers
+    min_workers = workers.min if workers.elastic else None
+    return offer_workers(job.priority, count_steps, min_workers=min_workers, shrink=shrinker.handle)
 
 
 def _to_train_request(resources: Resources) -> ResourceRequest:
@@ -126,7 +143,7 @@ def _trainer(job: TrainJob, work: WorkerFunction, folder: Path) -> Any:
     # Only `work` may hold the job: the controller unpickles all other arguments, and unpickling a job imports torch.
     return make_trainer(
         work,
-        count_workers=partial(count_workers, _to_train_request(resources)),
+        count_workers=partial(count_unpromised_workers, _to_train_request(resources)),
         backend_config=RendezvousConfig(),
         scaling_config=_scaling(resources),
         run_config=ray.train.RunConfig(
@@ -209,8 +226,9 @@ def _worker(
         context.close(failure)
 
 
-def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage) -> Result:
+def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage, shrinker: Shrinker | None = None) -> Result:
     """Runs the worker group to its end and returns its result. On Ctrl-C, asks the workers to save and exit."""
+    shrinker = shrinker or Shrinker(storage)
     folder = storage.folder
     num_earlier_attempts = len(read_attempts(folder))
     future = Future[ray.train.Result]()
@@ -219,7 +237,7 @@ def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage) -> Result:
 
     def fit() -> None:
         try:
-            future.set_result(restart_on_oom(fit_once))
+            future.set_result(shrinker.run(partial(restart_on_oom, fit_once)))
         except BaseException as error:
             future.set_exception(error)
 
@@ -233,6 +251,7 @@ def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage) -> Result:
     except KeyboardInterrupt:
         logger.info(STOPPING_MESSAGE)
         try:
+            shrinker.cancel()
             _request_stop(storage)
             # Before the first step there is nothing to save, and the workers are abandoned at once.
             _wait(future, when=has_begun_training)

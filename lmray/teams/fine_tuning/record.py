@@ -153,6 +153,7 @@ class FineTuningRecord(QueuedRecord):
         arguments = self.make_arguments(PROGRAM, store_location, endpoint)
         request = to_request(Resources(**self.template.get("resources", {})))
         request = replace(request, priority=int(self.template.get("priority", 0)))
+        request = replace(request, is_preemptible=bool(self.template.get("preemptible")))
         return Submission(
             self.submission_id,
             arguments,

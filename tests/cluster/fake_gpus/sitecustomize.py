@@ -1,11 +1,13 @@
 """On the PYTHONPATH of a cluster whose GPUs are fake: what asks for one computes on the CPU.
 
 A driver also stops in the preparation and in the planning of a run until the test creates a file of that name in the
-folder `$TEST_GATES`, as it would for a large model.
+folder `$TEST_GATES`, as it would for a large model. A step takes three seconds while the file `$TEST_BRAKE` exists, and
+idle replicas go after `$TEST_DOWNSCALE_DELAY_S`.
 """
 
 import os
 import threading
+from dataclasses import replace
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
@@ -27,7 +29,25 @@ def patch_driver(module):
     preamble.make_plan = gate(preamble.make_plan, "plan")
 
 
+def brake_steps(module):
+    report = module.LocalContext.report
+
+    def report_slowly(*arguments, **named):
+        report(*arguments, **named)
+        if os.path.exists(os.environ.get("TEST_BRAKE", "")):
+            threading.Event().wait(3)
+
+    module.LocalContext.report = report_slowly
+
+
+def shorten_downscale_delay(module):
+    if delay_s := os.environ.get("TEST_DOWNSCALE_DELAY_S"):
+        module.PRESETS["balanced"] = replace(module.PRESETS["balanced"], downscale_delay_s=float(delay_s))
+
+
 PATCHES = {
+    "lmray.context": brake_steps,
+    "lmray.scheduling.autoscaling": shorten_downscale_delay,
     "lmray.on_ray.train.driver": patch_driver,
     "lmray.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
     "lmray.on_ray.resources": lambda module: setattr(module, "_check_gpus", lambda *_, **__: None),

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lmray.launcher.records import encode_record
+from lmray.launcher.records import PREEMPTED_KEY, encode_record
 from lmray.launcher.state import DriverAttempt, JobRecord
 from lmray.on_ray import queue_state, serve_state
 from lmray.on_ray.cluster_state import NODES_PATH, UNFINISHED_JOBS_PATH
@@ -182,3 +182,24 @@ def test_a_resumed_job_is_known_to_have_had_its_turn():
     dashboard.submit("resumed", ONE.to_metadata() | {HAD_TURN_KEY: "1"})
     dashboard.submit("new", ONE.to_metadata())
     assert [job.had_turn for job in dashboard.read().jobs] == [True, False]
+
+
+def test_a_preempted_job_is_known_by_its_marker_or_after_a_restart_by_its_metadata():
+    dashboard = Dashboard()
+    dashboard.submit("marked", ONE.to_metadata())
+    dashboard.submit("resumed", ONE.to_metadata() | {PREEMPTED_KEY: "chat"})
+    dashboard.submit("new", ONE.to_metadata())
+    dashboard.markers = ["marked.preempted"]
+    jobs = dashboard.read().jobs
+    assert [job.was_preempted for job in jobs] == [True, True, False] and not any(job.has_started for job in jobs)
+
+
+def test_replicas_above_the_minimum_and_those_of_an_update_are_extra():
+    applications = {
+        "chat": gateways("chat:old"),
+        "chat:old": model({"GPU": 1}, ["a", "b", None], min_replicas=1),
+        "chat:new": model({"GPU": 1}, ["a"], min_replicas=1),
+    }
+    (endpoint,) = parse_endpoints({"applications": applications})
+    assert [replica.node_id for replica in endpoint.replicas] == ["a"]
+    assert sorted(replica.node_id or "waits" for replica in endpoint.extra) == ["a", "b", "waits"]

@@ -13,7 +13,7 @@ from ray.job_submission import JobStatus
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.job_files import INPUTS_FOLDER, save_job_files
 from lmray.launcher.listing import find_stored_job, list_resumable
-from lmray.launcher.records import LOST_AFTER_S, encode_record, get_record_key, get_record_name
+from lmray.launcher.records import LOST_AFTER_S, PREEMPTED_KEY, encode_record, get_record_key, get_record_name
 from lmray.launcher.resumption import give_up_endpoint
 from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
 from lmray.on_ray.jobs import resume
@@ -244,6 +244,14 @@ def test_jobs_that_ran_keep_their_turn_through_two_restarts(world):
     assert world.resume_lost() == ["chat-2", "running-2", "waiting-2"]
     resume_job("failed", world.store)
     assert [job.id for job in world.submitted if HAD_TURN_KEY in job.metadata] == ["chat-2", "running-2"]
+
+
+def test_a_preempted_job_comes_back_behind_those_that_ran_and_still_counts_as_preempted(world):
+    world.add("waiting")
+    world.add("displaced", attempts=(DriverAttempt(1.0, preempted_by="chat"),), preempted_by="chat")
+    world.add("running", attempts=(DriverAttempt(1.0),))
+    assert world.resume_lost() == ["running-2", "displaced-2", "waiting-2"]
+    assert [job.metadata.get(PREEMPTED_KEY) for job in world.submitted] == [None, "chat", None]
 
 
 def test_a_given_runtime_env_fills_in_only_what_a_job_lacks(world, capsys):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -161,7 +162,8 @@ def cluster(monkeypatch, tmp_path) -> Iterator[FakeCluster]:
         (capacity, "read_cluster"): lambda: Cluster((NodeSpec(8),)),
         (endpoint, "ray"): SimpleNamespace(is_initialized=lambda: fake.is_connected),
         (endpoint, "Service"): make_service,
-        (endpoint, "await_nodes"): lambda job, ended: capacity.size_replicas(job),
+        (endpoint, "await_nodes"): lambda job, ended, waiting: capacity.size_replicas(job),
+        (endpoint, "Preemptor"): lambda *_, **__: SimpleNamespace(run=nullcontext),
         (endpoint, "_await_ready"): lambda url: None,
         (preflight, "prepare_models"): prepare,
         (preflight, "check_access"): lambda job, is_running: None,

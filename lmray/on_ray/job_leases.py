@@ -1,0 +1,99 @@
+"""The leases of a job whose workers all belong to its Ray driver: every kind of job but a sweep."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+from lmray.launcher.preemption import Notice, find_inbox
+from lmray.on_ray import private
+from lmray.on_ray.leases import LeaseHolder, hold_leases
+from lmray.on_ray.placement import get_own_groups, list_group_workers
+from lmray.on_ray.queue_state import to_worker_request
+from lmray.scheduling.endpoints import Replica
+
+SURVEY_INTERVAL_S = 2.0
+"""The workers are listed less often than notices are read, since Ray lists the groups of its whole history."""
+
+
+class WorkerLeases:
+    """Keeps a holder's leases in step with the workers.
+
+    Args:
+        count_done: The steps, shards or rounds that are done. The workers have started once that number rises.
+        min_workers: The minimum of an elastic worker group; each worker beyond it gets a lease of its own.
+    """
+
+    def __init__(self, count_done: Callable[[], int], min_workers: int | None = None):
+        self._count_done = count_done
+        self._min_workers = min_workers
+        self._names: list[str] = []
+        self._fewest_done: int | None = None
+        self._is_working = False
+
+    def update(self, holder: LeaseHolder, groups: Mapping[str, Sequence[Replica]], actors: Sequence[Replica]) -> None:
+        """`groups` has the workers of each placed group by its id, and `actors` those outside of groups."""
+        grouped = [worker for workers in groups.values() for worker in workers]
+        num_kept = len(grouped) if self._min_workers is None else self._min_workers
+
+        # A group that restarts has another id, so its leases and its minimum running time begin anew.
+        stem = "workers:" + ",".join(sorted(groups))
+        names = []
+        if grouped or actors:
+            names.append(stem)
+            holder.hold(stem, "job", [*grouped[:num_kept], *actors])
+        for index, worker in enumerate(grouped[num_kept:]):
+            names.append(f"{stem}:{index}")
+            holder.hold(names[-1], "extra_workers", [worker])
+
+        if names != self._names:
+            for name in set(self._names) - set(names):
+                holder.release(name)
+            self._names = names
+            self._fewest_done = None
+            self._is_working = False
+        if names and not self._is_working:
+            self._look_for_first_step(holder)
+
+    def _look_for_first_step(self, holder: LeaseHolder) -> None:
+        num_done = self._count_done()
+        if self._fewest_done is None or num_done <= self._fewest_done:  # it falls when a run goes back to a checkpoint
+            self._fewest_done = num_done
+            return
+        self._is_working = True
+        for name in self._names:
+            holder.mark_working(name)
+
+
+@contextmanager
+def offer_workers(
+    priority: int,
+    count_done: Callable[[], int],
+    *,
+    min_workers: int | None = None,
+    shrink: Callable[[Mapping[str, Notice]], None] = lambda notices: None,
+) -> Iterator[None]:
+    """Within the block, endpoints may take the workers of a preemptible job, and those above `min_workers` of any job.
+    A thread calls `shrink` again and again with the notices for the latter. `count_done`: see `WorkerLeases`."""
+    if find_inbox() is None and min_workers is None:
+        yield
+        return
+    leases = WorkerLeases(count_done, min_workers)
+    due_s = 0.0
+
+    def update(holder: LeaseHolder) -> None:
+        nonlocal due_s
+        if time.monotonic() >= due_s:
+            groups = {id: list_group_workers(group) for id, group in get_own_groups().items()}
+            leases.update(holder, {id: workers for id, workers in groups.items() if workers}, _list_actors())
+            due_s = time.monotonic() + SURVEY_INTERVAL_S
+        shrink(holder.get_notices())
+
+    with hold_leases(priority, update=update):
+        yield
+
+
+def _list_actors() -> list[Replica]:
+    actors = [Replica(to_worker_request(resources), node_id) for resources, node_id in private.list_own_actors()]
+    return [actor for actor in actors if any(actor.request.size)]

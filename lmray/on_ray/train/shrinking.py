@@ -1,0 +1,84 @@
+"""How an elastic run gives workers to an endpoint: all workers save and exit, the replica takes its place, and the run
+starts again with the workers that fit. Ray Train's own resizing would end the workers without a checkpoint.
+
+Imports no torch, since Ray Train's controller calls `count_unpromised_workers`.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+
+import ray.train
+
+from lmray.launcher.preemption import Notice
+from lmray.logs import get_logger
+from lmray.on_ray.lease_board import is_replica_waiting
+from lmray.on_ray.placement import count_workers, remove_leaked_groups
+from lmray.runs.storage import RunStorage
+from lmray.scheduling.queue import ResourceRequest
+
+logger = get_logger(__name__)
+
+
+def count_unpromised_workers(request: ResourceRequest) -> int:
+    """`count_workers`, but 0 while resources are freed for a replica. Ray Train then neither starts nor resizes."""
+    return 0 if is_replica_waiting() else count_workers(request)
+
+
+class Shrinker:
+    """Stops and restarts the workers of the run in `storage` when they get a notice. Thread-safe."""
+
+    def __init__(self, storage: RunStorage):
+        self._storage = storage
+        self._lock = threading.Lock()
+        self._handled = set[str]()
+        self._deadline_s: float | None = None
+        """Set while the workers are stopping for a notice."""
+        self._has_ended_workers = False
+        self._is_canceled = False
+
+    def handle(self, notices: Mapping[str, Notice]) -> None:
+        """Asks the workers to stop for a new notice, and ends them once its deadline has passed."""
+        with self._lock:
+            new = [notice for name, notice in notices.items() if name not in self._handled]
+            if new and self._deadline_s is None:
+                self._storage.request_stop()
+                self._deadline_s = min(notice.deadline_s for notice in new)
+                logger.info(f"endpoint `{new[0].endpoint}` needs resources: saving, to go on with fewer workers")
+            self._handled.update(notices)
+
+            if self._deadline_s is not None and time.time() >= self._deadline_s and not self._has_ended_workers:
+                logger.warning("the workers did not save in time; they restart from the last checkpoint")
+                self._has_ended_workers = True
+                remove_leaked_groups(set())
+
+    def cancel(self) -> None:
+        """Call this before the job itself is asked to stop. The workers are then not started again."""
+        with self._lock:
+            self._is_canceled = True
+
+    def run(self, fit: Callable[[], ray.train.Result]) -> ray.train.Result:
+        """Calls `fit` until the workers end for another reason than a notice."""
+        while True:
+            try:
+                result = fit()
+            except ray.train.WorkerGroupError:
+                if not (self._has_ended_workers and self._prepare_restart()):
+                    raise
+                continue
+
+            has_stopped = getattr(result.return_value, "status", None) == "stopped"
+            if not (has_stopped and self._prepare_restart()):
+                return result
+
+    def _prepare_restart(self) -> bool:
+        """Returns False if the workers must not start again."""
+        with self._lock:
+            if self._deadline_s is None or self._is_canceled:
+                return False
+            self._storage.clear_stop()
+            self._deadline_s = None
+            self._has_ended_workers = False
+            return True

@@ -1,0 +1,188 @@
+"""Leases and notices between the drivers of jobs and of endpoints, on a fake key-value store. No Ray runs."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import ray
+import ray.train
+
+from lmray.launcher.preemption import INBOX_VARIABLE, Notice, NoticeInbox
+from lmray.on_ray import lease_board, private, reservation
+from lmray.on_ray.job_leases import WorkerLeases
+from lmray.on_ray.lease_board import is_replica_waiting, make_post_id, read_leases
+from lmray.on_ray.leases import LeaseHolder
+from lmray.on_ray.serve import preemptor
+from lmray.on_ray.serve.preemptor import LINGER_S, Preemptor, can_free, list_waiting_replicas
+from lmray.on_ray.train import shrinking
+from lmray.runs.storage import FolderRunStorage
+from lmray.scheduling.endpoints import Replica
+from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
+from tests.on_ray.serve.fake_cluster import FakeCluster
+
+GPU = ResourceRequest(1, 1, 1, 1)
+WORKER = Replica(GPU, "n")
+
+
+class World(FakeCluster):
+    """One full node, and a clock."""
+
+    now_s = 0.0
+
+    def add_job(self, **kinds):
+        holder = LeaseHolder("job", make_post_id(), 0, clock=lambda: self.now_s)
+        for name, kind in kinds.items():
+            holder.hold(name, kind, [WORKER])
+            holder.mark_working(name)
+        holder.sync()
+        return holder
+
+    def add_endpoint(self, waiting, name="chat", **options):
+        return Preemptor(name, waiting.copy, clock=lambda: self.now_s, **options)
+
+    def poll(self, *endpoints, times=3):
+        """Returns the endpoints of all notices."""
+        for _ in range(times):
+            self.now_s += 1
+            for endpoint in endpoints:
+                endpoint.poll()
+        return sorted(lease.preempted_by for lease in read_leases() if lease.preempted_by)
+
+
+@pytest.fixture
+def world(monkeypatch):
+    made = World()
+    for name in ("read_value", "write_value", "list_keys", "delete_values", "is_driver_alive"):
+        monkeypatch.setattr(private, name, getattr(made, name))
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_job_id=lambda: made.driver))
+    monkeypatch.setattr(preemptor, "read_free_nodes", lambda: {"n": NodeSpec(0, 0)})
+    monkeypatch.setattr(preemptor, "read_cluster", lambda: Cluster((NodeSpec(4, 4),)))
+    monkeypatch.setattr(lease_board, "FRESH_S", 0)
+    return made
+
+
+def test_one_replica_costs_one_trial_although_rays_view_lags(world):
+    sweep = world.add_job(a="trial", b="trial")
+    waiting = {"replica": GPU}
+    endpoint = world.add_endpoint(waiting)
+    assert world.poll(endpoint, times=1) == [] and is_replica_waiting(), "jobs first withdraw their requests"
+    assert world.poll(endpoint) == ["chat"]
+
+    sweep.sync()
+    (name,) = sweep.get_notices()
+    sweep.release(name)
+    sweep.sync()
+    assert world.poll(endpoint) == [] and is_replica_waiting()
+
+    world.now_s += LINGER_S
+    assert world.poll(endpoint) == ["chat"], "something else has taken the GPU"
+    waiting.clear()
+    world.poll(endpoint)
+    assert not is_replica_waiting()
+
+
+def test_two_endpoints_do_not_count_on_the_same_lease(world):
+    world.add_job(a="trial", b="trial", c="trial")
+    assert world.poll(world.add_endpoint({"r": GPU}), world.add_endpoint({"r": GPU}, "code")) == ["chat", "code"]
+
+
+def test_only_a_preemptible_job_is_taken_and_its_supervisor_is_told(world, monkeypatch, tmp_path):
+    endpoint = world.add_endpoint({"replica": GPU})
+    world.add_job(all="job")
+    assert world.poll(endpoint) == [] and not is_replica_waiting()
+
+    inbox = NoticeInbox(tmp_path / "notice", priority=-3)
+    monkeypatch.setenv(INBOX_VARIABLE, inbox.to_variables()[INBOX_VARIABLE])
+    job = world.add_job(all="job")
+    world.poll(endpoint)
+    job.sync()
+    assert inbox.read().endpoint == "chat" and inbox.read().deadline_s > world.now_s
+    assert [lease.priority for lease in read_leases()] == [-3]
+
+
+@pytest.mark.parametrize(("num_replicas", "num_taken"), [(1, 1), (2, 2), (3, 0)])
+def test_an_elastic_job_shrinks_only_if_its_minimum_is_safe(world, num_replicas, num_taken):
+    world.add_job(first="job", second="extra_workers", third="extra_workers")
+    assert len(world.poll(world.add_endpoint(dict.fromkeys("abc"[:num_replicas], GPU)))) == num_taken
+
+
+def test_dead_drivers_leave_nothing(world):
+    world.add_job(a="trial")
+    world.poll(world.add_endpoint({"replica": GPU}))
+    world.switch_driver(kills=True)
+    assert read_leases() == [] and not is_replica_waiting() and world.values == {}
+
+
+def test_a_reservation_stays_away_until_a_new_endpoint_has_asked_for_its_replicas(world, monkeypatch):
+    monkeypatch.setattr(reservation, "remove_placement_group", lambda group: group.remove())
+    pending = Mock(wait=lambda timeout_s: False)
+    group = reservation._YieldingGroup(lambda: pending, is_endpoint=False)
+    group.wait(0)
+    world.add_job(a="trial")
+    waiting = {"reservation": GPU}
+    keeps_room = Mock(return_value=True)
+    endpoint = world.add_endpoint(waiting, keeps_room=keeps_room)
+    world.poll(endpoint)
+
+    waiting.clear()
+    world.poll(endpoint)
+    group.wait(0)
+    assert group.is_withdrawn and pending.remove.called and shrinking.count_unpromised_workers(GPU) == 0
+
+    keeps_room.return_value = False
+    world.poll(endpoint)
+    group.wait(0)
+    assert not group.is_withdrawn
+
+
+def test_an_update_counts_on_a_spare_only_if_a_driver_will_ask_for_it(world, monkeypatch):
+    world.add_job(a="trial")
+    assert not can_free(GPU)
+    monkeypatch.setattr(preemptor, "_running", {world.add_endpoint({})})
+    assert can_free(GPU) and not can_free(ResourceRequest(1, 1, 1, 2))
+
+
+def test_a_replica_whose_process_starts_does_not_wait(world, monkeypatch):
+    world.add_job(a="trial")
+    size = {"CPU": 1.0, "GPU": 1.0}
+    names = ["placed", "waiting", "spanning"]
+    replicas = [{"state": "STARTING", "actor_name": name, "start_time_s": time} for time, name in enumerate(names)]
+    engine = {"replicas": replicas, "required_resources": size, "deployment_config": {}}
+    details = {"applications": {"chat:model": {"route_prefix": None, "deployments": {"engine": engine}}}}
+    monkeypatch.setattr(private, "read_serve_details", lambda: details)
+    monkeypatch.setattr(private, "read_unmet_demand", lambda: ([(size, 1)], {"spanning": [size, size]}))
+    assert list_waiting_replicas("chat") == {"waiting": GPU, "spanning": ResourceRequest(2, 2, 1, 1)}
+    assert list_waiting_replicas("code") == {}
+
+
+def test_the_start_is_measured_to_the_first_new_step_and_again_after_a_restart(world):
+    holder = world.add_job()
+    leases = WorkerLeases(iter([7, 5, 5, 6, 6]).__next__, min_workers=1)
+    costs = []
+    for group in "aaaab":
+        leases.update(holder, {group: [WORKER] * 2}, [])
+        holder.sync()
+        costs += [lease.start_cost_s for lease in read_leases()]
+        world.now_s += 10
+    assert costs == [None, None, None, 30, None]
+
+
+@pytest.mark.parametrize(("fate", "status"), [("saves", "succeeded"), ("hangs", "succeeded"), ("canceled", "stopped")])
+def test_an_elastic_run_restarts_after_a_notice_unless_it_is_stopped(tmp_path, monkeypatch, fate, status):
+    end_workers = Mock()
+    monkeypatch.setattr(shrinking, "remove_leaked_groups", end_workers)
+    storage = FolderRunStorage(tmp_path)
+    shrinker = shrinking.Shrinker(storage)
+
+    def fit():
+        shrinker.handle({"worker": Notice("chat", 0 if fate == "hangs" else 1e18)})
+        if fate == "canceled":
+            shrinker.cancel()
+        if end_workers.called and storage.is_stop_requested():
+            raise ray.train.WorkerGroupError("killed", {})
+        result = SimpleNamespace(status="stopped" if storage.is_stop_requested() else "succeeded")
+        return SimpleNamespace(return_value=result)
+
+    assert shrinker.run(fit).return_value.status == status and end_workers.call_count == (fate == "hangs")

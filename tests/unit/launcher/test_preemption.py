@@ -1,0 +1,135 @@
+"""A preemptible job: its field, its record, and its supervisor."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial, reduce
+
+import pytest
+
+from lmray.config import dump
+from lmray.config.annotations import dump_for_run_key
+from lmray.errors import ConfigError
+from lmray.job import load
+from lmray.launcher.records import PREEMPTED_KEY
+from lmray.launcher.state import (
+    Ended,
+    Exited,
+    Interrupted,
+    JobRecord,
+    Launched,
+    Preempted,
+    Returned,
+    StopRequested,
+    Waiting,
+    explain,
+    transition,
+)
+from lmray.launcher.supervisor import Call, supervise
+from lmray.launcher.tracker import JobTracker
+from lmray.on_ray.jobs import queue
+from lmray.on_ray.jobs.requeue import supervise_with_requeues
+from lmray.runner.run import _note_unused_preemptible
+from lmray.scheduling.queue import ResourceRequest, parse_request
+
+STOPPED = Returned({"status": "stopped"})
+NOTICE = (Launched(0), Preempted("chat"))
+
+
+def replay(*events, retries=0):
+    return reduce(lambda record, event: transition(record, event, 1.0), events, JobRecord("a", 0.0, retries=retries))
+
+
+@pytest.mark.parametrize("kind", ["train", "evaluate", "generate", "synthesize", "sweep", "pipeline", "federate"])
+def test_the_field_reaches_the_queue_and_no_key(kind):
+    job = load(f"configs/{kind}/demo.yaml")
+    preemptible = job.changed({"preemptible": True})
+    assert preemptible.request_resources().is_preemptible and not job.request_resources().is_preemptible
+    assert dump_for_run_key(preemptible) == dump_for_run_key(job) and "preemptible" not in str(dump(job))
+
+
+def test_the_field_is_refused_or_named_where_it_does_nothing(capfd):
+    with pytest.raises(ConfigError, match="remove `preemptible`"):
+        load("configs/serve/demo.yaml", "preemptible=true")
+
+    _note_unused_preemptible(load("configs/train/demo.yaml", "preemptible=true"))
+    assert "`preemptible` has no effect" in capfd.readouterr().err
+
+    sweep = load("configs/sweep/demo.yaml", "job.preemptible=true")
+    _note_unused_preemptible(sweep)
+    assert "`job.preemptible` has no effect" in capfd.readouterr().err and not sweep.request_resources().is_preemptible
+
+
+def test_a_preempted_job_says_who_displaced_it():
+    assert explain(replay(*NOTICE)) == "is saving, to give way to endpoint `chat`"
+    waiting = replay(*NOTICE, STOPPED, Exited(0), Waiting("waits for 1 GPU"))
+    assert waiting.may_launch and explain(waiting) == "waits for 1 GPU; it was preempted by endpoint `chat`"
+    resumed = transition(waiting, Launched(1), 2.0)
+    assert (resumed.state, resumed.preempted_by) == ("running", "") and "preempted by endpoint `chat`" in explain(
+        resumed
+    )
+
+
+def test_a_preemption_uses_no_retry_and_adds_none():
+    events = (*NOTICE, Exited(0, "ended by SIGKILL"), Launched(1), Exited(1, "hung"))
+    assert replay(*events, retries=1).may_launch
+    assert not replay(*events, Launched(2), Exited(2, "hung"), retries=1).may_launch
+
+
+@pytest.mark.parametrize(
+    ("events", "state"),
+    [
+        ((Returned({"status": "succeeded"}), Exited(0)), "succeeded"),
+        ((StopRequested(), STOPPED, Exited(0)), "stopped"),
+        ((STOPPED, Exited(0), StopRequested()), "stopped"),
+        ((STOPPED, Exited(0), Returned({"status": "failed"})), "failed"),
+        ((Interrupted(), STOPPED, Exited(0)), "lost"),
+    ],
+)
+def test_a_job_can_end_during_a_preemption(events, state):
+    assert not replay(*NOTICE, *events).may_launch
+    assert replay(*NOTICE, *events, Ended()).state == state
+
+
+@pytest.mark.parametrize("num_events", range(3))
+def test_a_job_whose_head_dies_during_a_preemption_is_lost_and_not_stopped(num_events):
+    record = replay(*NOTICE, *(STOPPED, Exited(0))[:num_events], Ended(is_lost=True))
+    assert (record.state, record.preempted_by) == ("lost", "chat")
+
+
+DRIVER = """
+import threading
+from lmray.launcher.preemption import Notice, find_inbox
+from lmray.launcher.state import Returned
+from lmray.launcher.supervised import SupervisedProcess
+
+child = SupervisedProcess.get()
+child.saves_on_stop = True
+if find_inbox() is None or child.attempt == 2:
+    child.send(Returned({"status": "succeeded"}))
+else:
+    hangs = child.attempt == 1
+    find_inbox().write(Notice("chat", deadline_s=0 if hangs else 1e18))
+    while hangs or not child.stop_requested:
+        threading.Event().wait(0.01)
+    child.send(Returned({"status": "stopped"}))
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_preemptible", [True, False])
+def test_the_supervisor_requeues_a_driver_that_saves_and_one_that_misses_its_deadline(monkeypatch, is_preemptible):
+    waits = []
+    monkeypatch.setattr(queue, "wait_in_queue", lambda current, *_: waits.append(current.metadata))
+    request = ResourceRequest(1, 1, 1, 1, is_preemptible=is_preemptible)
+    current = queue.Submission("a", replace(request, is_gpu_optional=True).to_metadata())
+    tracker = JobTracker()
+    tracker.record = replace(tracker.record, resources=request.to_metadata())
+
+    supervise_with_requeues(partial(supervise, Call(exec, (DRIVER, {})), tracker), current, "job.yaml", (), tracker)
+
+    cause = "was preempted by endpoint `chat`"
+    causes = [cause, f"{cause} and ended by SIGKILL"] if is_preemptible else []
+    assert [attempt.cause for attempt in tracker.record.attempts] == [*causes, ""]
+    assert [(wait[PREEMPTED_KEY], parse_request(wait)) for wait in waits] == [("chat", request)] * len(causes)
+    assert tracker.record.outcome == {"status": "succeeded"}
