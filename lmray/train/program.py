@@ -81,7 +81,7 @@ from lmray.train.rollouts.buffer import RolloutBuffer
 from lmray.train.save_check import check_save
 from lmray.train.sharded_evaluation import evaluate_on_shards
 from lmray.train.trained import TrainedModel
-from lmray.train.trainer import Trainer
+from lmray.train.trainer import Promote, Trainer
 from lmray.train.validation_digests import hash_validation
 from lmray.train.watchdog import archive_stack_dumps, watch_for_hangs
 
@@ -100,6 +100,7 @@ class _TrainerOptions:
     """The optimizer step after which to stop, if any."""
     callbacks: Sequence[TrainerCallback]
     """The caller's callbacks, which run after all others."""
+    promote: Promote | None
 
 
 def read_finished_result(folder: Path, job: TrainJob | None = None) -> Result | None:
@@ -124,14 +125,15 @@ def train(
     prepared: PreparedTraining | None = None,
     machines: Sequence[Machine] = (),
     until: int | None = None,
+    promote: Promote | None = None,
     part: LocalRound | None = None,
     callbacks: Sequence[TrainerCallback] = (),
 ) -> Result:
     """Runs `job` to its end or until asked to stop, resuming from the last committed checkpoint.
 
     `plan`: if None, rank 0 plans the job for `machines`, or for its own machine. `prepared`: model and data, if this
-    process has read them already. `until`: an optimizer step after which to stop. `part`: trains one federated
-    round only. `callbacks` run after the built-in ones and the job's.
+    process has read them already. `until`: an optimizer step after which to stop, unless `promote` names a later one.
+    `part`: trains one federated round only. `callbacks` run after the built-in ones and the job's.
 
     Raises planning errors, ConfigError if the run folder holds another run, and OutOfMemoryError on a rank that ran out
     of memory, unless it is the only rank and `resources.on_oom` lets it retry.
@@ -164,7 +166,7 @@ def train(
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(job, ctx))
         if planned.keeps_attention:
             planned = ctx.broadcast_from_rank0(partial(_choose_recomputation, job, planned, ctx))
-        options = _TrainerOptions(micro_batch, until, callbacks)
+        options = _TrainerOptions(micro_batch, until, callbacks, promote)
         matmul_precision = allow_tf32() if job.train.tf32 else nullcontext()
         try:
             with matmul_precision:
@@ -271,7 +273,7 @@ def _train_jointly(
     job: TrainJob, plan: TrainPlan, end: int, *, prepared: PreparedTraining, ctx: RunContext, options: _TrainerOptions
 ) -> Trainer:
     """Trains the dense model up to step `end` while its pruning masks are searched, as an attempt of its own."""
-    options = replace(options, until=min(end, options.until or end))
+    options = replace(options, until=min(end, options.until or end), promote=None)
     with catch_oom(step=None):
         trainer = _make_trainer(job, plan, prepared, ctx, options, part=None)
     ctx.begin_attempt(trainer.last_logged_step)
@@ -328,6 +330,7 @@ def _make_trainer(
         source=source,
         callbacks=callbacks,
         until=options.until,
+        promote=options.promote,
         num_dense_steps=recovery.num_dense_steps if recovery else 0,
     )
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
@@ -53,13 +53,17 @@ from lmray.train.task_validation import TaskValidator
 from lmray.train.trained import must_reload_base
 
 BASELINE_METRIC = "train.baseline"
+PROMOTION_POLL_S = 0.1
+Promote = Callable[[int], int | None]
+"""Is told the step `until` at which a sweep's trial waits. Returns a later step at which the trial pauses next, any
+other step to stop it, or None while the sweep has not decided."""
 
 
 class Trainer:
     """Trains the policy of `collator`, resuming from the run's last checkpoint if there is one.
 
-    After step `until`, training stops as if it had been asked to. If the model was made smaller, the run's first
-    `num_dense_steps` steps trained the dense model that it was made from.
+    After step `until`, training stops as if it had been asked to, unless `promote` names a later step. If the model was
+    made smaller, the run's first `num_dense_steps` steps trained the dense model that it was made from.
     """
 
     def __init__(
@@ -72,12 +76,14 @@ class Trainer:
         source: BatchSource,
         callbacks: Sequence[TrainerCallback] = (),
         until: int | None = None,
+        promote: Promote | None = None,
         num_dense_steps: int = 0,
     ):
         self.job = job
         self.plan = plan
         self.prepared = prepared
         self.until = until
+        self._promote = promote
         self.callbacks = list(callbacks)
         self.control = TrainerControl()
         self.policy = collator.policy
@@ -154,6 +160,8 @@ class Trainer:
         with self._prefetcher, self._writer:
             while not self.is_done:
                 if self.until is not None and self.last_logged_step >= self.until:
+                    if self._wait_for_promotion(self.until):
+                        continue
                     break
 
                 try:
@@ -182,6 +190,29 @@ class Trainer:
         if self.is_done:
             self._restore_best_step()
         return self.is_done
+
+    def _wait_for_promotion(self, rung: int) -> bool:
+        """Saves, and waits for the decision of `promote`. Returns whether `until` has moved on. Collective."""
+        promote = self._promote
+        if promote is None:
+            return False
+
+        # The sweep decides by what it reads in the run's storage.
+        if self._has_unsaved_step:
+            self._save()
+        self._writer.wait()
+        with HEARTBEAT.suspend("uploading the run's files"), self.ctx.sync_errors():
+            self.ctx.flush()
+
+        def ask() -> int | None:
+            return rung if self.ctx.is_stop_requested() else promote(rung)
+
+        # Many short collectives, since one long collective could time out.
+        while (until := self.ctx.broadcast_from_rank0(ask)) is None:
+            HEARTBEAT.beat("waiting for the sweep")
+            time.sleep(PROMOTION_POLL_S)
+        self.until = max(rung, until)
+        return until > rung
 
     def _evaluate_untrained(self) -> None:
         """Logs step 0 of a run that takes no steps, with the model's validation metrics."""

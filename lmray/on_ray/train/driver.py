@@ -51,6 +51,7 @@ from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.train.group import join_process_group
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.program import train as train_program
+from lmray.train.trainer import Promote
 from lmray.train.watchdog import make_hang_error
 
 logger = get_logger(__name__)
@@ -61,10 +62,18 @@ POLL_S = 0.2
 WorkerFunction = Callable[[], Result | LmrayError]
 
 
-def train(job: TrainJob, *, progress: bool = True, place: str | None = None, until: int | None = None) -> Result:
+def train(
+    job: TrainJob,
+    *,
+    progress: bool = True,
+    place: str | None = None,
+    until: int | None = None,
+    promote: Promote | None = None,
+) -> Result:
     """Trains `job` on the cluster, planned for its workers' nodes. Raises planning errors before anything is written or
     a local Ray is started, CapacityError for missing resources, and a worker's error once `resources.max_failures` is
-    exceeded. `place`: the run's key in its store. `until`: an optimizer step to stop after."""
+    exceeded. `place`: the run's key in its store. `until`: an optimizer step to stop after, unless `promote` names a
+    later one."""
     if job.resources.workers.elastic:
         ELASTIC_POLICY.require()
     PREEMPTION_NOTICES.is_available()  # warns here, since the user does not see the workers' logs
@@ -100,7 +109,7 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
                 storage.clear_stop()
 
             with start_rollout_workers(job, plan) as rollout_names, report_waiting(_to_train_request(job.resources)):
-                work = _work(job, plan, place, until=until, names=rollout_names, marker=marker)
+                work = _work(job, plan, place, until=until, names=rollout_names, marker=marker, promote=promote)
                 shrinker = Shrinker(storage)
                 with _offer_workers(job, storage, shrinker) if place is None else nullcontext():  # else the sweep does
                     result = _fit(job, work, storage, shrinker)
@@ -163,13 +172,14 @@ def _work(
     until: int | None = None,
     names: Sequence[str] = (),
     marker: StoreMarker | None = None,
+    promote: Promote | None = None,
 ) -> WorkerFunction:
     """The function that every worker calls. `names` are those of the rollout workers' actors."""
     # Both are looked up here, in the driver, and pickled with the function.
     worker = _worker
     cwd = os.getcwd()
     # The function takes no arguments, or Ray Train would pass it a config.
-    return lambda: call_in_workdir(cwd, worker, job, plan, place, until, names, marker)
+    return lambda: call_in_workdir(cwd, worker, job, plan, place, until, names, marker, promote)
 
 
 def _scaling(resources: Resources) -> ray.train.ScalingConfig:
@@ -193,6 +203,7 @@ def _worker(
     until: int | None,
     names: Sequence[str],
     marker: StoreMarker | None,
+    promote: Promote | None,
 ) -> Result | LmrayError:
     """Trains on one rank. Ray Train restarts the group after an error that a worker raises, so an error that would
     only recur is returned instead, and the driver raises it."""
@@ -215,7 +226,7 @@ def _worker(
                 marker.check(storage)
             marker.adopt_actor()
         context.open()
-        return train_program(job, context, plan=plan, until=until)
+        return train_program(job, context, plan=plan, until=until, promote=promote)
     except BaseException as error:
         failure = error
         # OOM is raised to end the other workers, which wait for this one in a collective.
