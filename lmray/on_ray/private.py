@@ -423,6 +423,20 @@ def make_elastic_policy(scaling_config: Any, count_workers: Callable[[], int]) -
     return FreeCapacityPolicy(scaling_config)
 
 
+# Ray Tune
+
+IDLE_ACTORS = Feature(
+    ("ray.tune.execution.tune_controller:TuneController._cleanup_cached_actors.force_all",),
+    "each trial of this sweep starts a new process",
+)
+
+
+def end_idle_actors(controller: Any) -> None:
+    """Frees the resources of the actors that Tune keeps for later trials. Without the feature, do not reuse actors."""
+    if IDLE_ACTORS.is_available():
+        controller._cleanup_cached_actors(force_all=True)
+
+
 # Ray Serve
 
 QUICK_DELETE = Feature(("ray.serve:delete._blocking",), "an update waits for the old replicas to drain")

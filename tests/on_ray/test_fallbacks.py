@@ -145,6 +145,12 @@ def give_way_to_nobody():
     polling.assert_not_called()
 
 
+def leave_tunes_actors_alone():
+    controller = mock.Mock()
+    private.end_idle_actors(controller)
+    assert not controller.mock_calls
+
+
 def wait_for_nodes():
     assert autoscaler.read_autoscaler(gcs=None).is_autoscaled
 
@@ -207,6 +213,7 @@ FALLBACKS = {
     private.CLIENT_REQUESTS: ask_the_dashboard,
     private.PREEMPTION_NOTICES: see_no_preemption,
     private.LEAN_TRAINER: train_in_the_working_directory,
+    private.IDLE_ACTORS: leave_tunes_actors_alone,
     private.QUICK_DELETE: delete_and_wait,
     private.QUICK_STATUS: read_the_whole_status,
     private.QUIET_STOP: stop_by_the_public_call,
