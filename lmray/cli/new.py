@@ -153,10 +153,9 @@ def sweep(
         on_cluster = CLIENT.get() is not None
 
         def estimate_seconds(job: TrainJob) -> float:
-            """Two trials on a CPU share its cores. They are ranked by validation, and generate no completions."""
+            """Two trials on a CPU share its cores."""
             report = check_train(job, cluster=on_cluster, examples=0, trial=True)
-            estimates = report.value["preflight"]
-            seconds = estimates["total_seconds"][1] - estimates["generation_seconds"][1]
+            seconds = report.value["preflight"]["total_seconds"][1]
             return seconds if job.resources.num_gpus else 2 * seconds
 
         if not isinstance(job := load(file), TrainJob):
@@ -170,7 +169,7 @@ def sweep(
         job = resolve_auto_gpus(job, on_cluster=on_cluster)
         nodes = find_cluster_nodes() if on_cluster else ()
         if compress:
-            scaffold = scaffold_compression(job, path, name=name, bases=base or (), nodes=nodes)
+            scaffold = scaffold_compression(job, path, name=name, bases=base or ())
         else:
             scaffold = scaffold_sweep(
                 job, path, name=name, prune=prune, budget=budget, time=estimate_seconds, nodes=nodes

@@ -48,8 +48,7 @@ class RunReport:
         else:  # its metrics alone are those of an evaluation's last target, or of a pipeline's last step
             blocks = ["\n".join(format_result(self.result))]
         if self.sweep is not None:
-            blocks.append(format_table(*_tabulate_trials(self.sweep)))
-            blocks.append("\n".join(self.sweep["answer"]))
+            blocks = [*_format_summary(self.sweep["summary"]), format_table(*_tabulate_trials(self.sweep)), *blocks]
         return "\n\n".join(blocks).rstrip()
 
     def render_summary(self) -> bytes:
@@ -59,6 +58,10 @@ class RunReport:
         yield page.render_heading(self.name, 1)
         yield page.render_table(self._tabulate_facts())
         if self.sweep is not None:
+            from lmray.sweep.report import render_summary
+            from lmray.sweep.summary import Summary
+
+            yield from render_summary(Summary(**self.sweep["summary"]))
             head, rows = _tabulate_trials(self.sweep)
             yield page.render_heading("Trials so far")
             yield page.render_table(rows, head)
@@ -139,14 +142,22 @@ def _describe_sweep(store: Store, prefix: str) -> dict[str, Any] | None:
         return None
 
 
+def _format_summary(summary: Mapping[str, Any]) -> Iterator[str]:
+    if summary["rows"]:
+        yield format_table(summary["head"], summary["rows"])
+        yield summary["sentence"]
+    if summary["notes"]:
+        yield "\n".join(f"- {note}" for note in summary["notes"])
+
+
 def _tabulate_trials(sweep: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
     rows = []
     for trial in sweep["trials"]:
         cells = [trial["id"], trial["state"], trial["step"]]
-        cells += [trial["metrics"].get(name) for name in sweep["objectives"]]
+        cells += [trial["metrics"].get(name) for name in sweep["metrics"]]
         cells += [trial["values"].get(key) for key in sweep["space"]]
         rows.append([_format_cell(cell) for cell in cells])
-    return ["trial", "state", "step", *sweep["objectives"], *sweep["space"]], rows
+    return ["trial", "state", "step", *sweep["metrics"], *sweep["space"]], rows
 
 
 def _format_cell(value: Any) -> str:

@@ -16,6 +16,7 @@ from lmray.components import METHODS, TASKS
 from lmray.config import Component
 from lmray.config.plugins import find_component
 from lmray.errors import ConfigError, did_you_mean
+from lmray.job.best_metric import normalize_metric
 from lmray.job.gate import Gate
 from lmray.job.train import DEFAULT_METHOD
 from lmray.methods.base import list_validation_metrics
@@ -161,10 +162,19 @@ def list_metrics(job: Tree) -> tuple[str, ...]:
     tasks = [one.get("name") if isinstance(one, Mapping) else one for one in args.get("tasks") or ()]
     names = [name for task in tasks if (cls := find_component(TASKS, task)) for name in cls.metrics or (task,)]
     if kind == "sweep":  # only now, since loading a plug-in's task registers its metrics
-        return tuple(job.get("objectives") or _list_method_metrics(job.get("job"))[:1])
+        objectives = job.get("objectives") or [_get_best_metric(job.get("job"))]
+        extra = job.get("extra_metrics")
+        return (*objectives, *extra) if isinstance(extra, list | tuple) else tuple(objectives)
     found += tuple(f"eval.{name}" for name in names)
     has_base = args.get("base", True) if kind in ("train", "federate") else _has_base_target(job)
     return found + tuple(f"base.{name}" for name in names if has_base)
+
+
+def _get_best_metric(job: object) -> str:
+    """`TrainJob.best_metric` of a job that is not decoded yet."""
+    args = job.get("train") if isinstance(job, Mapping) else None
+    name = args.get("metric_for_best_model") if isinstance(args, Mapping) else None
+    return normalize_metric(name) if isinstance(name, str) else _list_method_metrics(job)[0]
 
 
 def _list_validation_metrics(job: Tree) -> tuple[str, ...]:

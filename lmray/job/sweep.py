@@ -40,6 +40,7 @@ SEED_KEY = "train.seed"
 QUANTIZE_KEY = "output.quantize"
 SOURCE_KEY = "model.source"
 STEPS_KEY = "train.max_steps"
+BEST_METRIC_KEY = "train.metric_for_best_model"
 SPEED_METRIC = "eval.decode_tokens_per_s"
 CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
@@ -68,7 +69,11 @@ class SweepJob(Job):
     """The search space, by dotted key of the job. `adapter.alpha_over_r` is `lora_alpha` in multiples of `r`."""
     objectives: dict[str, Literal["min", "max"]] = Field(default_factory=dict, validate_default=True)
     """The metrics to optimize, with their directions. Several give a Pareto front, from which `pick` selects one
-    trial. Default: the method's main validation metric, such as `eval.loss` or `eval.reward`."""
+    trial. Default: the job's `train.metric_for_best_model`, else the method's main validation metric, such as
+    `eval.loss` or `eval.reward`."""
+    extra_metrics: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    """Scores that are measured for each finished trial and shown beside the objectives, but select nothing. Trials
+    skip the tasks whose metrics the sweep does not name."""
     constraints: Annotated[dict[str, str], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """By metric, a bound that the selected trial must meet: `model.bytes: "<= 60e6"`."""
     pick: Annotated[Pick, OmitDefaultFromRunKey()] = Pick()
@@ -97,11 +102,13 @@ class SweepJob(Job):
 
     @property
     def rung_metric(self) -> RungMetric | None:
-        """The metric by which schedulers stop trials early: the only objective beside sizes, if the method reports it
+        """The metric by which schedulers stop trials early: the only objective beside sizes, if the job reports it
         at each validation. Otherwise None."""
         others = [name for name in self.objectives if name not in self.size_metrics]
-        if len(others) != 1 or others[0] not in list_validation_metrics(self.job.method):
+        if len(others) != 1 or not is_known_at_rungs(self.job, others[0]):
             return None
+        if BEST_METRIC_KEY in self.space and others[0] not in list_validation_metrics(self.job.method):
+            return None  # some trials would not run its task
         return RungMetric(others[0], self.objectives[others[0]])
 
     @property
@@ -194,7 +201,13 @@ class SweepJob(Job):
         With `auto` it requests one trial, and borrows the others."""
         request = self.job.request_resources()
         num_trials = 1 if self.max_concurrent_trials == "auto" else self.max_concurrent_trials
-        return replace(request, max_workers=request.max_workers * num_trials, priority=self.priority)
+        return replace(
+            request,
+            max_workers=request.max_workers * num_trials,
+            priority=self.priority,
+            is_preemptible=self.preemptible,
+            is_elastic=False,
+        )
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler) -> Any:
@@ -202,6 +215,8 @@ class SweepJob(Job):
         tree = self._omit_default_priority(handler)
         if not self.prune_after_tuning:
             tree.pop("prune_after_tuning", None)
+        if not self.extra_metrics:
+            tree.pop("extra_metrics", None)
         if self.pick.margin is None:
             tree.get("pick", {}).pop("margin", None)
         if self.search.keep_weights == "front":
@@ -234,12 +249,15 @@ class SweepJob(Job):
         reported = [one for one in dict.fromkeys(list_metrics(dump(self.job))) if not one.startswith("base.")]
         if self.job.data.eval is None:  # `check_sweep` names that cause
             reported += list_validation_metrics(self.job.method)
-        for name in (*self.objectives, *self.constraints):
+        for name in (*self.objectives, *self.constraints, *self.extra_metrics):
             # Earlier releases stored sweeps of any method by `eval.loss`. They must load; `check_sweep` refuses them.
             if name == EARLY_STOPPING_METRIC:
                 continue
             if not is_metric(name) or not any(fnmatchcase(name, pattern) for pattern in reported):
                 yield f"no trial reports `{name}`, only {', '.join(reported)}; hint: {_suggest_task(name, reported)}"
+        for name in self.extra_metrics:
+            if any(task.needs_idle_machine and task.reports(name) for task in self.job.evaluate.tasks):
+                yield f"`extra_metrics`: `{name}` needs an idle machine; hint: name it in `objectives` or `constraints`"
         for name, text in self.constraints.items():
             try:
                 wrong = (gate := Gate.parse(f"{name} {text}")).production or gate.base
@@ -311,11 +329,20 @@ class SweepJob(Job):
         return None
 
 
+def is_known_at_rungs(job: TrainJob, metric: str) -> bool:
+    """Whether `job` reports `metric` at each validation: its method does, or the task of `metric_for_best_model`."""
+    if metric in list_validation_metrics(job.method):
+        return True
+    task = job.validation_task
+    return task is not None and metric.startswith("eval.") and task.reports(metric)
+
+
 def get_default_objectives(job: TrainJob) -> dict[str, str]:
-    """The main validation metric of the job's method, with its direction. Raises ValueError if that is unknown."""
-    name = list_validation_metrics(job.method)[0]
+    """The metric that selects the job's best checkpoint, with its direction. Raises ValueError if that is unknown."""
+    name = job.best_metric
     # An online method does not learn the answers whose loss this is, and its rows may have none.
-    if job.quantize and (job.method.rollout_config is None or job.evaluate.engine is not None):
+    prefers_loss = job.quantize and (job.method.rollout_config is None or job.evaluate.engine is not None)
+    if prefers_loss and job.train.metric_for_best_model is None:
         name = "eval.loss"
     mode = get_metric(name).better
     if not mode:

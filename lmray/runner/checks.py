@@ -110,6 +110,8 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     """The number of trials, their estimated cost, and the plan of the largest one."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
+    from lmray.scheduling.queue import NodeSpec
+    from lmray.sweep.concurrency import estimate_concurrency
     from lmray.sweep.estimate import (
         estimate_pruning_seconds,
         estimate_sweep_disk,
@@ -131,8 +133,9 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     largest = check_train(largest_job, cluster=cluster, examples=examples, trial=True)
     _prefix_limit_hint(largest, "job")
     trials = job.num_trials
-    concurrent = min(job.concurrency_limit, job.num_trials)
     preflight = largest.value["preflight"]
+    nodes = [NodeSpec(machine["cpus"], machine["gpus"], machine["memory_bytes"]) for machine in preflight["machines"]]
+    concurrent = estimate_concurrency(job, nodes, largest.value["memory_bytes"]["total"])
     steps = largest.value["steps"]
     on_gpu = job.job.resources.num_gpus > 0  # trials on CPUs share the cores of a machine
     sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
@@ -151,7 +154,8 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     hours = busy_s * job.job.resources.workers.max / 3600
 
     early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
-    disk = estimate_sweep_disk(job, largest_job, largest.value["model"]["disk_bytes"], steps)
+    fixed = job.model_copy(update={"max_concurrent_trials": concurrent})
+    disk = estimate_sweep_disk(fixed, largest_job, largest.value["model"]["disk_bytes"], steps)
     at_end = f"{human_bytes(disk.final_bytes)} at the end, for the weights of up to {disk.num_results} trial(s)"
     lines = [
         f"sweep      {trials} trials, {concurrent} at a time, over {', '.join(job.space)}",
@@ -160,6 +164,9 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         f"           at its peak up to {human_bytes(disk.peak_bytes)} of disk in the store; {at_end}",
         f"largest    {', '.join(f'{key}={format_value(value)}' for key, value in values.items())}; its plan follows",
     ]
+    if job.max_concurrent_trials == "auto":
+        span = f"from 1 to {job.concurrency_limit} trials at a time"
+        lines.insert(3, f"           that is on these machines when idle; `auto` runs {span}, as there is room")
     if job.confirm_seeds:
         lines.insert(3, f"           then up to {3 * job.confirm_seeds} whole runs for `confirm_seeds`")
     if job.time_budget_s is not None:
@@ -170,7 +177,8 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         lines.insert(1, f"           {tuned}, {job.num_sizes} prune its winner, and about {recovered} recover")
     needed = concurrent * largest.value["memory_bytes"]["total"]
     available = preflight["worker_memory_bytes"]
-    if available is not None and len(preflight["machines"]) == 1 and needed > available:
+    shares_memory = len(nodes) == 1 and job.job.resources.num_gpus < 1
+    if available is not None and shares_memory and needed > available:
         warning = f"{concurrent} concurrent trials need about {human_bytes(needed)} of {human_bytes(available)}"
         largest.value["warnings"].append(f"{warning}: lower `max_concurrent_trials`")
         lines.append(f"warning    {largest.value['warnings'][-1]}")
@@ -240,9 +248,10 @@ def _describe_objectives(job: SweepJob) -> str:
 
 
 def _describe_stopping(job: SweepJob) -> str:
-    if job.stops_early or job.scheduler.name == "none":
-        return job.scheduler.name
-    return "none: it needs one of the method's validation metrics as an objective, alone or beside sizes"
+    from lmray.sweep.rungs import explain_no_rungs
+
+    reason = explain_no_rungs(job)
+    return job.scheduler.name if reason is None else f"none: {reason}"
 
 
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckReport:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lmray.job import SweepJob
+from lmray.metrics.names import get_metric
 from lmray.sweep.baseline import describe_baseline, describe_gain, find_baseline
 from lmray.sweep.failures import describe_failures, list_failed_regions, list_scored
 from lmray.sweep.formatting import format_value
@@ -12,7 +13,7 @@ from lmray.sweep.pareto import get_price, list_contenders, pick_best, sort_by_sc
 from lmray.sweep.phases import describe_phases
 from lmray.sweep.record import Trial
 from lmray.sweep.staged import SIZE, is_numeric, shift
-from lmray.sweep.uncertainty import JudgedTrial, find_runner_up, get_margin
+from lmray.sweep.uncertainty import JudgedTrial, find_runner_up, get_margin, get_winner_interval
 
 MIN_TRIALS_FOR_BIAS = 8
 MIN_EXAMPLES_PER_TRIAL = 10
@@ -21,28 +22,39 @@ MIN_EXAMPLES_PER_TRIAL = 10
 def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     """The winner, its gain, what more data would decide, what failed, and the edges of the search space. Without a
     winner, only what failed. `trials` come from `compare_trials`."""
+    if (best := pick_best(job, trials)) is None:
+        return list_findings(job, trials)
+
+    why = explain_pick(job, trials, best)
+    use = _recommend(best, f", {why}" if why else "")
+    gain = describe_gain(job, trials) or f"The trial with {describe_baseline(job)} did not finish."
+    gain = gain.removesuffix(".")
+    if (baseline := find_baseline(job, trials)) is not None and baseline.id != best.id:
+        gain += f"; its {_describe_difference(job, baseline)}"
+    return [use, f"{gain}.", *list_findings(job, trials)]
+
+
+def explain_pick(job: SweepJob, trials: Sequence[Trial], best: Trial) -> str | None:
+    """What `best` is, if `pick: tied` has preferred it to a trial with a better score."""
+    if _find_leader(job, trials, best).id == best.id:
+        return None
+    return f"the cheapest that is shown to be within {get_margin(job)} of the best {job.quality_metric}"
+
+
+def _find_leader(job: SweepJob, trials: Sequence[Trial], best: Trial) -> Trial:
+    return sort_by_score(job, list_contenders(job, trials))[0] if job.pick.tied else best
+
+
+def list_findings(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
+    """The part of `describe_answer` that follows the winner and its gain."""
     failures = describe_failures(job, trials)
     phases = describe_phases(job, trials)
     if (best := pick_best(job, trials)) is None:
         return [*phases, *failures]
 
-    leader = best
-    why = ""
-    undecided = []
-    if job.pick.tied:
-        leader = sort_by_score(job, list_contenders(job, trials))[0]
-        undecided = _describe_undecided(job, trials, best)
-    if leader.id != best.id:
-        why = f", the cheapest that is shown to be within {get_margin(job)} of the best {job.quality_metric}"
-    use = _recommend(best, why)
-
-    gain = describe_gain(job, trials) or f"The trial with {describe_baseline(job)} did not finish."
-    gain = gain.removesuffix(".")
-    if (baseline := find_baseline(job, trials)) is not None and baseline.id != best.id:
-        gain += f"; {_describe_difference(job, baseline)}"
-
+    undecided = _describe_undecided(job, trials, best) if job.pick.tied else []
     # The leader's edges, since the cheapest trial is at the lower end by design.
-    return [use, f"{gain}.", *phases, *undecided, *failures, _describe_edges(job, trials, leader)]
+    return [*phases, *undecided, *failures, _describe_edges(job, trials, _find_leader(job, trials, best))]
 
 
 def describe_recorded_answer(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> list[str]:
@@ -85,7 +97,7 @@ def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
         return []
     lines = []
     if (second := find_runner_up(job, trials)) is not None:
-        lines.append(f"Against the runner-up, trial {second.id}, {_describe_difference(job, second)}.")
+        lines.append(f"Against the runner-up, trial {second.id}, the winner's {_describe_difference(job, second)}.")
     if any(trial.is_tied and trial is not best for trial in trials):
         lines.append(f"= marks trials that are shown to be within {get_margin(job)} of the best {job.quality_metric}.")
     seeds = f"{len(best.seed_scores)} seeds" if best.seed_scores else "one seed (`confirm_seeds: 2` adds more)"
@@ -99,13 +111,21 @@ def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
 def _describe_difference(job: SweepJob, other: Trial) -> str:
     """The winner against `other`."""
     metric = job.quality_metric
-    if other.interval is None:
-        return f"there is no interval, as {metric} has no per-example scores"
-    low = -other.interval[1]
-    high = -other.interval[0]
-    is_better = (high < 0) == (job.objectives[metric] == "min")
-    verdict = "within the noise" if low <= 0 <= high else f"significantly {'better' if is_better else 'worse'}"
-    return f"its {metric} is {verdict} (difference {low:+z.3g} to {high:+z.3g})"
+    interval = get_winner_interval(job, other, metric)
+    if interval is None:
+        return f"{metric} has no interval, for lack of per-example scores"
+    low, high = interval
+    return f"{metric} is {judge_difference(job, metric, interval)} (difference {low:+z.3g} to {high:+z.3g})"
+
+
+def judge_difference(job: SweepJob, metric: str, interval: tuple[float, float]) -> str:
+    """What the winner is in `metric`, given the `interval` of its value minus another trial's."""
+    low, high = interval
+    if low <= 0 <= high:
+        return "within the noise"
+    mode = job.objectives.get(metric) or get_metric(metric).better
+    is_better = (high < 0) == (mode == "min")
+    return f"significantly {'better' if is_better else 'worse'}"
 
 
 def _describe_edges(job: SweepJob, trials: Sequence[Trial], best: Trial) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from lmray.job import SweepJob
 from lmray.job.space import is_varied, value_of
-from lmray.sweep.formatting import format_value
+from lmray.sweep.formatting import find_task_score, format_value
 from lmray.sweep.pareto import get_mean_metrics, list_contenders, pick_best, sort_by_score
 from lmray.sweep.record import Trial
 
@@ -47,7 +47,8 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
         by = " by more than the margin" if job.pick.tied and not is_leader else ""
         return f"No trial beat {describe_baseline(job)} (trial {baseline.id}){by}."
     before, after = (get_mean_metrics(job, trial) for trial in (baseline, best))
-    changes = [_describe_change(name, before.get(name), after[name]) for name in job.objectives]
+    names = [name for name in dict.fromkeys([find_task_score(job, trials), *job.objectives]) if name and name in after]
+    changes = [_describe_change(name, before.get(name), after[name]) for name in names]
     return f"From {describe_baseline(job)} (trial {baseline.id}) to trial {best.id}: {', '.join(changes)}."
 
 

@@ -6,9 +6,21 @@ from collections.abc import Sequence
 from typing import Any
 
 from lmray.job import SweepJob
+from lmray.job.task_scores import list_task_scores
 from lmray.redaction import redact_urls
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
 from lmray.sweep.record import Trial
+
+
+def find_task_score(job: SweepJob, trials: Sequence[Trial]) -> str | None:
+    """The first score of the job's tasks that one of `trials` has measured."""
+    return next((name for name in list_task_scores(job.job) if any(name in trial.metrics for trial in trials)), None)
+
+
+def list_shown_metrics(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
+    """The metrics in a table of `trials`: those that the sweep names, and the task's score."""
+    names = [*job.objectives, find_task_score(job, trials), *job.extra_metrics, *job.constraints]
+    return [name for name in dict.fromkeys(names) if name is not None]
 
 
 def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
@@ -17,7 +29,8 @@ def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], 
     keys = list(dict.fromkeys(key for trial in trials for key in trial.values))
     if job.prune_after_tuning:  # the phase stands for the values that it adds
         keys = ["phase", *(key for key in keys if key in job.space)]
-    head = ["#", "trial", "state", "step", *job.objectives, *job.constraints, *keys]
+    names = list_shown_metrics(job, trials)
+    head = ["#", "trial", "state", "step", *names, *keys]
     on_front = {trial.id for trial in find_pareto_front(job, trials)} if len(job.objectives) > 1 else set()
     winner = pick_best(job, trials)
 
@@ -29,7 +42,7 @@ def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], 
         if trial.is_tied and trial is not winner:
             label += "="
         means = get_mean_metrics(job, trial)
-        metrics = [format_value(means.get(name)) for name in (*job.objectives, *job.constraints)]
+        metrics = [format_value(means.get(name)) for name in names]
         shown = {**trial.values, "phase": job.get_phase(trial.values)}
         values = [format_value(shown.get(key)) for key in keys]
         body.append([str(rank), label, trial.state, str(trial.step), *metrics, *values])

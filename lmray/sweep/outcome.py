@@ -35,6 +35,7 @@ from lmray.sweep.pareto import compute_violation, find_least_violating, find_par
 from lmray.sweep.phases import select_phase
 from lmray.sweep.record import Trial
 from lmray.sweep.report import write_report
+from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.uncertainty import get_margin
 from lmray.sweep.weights import has_weights
 
@@ -73,7 +74,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     write_json(folder / "sweep.json", redact_urls(content))
     write_atomic(folder / "trials.csv", format_csv(job, trials))
     plot_sweep(folder / "sweep.png", job, trials)
-    write_report(folder / "report.html", job, trials)
+    write_report(folder / "report.html", job, trials, is_over=status == "succeeded")
 
 
 def keep_uploads(job: TrainJob, folder: Path) -> None:
@@ -116,8 +117,26 @@ def _to_cell(value: Any) -> Any:
     return escape_formula(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
 
 
+def log_outcome(job: SweepJob, trials: Sequence[Trial], *, is_over: bool) -> None:
+    """Logs baseline and winner, the conclusion, the notes, and then all `trials`."""
+    summary = summarize_sweep(job, trials, is_over=is_over)
+    if summary.rows:
+        logger.info("")
+        _log_rows(summary.head, summary.rows)
+        logger.info("")
+        logger.info(summary.sentence)
+        logger.info("")
+    for note in summary.notes:
+        logger.info(f"- {note}")
+    logger.info("")
+    log_table(job, trials)
+
+
 def log_table(job: SweepJob, trials: Sequence[Trial]) -> None:
-    head, body = tabulate_trials(job, trials)
+    _log_rows(*tabulate_trials(job, trials))
+
+
+def _log_rows(head: Sequence[str], body: Sequence[Sequence[str]]) -> None:
     widths = [max(len(line[column]) for line in (head, *body)) for column in range(len(head))]
     for line in (head, *body):
         logger.info("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())

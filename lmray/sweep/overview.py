@@ -6,7 +6,7 @@ import tempfile
 import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +22,11 @@ from lmray.storage.file_store import FileStore
 from lmray.storage.files import read_json
 from lmray.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.sweep.answer import describe_answer, describe_recorded_answer
+from lmray.sweep.formatting import list_shown_metrics
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
+from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.uncertainty import compare_trials, get_margin
 from lmray.sweep.weights import (
     REMOVED_FILE,
@@ -146,13 +148,17 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
         trials = sorted(trials, key=lambda trial: trial is not recorded)
         answer = describe_recorded_answer(job, trials, recorded)
 
+    is_over = (folder / RESULT_FILE).is_file()
     front = {trial.id for trial in find_pareto_front(job, trials)}
     return {
         "objectives": dict(job.objectives),
         "quality_metric": job.quality_metric,
         "space": list(job.space),
-        "num_trials": job.num_trials,
+        "metrics": list_shown_metrics(job, trials),
+        # A search may need fewer trials than it expected.
+        "num_trials": len(trials) if is_over else job.num_trials,
         "winner": best and best.id,
+        "summary": asdict(summarize_sweep(job, trials, recorded=recorded, is_over=is_over)),
         "answer": answer,
         "margin": str(get_margin(job)),
         "artifact": job.job.output and job.job.output.artifact,

@@ -37,18 +37,18 @@ from lmray.runs.storage import open_run_storage
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
-from lmray.sweep.answer import describe_answer, list_caveats
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.curve.analysis import read_curve
 from lmray.sweep.curve.report import write_curve
 from lmray.sweep.failures import list_failed, summarize_failures
-from lmray.sweep.formatting import format_value, tabulate_trials
+from lmray.sweep.formatting import format_value, list_shown_metrics, tabulate_trials
 from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep
-from lmray.sweep.outcome import log_table, make_no_eligible_trial_error, write_outcome
+from lmray.sweep.outcome import log_outcome, make_no_eligible_trial_error, write_outcome
 from lmray.sweep.overview import register_trial
 from lmray.sweep.pareto import list_results, pick_best, rank_trials
 from lmray.sweep.phases import describe_sizes, list_untried_sizes
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials
+from lmray.sweep.rungs import explain_no_rungs
 from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.tune_then_prune import TuneThenPrune
@@ -126,6 +126,8 @@ def run_sweep(
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
 
     log = logger.info if progress else lambda text: None
+    if needs_trials and (reason := explain_no_rungs(job)) is not None:
+        log(f"no early stopping: {reason}")
     remover = WeightRemover(job)
     propose = engine.make_proposer(log)
     if job.prune_after_tuning:
@@ -266,9 +268,7 @@ def _finalize(
     # The report is written before an error is raised: it shows what became of each trial.
     write_outcome(folder, job, trials, status="failed" if error else status, artifact=artifact)
     if progress:
-        log_table(job, trials)
-        for line in (*describe_answer(job, trials), *list_caveats(job, trials)):
-            logger.info(line)
+        log_outcome(job, trials, is_over=is_complete and error is None)
     if error is not None:
         raise error
     if best is not None and not has_weights(folder, best):
@@ -294,11 +294,11 @@ def _summarize_result(
     job: SweepJob, trials: Sequence[Trial], best: Trial | None
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """The `metrics` and `details` of the sweep's result: the best trial's, and the baseline's to compare them with."""
-    names = (*job.objectives, *job.constraints)
+    names = list_shown_metrics(job, trials)
     metrics = {}
     details: dict[str, Any] = {"trials": len(trials)}
     if best is not None:
-        metrics = {name: best.metrics[name] for name in names}
+        metrics = {name: best.metrics[name] for name in names if name in best.metrics}
         details["best"] = best.id
         details["values"] = dict(best.values)
     if list_failed(trials):
@@ -346,7 +346,9 @@ def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[ob
 
     if not sys.stderr.isatty():
         return display_polled(poll)
-    return Live(console=Console(file=sys.stderr), refresh_per_second=1, get_renderable=render)
+    # The outcome of a search replaces the table, whose number of trials is only an estimate.
+    is_replaced = not job.is_learning_curve
+    return Live(console=Console(file=sys.stderr), refresh_per_second=1, get_renderable=render, transient=is_replaced)
 
 
 def summarize_progress(

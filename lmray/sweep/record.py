@@ -62,6 +62,8 @@ class Trial:
     interval: tuple[float, float] | None = None
     """The confidence interval of its quality metric minus the winner's, over `num_examples` examples."""
     num_examples: int = 0
+    score_intervals: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    """For the baseline, the same interval of the task's score by its name, if that is not the quality metric."""
 
     @property
     def is_open(self) -> bool:

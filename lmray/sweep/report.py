@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
+from html import escape
 from itertools import chain
 from pathlib import Path
 
@@ -15,7 +17,6 @@ from lmray.metrics.names import get_metric
 from lmray.metrics.page import Cell, number_cell
 from lmray.metrics.plots import extract_series, smooth
 from lmray.storage.files import write_atomic
-from lmray.sweep.answer import describe_answer, list_caveats
 from lmray.sweep.charts import (
     COLORS,
     Axis,
@@ -26,18 +27,21 @@ from lmray.sweep.charts import (
     draw_parallel_coordinates,
     draw_scatter,
 )
-from lmray.sweep.formatting import format_value, tabulate_trials
+from lmray.sweep.formatting import format_value, list_shown_metrics, tabulate_trials
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
 from lmray.sweep.phases import select_phase
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import compute_importances
 from lmray.sweep.staged import RANK, RATE, SIZE
+from lmray.sweep.summary import Summary, summarize_sweep
 from lmray.train.record import read_record
 from lmray.units import human_seconds
 
 STYLE = """
 .trial { cursor: pointer } svg.focused .trial { opacity: .12 } svg.focused .trial.on { opacity: 1 }
 tr.on td { background: #fdf0ea } svg { font-family: inherit }
+.conclusion { font-size: 1.1rem; font-weight: 600 } .notes { padding-left: 1.2rem; font-size: .9rem }
+.trials table { font-size: .86rem } .trials th { white-space: pre; vertical-align: bottom }
 """
 SCRIPT = """
 <script>
@@ -55,22 +59,21 @@ marks.forEach(mark => {
 STATE_LABELS = {"finished": "finished", "stopped": "stopped early", "failed": "failed", "oom": "out of memory"}
 
 
-def write_report(path: Path, job: SweepJob, trials: Sequence[Trial]) -> None:
+def write_report(path: Path, job: SweepJob, trials: Sequence[Trial], *, is_over: bool = True) -> None:
     """Writes the report of `trials`, which must be ranked."""
-    write_atomic(path, page.render_page(job.name, _render_body(path.parent, job, trials), style=STYLE))
+    summary = summarize_sweep(job, trials, is_over=is_over)
+    write_atomic(path, page.render_page(job.name, _render_body(path.parent, job, trials, summary), style=STYLE))
 
 
-def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterator[str]:
-    best = pick_best(job, trials)
+def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial], summary: Summary) -> Iterator[str]:
     marks = _make_marks(job, trials)
-    yield page.render_heading(job.name, 1)
-    yield from map(page.render_paragraph, describe_answer(job, trials))
-    if best is not None:
-        wanted = (*job.objectives, *job.constraints)
-        yield page.render_cards((name, format_value(get_mean_metrics(job, best).get(name))) for name in wanted)
     seconds = sum(trial.seconds for trial in trials) * job.job.resources.workers.max
     totals = f"{len(trials)} trials, {human_seconds(seconds)} of worker time."
-    yield page.render_paragraph(" ".join([*list_caveats(job, trials), totals]), "quiet")
+    if pick_best(job, trials) is not None:
+        totals += " best.yaml is the winner as a training job."
+    yield page.render_heading(job.name, 1)
+    yield page.render_paragraph(totals, "quiet")
+    yield from render_summary(summary)
     yield from _render_heat_map(job, trials, marks)
     yield _render_legend(trials)
     yield from _render_objectives(folder, job, trials, marks)
@@ -88,11 +91,24 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterat
         yield draw_bars(shares)
     name, lines = _read_loss_curves(job, folder, trials)
     if any(lines):
-        yield page.render_heading("Loss curves")
+        yield page.render_heading("Validation curves" if job.job.validation_task else "Loss curves")
         yield draw_curves(list(zip(marks, lines, strict=True)), label=name)
     yield page.render_heading("Trials")
     yield _render_table(job, trials)
     yield SCRIPT
+
+
+def render_summary(summary: Summary) -> Iterator[str]:
+    if summary.rows:
+        rows = [[name, *map(number_cell, cells)] for name, *cells in summary.rows]
+        yield page.render_table(rows, [number_cell(cell) for cell in summary.head])
+        yield page.render_paragraph(summary.sentence, "conclusion")
+    items = "".join(f"<li>{_render_code_spans(note)}</li>" for note in summary.notes)
+    yield f'<ul class="notes quiet">{items}</ul>'
+
+
+def _render_code_spans(text: str) -> str:
+    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text))
 
 
 def _render_heat_map(job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]) -> Iterator[str]:
@@ -186,10 +202,11 @@ def _get_objectives(job: SweepJob, trial: Trial) -> list[float | None]:
 def _make_marks(job: SweepJob, trials: Sequence[Trial]) -> list[TrialMark]:
     best = pick_best(job, trials)
     on_front = {trial.id for trial in find_pareto_front(job, trials)}
+    names = list_shown_metrics(job, trials)
     marks = []
     for trial in trials:
         facts = [f"trial {trial.id}: {STATE_LABELS.get(trial.state, trial.state)}, step {trial.step}"]
-        facts += [f"{name}: {format_value(trial.metrics.get(name))}" for name in (*job.objectives, *job.constraints)]
+        facts += [f"{name}: {format_value(trial.metrics.get(name))}" for name in names]
         facts += [f"{key}: {format_value(value)}" for key, value in trial.values.items()]
         marks.append(TrialMark(trial.id, trial.state, "\n".join(facts), trial.id in on_front, trial is best))
     return marks
@@ -205,5 +222,6 @@ def _render_legend(trials: Sequence[Trial]) -> str:
 def _render_table(job: SweepJob, trials: Sequence[Trial]) -> str:
     head, body = tabulate_trials(job, trials)
     cells: list[list[str | Cell]] = [[*line[:3], *(number_cell(cell) for cell in line[3:])] for line in body]
-    header = [*head[:3], *(number_cell(cell) for cell in head[3:])]
-    return page.render_table(cells, header, [trial.id for trial in trials])
+    # A dotted name takes two lines, so that the table fits the page.
+    header = [*head[:3], *(number_cell(cell.replace(".", ".\n", 1)) for cell in head[3:])]
+    return f'<div class="trials">{page.render_table(cells, header, [trial.id for trial in trials])}</div>'

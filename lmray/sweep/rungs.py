@@ -7,8 +7,10 @@ from typing import Any
 
 from lmray.config.search import SchedulerConfig
 from lmray.errors import LmrayError
-from lmray.job import TrainJob
+from lmray.job import SweepJob, TrainJob
+from lmray.job.best_metric import find_obstacle, find_task
 from lmray.job.space import value_of, with_values
+from lmray.job.sweep import BEST_METRIC_KEY
 
 
 def get_next_rung(scheduler: SchedulerConfig, step: int) -> int:
@@ -20,6 +22,22 @@ def get_next_rung(scheduler: SchedulerConfig, step: int) -> int:
 
 def is_rung(scheduler: SchedulerConfig, step: int) -> bool:
     return get_next_rung(scheduler, step - 1) == step
+
+
+def explain_no_rungs(job: SweepJob) -> str | None:
+    """Why no trial stops early although the sweep has a scheduler; None if it has none, or trials do stop."""
+    if job.stops_early or job.scheduler.name == "none":
+        return None
+    others = [name for name in job.objectives if name not in job.size_metrics]
+    if len(others) != 1 or find_task(job.job, others[0]) is None:
+        return "it needs one validation metric or one task's score as an objective, alone or beside sizes"
+    if BEST_METRIC_KEY in job.space:
+        return f"`space` varies `{BEST_METRIC_KEY}`"
+
+    found = f"{others[0]} is known only at a trial's end"
+    if (obstacle := find_obstacle(job.job, others[0])) is not None:
+        return f"{found}: {obstacle}"
+    return f"{found}; in a new sweep, `job.{BEST_METRIC_KEY}={others[0]}` scores it at each rung"
 
 
 def count_steps_to_size(job: TrainJob, values: Mapping[str, Any]) -> int:

@@ -12,7 +12,7 @@ from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.graph import list_metrics
 from lmray.job.space import with_values
-from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, get_default_objectives
+from lmray.job.sweep import BEST_METRIC_KEY, QUANTIZE_KEY, SPEED_METRIC
 from lmray.methods._pruning import PruningMethod
 from lmray.methods.base import list_validation_metrics
 from lmray.methods.prune import Prune
@@ -24,7 +24,9 @@ from lmray.scheduling.queue import NodeSpec
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
+from lmray.sweep.objective import Objective, choose_objective
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
+from lmray.sweep.trial_jobs import produces_any
 from lmray.train.planning.pruning import find_reason_to_keep_heads
 from lmray.train.planning.quantization import check_scheme
 from lmray.train.planning.schedule import count_steps
@@ -45,6 +47,7 @@ STEP_FRACTION = 0.7
 """The fraction of all steps that a sweep with early stopping is expected to take."""
 Line = tuple[str, Any, str]
 """A key with its indentation, its value (None for a section), and the reason."""
+CONCURRENCY: Line = ("max_concurrent_trials", "auto", "as many as idle resources hold and the search can use")
 
 
 def scaffold_sweep(
@@ -66,7 +69,12 @@ def scaffold_sweep(
         sizes = _select_feasible(_apply_changes(job, changes), SIZE, sorted({*SIZES, own_size}))
         changes = _list_changes(job, prune=True, remaining=min(sizes, key=lambda size: abs(size - own_size)))
     job = _apply_changes(job, changes)
-    workers, workers_reason = _choose_concurrency(job, nodes)
+    objective = choose_objective(job)
+    if objective.needs_validation_task:
+        why = "scored at each validation and rung, so that weak trials stop early"
+        changes.append(("  train", {"metric_for_best_model": objective.metric}, why))
+        job = job.changed({BEST_METRIC_KEY: objective.metric})
+
     tunes_first = prune and isinstance(job.method, Prune) and job.method.slices
     default = NUM_TRIALS
     if prune:
@@ -74,10 +82,12 @@ def scaffold_sweep(
     count, seconds = _parse_budget(budget, default)
     findings = []
     if seconds is not None:
-        per_trial = time(job)
+        workers = _estimate_concurrency(job, nodes)
+        per_trial = time(_keep_trial_tasks(job, objective))
         pruning_s = estimate_pruning_seconds(len(sizes), workers, per_trial) if tunes_first else 0.0
         num_whole = (seconds - pruning_s) * workers / per_trial
-        count = min(MAX_TRIALS, int(num_whole / STEP_FRACTION))
+        step_fraction = STEP_FRACTION if objective.obstacle is None else 1.0
+        count = min(MAX_TRIALS, int(num_whole / step_fraction))
         if count < 2:
             found = f"{budget} is too short for two trials of about {human_seconds(per_trial)} each"
             if tunes_first:
@@ -85,7 +95,6 @@ def scaffold_sweep(
             raise ConfigError("--budget", found, hint="raise it, or lower the job's `train.max_steps`")
         place = "on the cluster" if nodes else "here"
         findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} {place}, {workers} at a time")
-    objectives = get_default_objectives(job) | ({"model.parameters": "min"} if prune else {})
     stages = "the rate, then the rank"
     baseline = "its own values are the first trial, the baseline"
     phases: list[Line] = []
@@ -101,21 +110,42 @@ def scaffold_sweep(
         *changes,
         ("space", None, ""),
         *_list_space(job, sizes),
-        ("objectives", objectives, "known at every rung, so that weak trials stop early"),
+        *_list_objectives(objective, prune=prune),
         ("pick", "knee" if prune else "tied", _describe_pick(prune=prune)),
         ("search", {"name": "staged", "num_trials": count}, stages),
         *phases,
-        ("scheduler", {"name": "asha", "grace_steps": max(2, count_steps(job) // 4)}, "at 1/4 and 1/2 of the steps"),
-        ("max_concurrent_trials", workers, workers_reason),
+        _choose_scheduler(job, objective),
+        CONCURRENCY,
         ("confirm_seeds", 0, "2 repeats the finalists with two more seeds: up to six more runs"),
         *([("time_budget_s", seconds, "then running trials are saved, and the best is picked")] if seconds else []),
     ]
     return Scaffold(_render(lines), tuple(findings))
 
 
-def scaffold_compression(
-    job: TrainJob, path: str, *, name: str | None, bases: Sequence[str], nodes: Sequence[NodeSpec] = ()
-) -> Scaffold:
+def _keep_trial_tasks(job: TrainJob, objective: Objective) -> TrainJob:
+    """`job` with only the evaluation that a trial of its sweep does."""
+    wanted = {objective.metric, objective.score or objective.metric}
+    tasks = [dump(task) for task in job.evaluate.tasks if produces_any(task, wanted)]
+    return job.changed({"evaluate.tasks": tasks, "evaluate.base": False})
+
+
+def _list_objectives(objective: Objective, *, prune: bool) -> list[Line]:
+    objectives = {objective.metric: get_metric(objective.metric).better}
+    if prune:
+        objectives["model.parameters"] = "min"
+    lines: list[Line] = [("objectives", objectives, objective.reason)]
+    if objective.score not in (None, objective.metric):
+        lines.append(("extra_metrics", [objective.score], "the task's score, shown for each finished trial"))
+    return lines
+
+
+def _choose_scheduler(job: TrainJob, objective: Objective) -> Line:
+    if objective.obstacle is not None:
+        return "scheduler", "none", f"{objective.metric} is known only at the end: {objective.obstacle}"
+    return "scheduler", {"name": "asha", "grace_steps": max(2, count_steps(job) // 4)}, "at 1/4 and 1/2 of the steps"
+
+
+def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: Sequence[str]) -> Scaffold:
     """The grid over quantization, the smaller base models `bases` and the pruning ratio of `job`, at `path`."""
     prunes = job.method.prunes or _can_prune(job)
     changes = _list_changes(job, prune=prunes, remaining=1.0, bases=bases)
@@ -155,7 +185,7 @@ def scaffold_compression(
         ("objectives", {metric: get_metric(metric).better, "model.bytes": "min"}, "of each model as it is saved"),
         ("pick", "tied", "the smallest that is shown to be within `pick.margin` of the best"),
         ("scheduler", "none", "quantization shows only at the end"),
-        ("max_concurrent_trials", *_choose_concurrency(job, nodes)),
+        CONCURRENCY,
     ]
     return Scaffold(_render(lines), tuple(findings))
 
@@ -177,6 +207,8 @@ def _find_refused_schemes(job: TrainJob, models: Sequence[Mapping[str, Any]]) ->
 def _choose_compression_metric(job: TrainJob, models: Sequence[Mapping[str, Any]]) -> tuple[str, str | None]:
     """The score of the job's tasks, else the loss if that compares between `models`, else a score with the task to
     add for it."""
+    if job.validation_task is not None:
+        return job.best_metric, None
     job = job.changed({QUANTIZE_KEY: "merged"})
     own = list_validation_metrics(job.method)
     for metric in list_metrics(dump(job)):
@@ -293,18 +325,17 @@ def _list_space(job: TrainJob, sizes: Sequence[float]) -> list[Line]:
     return space
 
 
-def _choose_concurrency(job: TrainJob, nodes: Sequence[NodeSpec]) -> tuple[int, str]:
-    """The trials that run at a time on a cluster's `nodes`, or without any on this machine, and the reason."""
+def _estimate_concurrency(job: TrainJob, nodes: Sequence[NodeSpec]) -> int:
+    """The trials that run at a time on a cluster's `nodes`, or without any on this machine, if all is idle."""
     request = job.request_resources()
     if not nodes:
         count = int(get_local_machine().gpus / request.gpus / request.max_workers) if request.gpus else 2
-        return max(1, count), "what this machine holds; raise it on a cluster"
+        return min(MAX_CONCURRENT_TRIALS, max(1, count))
 
     # On CPUs, two workers share a node, as they do on one machine.
     counts = [request.count_workers(node) for node in nodes]
     num_workers = sum(count if request.gpus else min(2, count) for count in counts)
-    count = min(MAX_CONCURRENT_TRIALS, max(1, num_workers // request.max_workers))
-    return count, f"what the cluster holds, up to {MAX_CONCURRENT_TRIALS}: later trials learn from earlier ones"
+    return min(MAX_CONCURRENT_TRIALS, max(1, num_workers // request.max_workers))
 
 
 def _parse_budget(budget: str | None, default: int) -> tuple[int, float | None]:

@@ -18,7 +18,7 @@ from lmray.runs.archive import RESTART_HINT
 from lmray.runs.storage import open_run_storage
 from lmray.storage.retry import Retry
 from lmray.sweep.baseline import is_baseline
-from lmray.sweep.formatting import format_value
+from lmray.sweep.formatting import format_value, list_shown_metrics
 from lmray.sweep.inputs import InputGuard
 from lmray.sweep.jobs import get_timed_metrics
 from lmray.sweep.pareto import get_costs
@@ -147,15 +147,25 @@ class SearchState:
         """Starts no more trials, and asks the running ones to save a checkpoint and end."""
         self.stop_reason = reason
         for trial_id in self._running:
-            storage = self._trials.get_storage(trial_id)
-            if read_trial(storage.folder).state not in ("finished", "oom"):
-                storage.request_stop()
+            self.request_stop(trial_id)
+
+    def request_stop(self, trial_id: str) -> None:
+        """Asks a running trial to save a checkpoint and end. Unless the search is stopped, the trial resumes later."""
+        storage = self._trials.get_storage(trial_id)
+        if read_trial(storage.folder).state not in ("finished", "oom"):
+            storage.request_stop()
+
+    def put_back(self, trial_id: str) -> None:
+        """Records that Tune has dropped the trial without a last report. It is the next trial to run."""
+        del self._running[trial_id]
+        self._is_waiting = False
+        self._stored.insert(0, read_trial(self._trials.get_storage(trial_id).folder))
 
     def _end(self, trial_id: str, *, is_new: bool) -> None:
         del self._running[trial_id]
         self._is_waiting = False
         trial = read_trial(self._trials.get_storage(trial_id).folder)
-        if trial.state == "unfinished" and self.stop_reason is None:  # a stop request that was not this sweep's
+        if trial.state == "unfinished" and self.stop_reason is None:  # it gave way, or someone else stopped it
             self._stored.append(trial)
         if is_new and trial.state != "unfinished":
             self.log(f"trial {trial.id}: {_describe_ending(self.job, trial)}")
@@ -255,5 +265,6 @@ def _check_objectives(job: SweepJob, trial: Trial) -> None:
 def _describe_ending(job: SweepJob, trial: Trial) -> str:
     if trial.state in ("failed", "oom"):
         return f"{'failed' if trial.state == 'failed' else 'ran out of memory'}: {trial.error}"
-    summary = ", ".join(f"{name} {format_value(trial.metrics.get(name))}" for name in job.objectives)
+    names = [name for name in list_shown_metrics(job, [trial]) if name in job.objectives or name in trial.metrics]
+    summary = ", ".join(f"{name} {format_value(trial.metrics.get(name))}" for name in names)
     return f"{'stopped early' if trial.state == 'stopped' else 'finished'} at step {trial.step}: {summary}"

@@ -42,7 +42,10 @@ def resolve_trial_job(sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
 def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
     """The job of one trial: it evaluates only the sweep's metrics and registers no artifact. That of a learning
     curve runs all tasks, so that another metric needs no training."""
-    wanted = {*sweep.objectives, *sweep.constraints}
+    wanted = {*sweep.objectives, *sweep.constraints, *sweep.extra_metrics}
+    job = resolve_trial_job(sweep, values)
+    if job.validation_task is not None:
+        wanted.add(job.best_metric)
     # The task `decision` fits the temperature, without which the winner would be registered.
     relevant = [task for task in sweep.job.evaluate.tasks if produces_any(task, wanted) or task.needs == "decisions"]
     if "eval.loss" in wanted and "eval.loss" not in list_validation_metrics(sweep.job.method):
@@ -52,7 +55,6 @@ def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) ->
     if sweep.is_learning_curve:
         del changes["evaluate.tasks"]
         changes["evaluate.base"] = any(task.needs_base for task in sweep.job.evaluate.tasks)
-    job = resolve_trial_job(sweep, values)
     if job.evaluate.engine is not None and "eval.loss" in wanted and apply_values(sweep, values).quantize:
         changes["evaluate.tasks"] = ["loss", *tasks]
     job = job.changed(changes)

@@ -22,6 +22,7 @@ from lmray.evaluate.confidence import CONFIDENCE_LEVEL, NUM_RESAMPLES
 from lmray.evaluate.scores import SCORES_FILE, read_scores
 from lmray.job import SweepJob
 from lmray.sweep.baseline import find_baseline
+from lmray.sweep.formatting import find_task_score
 from lmray.sweep.margin import DEFAULT_MARGIN, Margin, PairedScores, Verdict, judge_trials
 from lmray.sweep.pareto import filter_eligible, get_score, list_contenders, pick_best, sort_by_score
 from lmray.sweep.record import Trial, name_repeat, read_repeats
@@ -117,7 +118,8 @@ def compare_trials(
         compared.append(replace(trial, seconds=seconds, seed_scores=scores if len(scores) > 1 else ()))
     compared = add_verdicts(job, compared, resampled)
     winner = next((trial for trial in compared if trial.id == winner_id), None)
-    return _add_intervals(compared, resampled, winner or pick_best(job, compared))
+    winner = winner or pick_best(job, compared)
+    return _add_score_interval(job, folder, _add_intervals(compared, resampled, winner), winner)
 
 
 def add_verdicts(job: SweepJob, trials: Sequence[Trial], resampled: Mapping[str, Resampled]) -> list[Trial]:
@@ -158,6 +160,29 @@ def _add_intervals(trials: Sequence[Trial], resampled: Mapping[str, Resampled], 
     compare = partial(compute_interval, other=reference, num_trials=len(trials), repeated=repeated)
     intervals = {name: (0.0, 0.0) if name == best.id else compare(own) for name, own in resampled.items()}
     return [replace(trial, interval=intervals.get(trial.id), num_examples=reference.num_examples) for trial in trials]
+
+
+def _add_score_interval(job: SweepJob, folder: Path, trials: list[Trial], winner: Trial | None) -> list[Trial]:
+    """Compares the baseline with the winner in the task's score. That score follows the objective by which the winner
+    was selected, so its interval is widened for the number of trials too."""
+    score = find_task_score(job, trials)
+    baseline = find_baseline(job, trials)
+    if score is None or score == job.quality_metric or winner is None or baseline is None or baseline.id == winner.id:
+        return trials
+    if score not in baseline.metrics or score not in winner.metrics:
+        return trials
+
+    own = _resample(folder / "trials" / baseline.id, score, baseline.metrics[score])
+    other = _resample(folder / "trials" / winner.id, score, winner.metrics[score])
+    if own is None or other is None or (interval := compute_interval(own, other, num_trials=len(trials))) is None:
+        return trials
+    return [replace(trial, score_intervals={score: interval}) if trial is baseline else trial for trial in trials]
+
+
+def get_winner_interval(job: SweepJob, other: Trial, metric: str) -> tuple[float, float] | None:
+    """The interval of the winner's `metric` minus that of `other`, if `compare_trials` has found one."""
+    interval = other.interval if metric == job.quality_metric else other.score_intervals.get(metric)
+    return None if interval is None else (-interval[1], -interval[0])
 
 
 def find_runner_up(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:

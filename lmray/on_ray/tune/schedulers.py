@@ -12,7 +12,7 @@ from ray.tune.schedulers import ASHAScheduler, FIFOScheduler, MedianStoppingRule
 
 from lmray.config.search import SchedulerConfig
 from lmray.job import TrainJob
-from lmray.methods.base import list_validation_metrics
+from lmray.job.sweep import is_known_at_rungs
 from lmray.metrics.names import get_metric
 from lmray.on_ray.tune.trainable import TRIAL_KEY
 from lmray.sweep.rungs import count_steps_to_size
@@ -29,7 +29,7 @@ class SizeScheduler(FIFOScheduler):
     finite.
 
     Trials are of `job`, with dotted keys as their config, and report `metric` by `step`. It defaults to the Tuner's
-    metric if the job's method reports that at each validation, else to the method's main one. `mode` defaults to the
+    metric if the job reports that at each validation, else to that of its best checkpoint. `mode` defaults to the
     metric's own direction. `sizes`: the objectives beside it. The other arguments are the fields of a sweep's
     `scheduler`.
     """
@@ -47,7 +47,7 @@ class SizeScheduler(FIFOScheduler):
         self._job = job
         self._sizes = sizes
         self._follows_tuner = metric is None and mode is None
-        self._rung_metric = metric or list_validation_metrics(job.method)[0]
+        self._rung_metric = metric or job.best_metric
         self._mode = mode or get_metric(self._rung_metric).better or "min"
         self._config = SchedulerConfig(**scheduler)
         self._by_size: dict[Size, TrialScheduler] = defaultdict(self._make_inner)
@@ -56,7 +56,7 @@ class SizeScheduler(FIFOScheduler):
         self._first_steps: dict[str, int] = {}
 
     def set_search_properties(self, metric: str | None, mode: str | None, **spec: Any) -> bool:
-        if self._follows_tuner and metric and mode and metric in list_validation_metrics(self._job.method):
+        if self._follows_tuner and metric and mode and is_known_at_rungs(self._job, metric):
             self._rung_metric = metric
             self._mode = mode
         return super().set_search_properties(metric, mode, **spec)

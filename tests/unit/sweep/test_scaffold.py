@@ -13,7 +13,8 @@ from lmray.sweep.jobs import check_sweep
 from lmray.sweep.record import Trial
 from lmray.sweep.sampler import sample_next_values
 from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
-from lmray.testing.jobs import tiny_job
+from lmray.sweep.trial_jobs import make_trial_job
+from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 
 PRUNE = {"name": "prune", "remaining": 1.0, "multiple_of": 8}
@@ -99,3 +100,34 @@ def test_bases_with_other_tokens_are_compared_by_a_task(tiny_model, tiny_data, t
     sweep = load(tmp_path / "sweep.yaml")
     assert sweep.quality_metric == "eval.f1"
     check_sweep(sweep, tmp_path / "none")
+
+
+@pytest.mark.parametrize(
+    ("changes", "objective", "stops_early"),
+    [
+        ({}, "eval.exact_match", True),
+        ({"evaluate__max_examples": 1}, "eval.loss", True),
+        ({"evaluate__max_examples": 1, "train__metric_for_best_model": "exact_match"}, "eval.exact_match", True),
+        ({"train__metric_for_best_model": "loss"}, "eval.loss", True),
+        ({"method": {"name": "raft", "rewards": ["exact_match"]}}, "eval.reward", True),
+        ({"resources__workers": 2, "sharding": "ddp"}, "eval.exact_match", True),
+        ({"resources__workers": 2, "sharding": "fsdp2"}, "eval.exact_match", False),
+        ({"resources__workers": 2, "sharding": "auto"}, "eval.exact_match", False),
+    ],
+)
+def test_the_tasks_score_is_the_objective_or_stands_beside_it(scaffold, monkeypatch, changes, objective, stops_early):
+    monkeypatch.setattr("lmray.sweep.objective.MIN_ACCURACY_EXAMPLES", 2)
+    sweep = scaffold({"evaluate__tasks": ["loss", "decode_speed", "exact_match"], **changes})
+    assert (sweep.quality_metric, sweep.stops_early) == (objective, stops_early)
+    assert [task.name for task in make_trial_job(sweep, {}, "001").evaluate.tasks] == ["exact_match"]
+
+
+@pytest.mark.parametrize(("num_rows", "objective"), [(40, {"eval.log_loss": "min"}), (260, {"eval.accuracy": "max"})])
+def test_few_decisions_are_ranked_by_their_log_loss(scaffold, tmp_path, num_rows, objective):
+    data = write_jsonl(tmp_path / "rows.jsonl", [{"text": str(row), "team": "ab"[row % 2]} for row in range(num_rows)])
+    mapping = {"name": "decision", "input": "text", "label": "team", "instructions": "Team?", "choices": ["a", "b"]}
+    source = {"source": str(data), "mapping": mapping | {"list_choices": False}}
+    split = {"split": 0.9, "by": None}
+    sweep = scaffold({"data__train": [source], "data__eval": split, "evaluate__tasks": ["loss", "decision"]})
+    assert sweep.objectives == objective and sweep.stops_early and sweep.max_concurrent_trials == "auto"
+    assert sweep.job.train.learning_rate == 0.01, "the job's other settings of `train` stay"

@@ -81,7 +81,10 @@ def test_the_report_begins_with_the_answer(make, trials, tmp_path):
     write_outcome(tmp_path, job, rank_trials(job, compared), status="succeeded", artifact=None)
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert (
-        page.index(use) < page.index("by rank and learning rate") < page.index("Parallel coordinates")
+        page.index("winner (002)")
+        < page.index("002 wins")
+        < page.index("by rank and learning rate")
+        < page.index("Parallel coordinates")
         and "003=" not in page
     )
 

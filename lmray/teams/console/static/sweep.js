@@ -10,6 +10,18 @@ import { cell, compareAddress, runsView, runView, stateBadge } from "./runs.js";
 const POLL_MS = 3000, MAX_COMPARED = 10;
 const signed = (value) => (value > 0 ? "+" : "") + metric(value);
 const objective = (value) => (Number.isInteger(value) ? count(value) : cell(value));
+/** Backticks enclose code. */
+const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", part) : part));
+/** A header that may break after its dots and underscores, so that the table fits the page. */
+const dotted = (name) => h("th", name.split(/(?<=[._])/).flatMap((part) => [part, h("wbr")]));
+
+function summaryPanel({ head, rows, sentence, notes }) {
+  return [
+    rows.length > 0 && table(head, rows, "table.outcome"),
+    rows.length > 0 && h("p.notice", h("strong", sentence)),
+    notes.length > 0 && h("ul.notes.quiet", notes.map((note) => h("li.text", withCode(note)))),
+  ];
+}
 
 function chart({ objectives, quality_metric: quality, trials, winner }) {
   const other = Object.keys(objectives).find((name) => name !== quality), order = trials.map(({ id }) => id).sort();
@@ -23,28 +35,29 @@ function chart({ objectives, quality_metric: quality, trials, winner }) {
 }
 
 function trialsPanel(name, sweep, promote, errors) {
-  const { trials, space, objectives, winner } = sweep, path = (trial) => `${name}/trials/${trial.id}`;
+  const { trials, space, metrics, winner } = sweep, path = (trial) => `${name}/trials/${trial.id}`;
   if (!trials.length) return empty("No trials yet", "They appear here as they start.");
+  const tie = `within ${sweep.margin} of the best`;
   const rows = trials.map((trial) => [
     h("td.nowrap", h("a", { href: compareAddress([path(trial)]), "data-key": trial.id }, trial.id), " ",
-      trial.id === winner ? badge("winner", "good") : trial.is_tied && badge(`within ${sweep.margin} of the best`)),
+      trial.id === winner ? badge("winner", "good") : trial.is_tied && h("span", { title: tie }, badge("="))),
     h("td", { title: trial.error || null }, stateBadge(trial.state)), trial.step,
+    ...metrics.map((key) => objective(trial.metrics[key])),
+    trial.interval && trial.id !== winner ? trial.interval.map(signed).join(" to ") : "–",
     ...space.map((key) => cell(trial.values[key])),
-    ...Object.keys(objectives).map((key) => objective(trial.metrics[key])),
-    h("td.nowrap", trial.interval && trial.id !== winner ? trial.interval.map(signed).join(" to ") : "–"),
     h("td.end", trial.state === "finished" && sweep.artifact && (trial.has_weights
       ? actionButton("button.small", "Promote", () => promote(trial.id, sweep), errors, `promote ${trial.id}`)
       : h("span.quiet", "weights removed"))),
   ]);
   const numEnded = trials.filter((trial) => trial.state !== "unfinished").length;
   const overlay = h("a", { href: compareAddress(trials.slice(0, MAX_COMPARED).map(path)) }, "Compare the best curves");
+  const difference = `${sweep.quality_metric} minus the winner's (95 %)`;
   return [
-    sweep.answer.length > 0
-      && h(winner ? "div.notice.good" : "div.notice", sweep.answer.map((line) => h("p.text", line))),
+    ...summaryPanel(sweep.summary),
     chart(sweep),
     h("div.row", h("p.quiet", `${numEnded} of ${count(Math.max(sweep.num_trials, trials.length), "trial")} ended`),
       overlay),
-    table(["Trial", "State", "Step", ...space, ...Object.keys(objectives), "Minus the winner (95 %)", ""], rows),
+    table(["Trial", "State", "Step", ...[...metrics, difference, ...space].map(dotted), ""], rows, "table.trials"),
   ];
 }
 

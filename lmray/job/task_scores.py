@@ -1,0 +1,32 @@
+"""The scores that say how well a model does the task that its job trains it for."""
+
+from __future__ import annotations
+
+from lmray.job.train import TrainJob
+from lmray.metrics.names import get_metric
+from lmray.tasks.base import Task
+from lmray.tasks.judge import Judge
+
+OWN_DATA_OUTPUTS = ("answers", "choices", "decisions", "episodes", "pooling")
+"""What the tasks need that score the job's validation rows. The others measure a loss, a speed or a benchmark."""
+USUAL_METRICS = {"retrieval": "ndcg_at_10", "rouge": "rougeL"}
+"""By task, the metric that people quote, where that is not the task's first."""
+
+
+def list_task_scores(job: TrainJob) -> dict[str, Task]:
+    """The main metric of each such task, such as `eval.accuracy`, with its task. The task of
+    `train.metric_for_best_model` comes first, and then the job's order holds."""
+    scores = dict[str, Task]()
+    for task in sorted(job.evaluate.tasks, key=lambda task: task != job.validation_task):
+        name = _name_main_metric(task)
+        if task.needs in OWN_DATA_OUTPUTS and "*" not in name and get_metric(name).better:
+            scores.setdefault(name, task)
+    return scores
+
+
+def _name_main_metric(task: Task) -> str:
+    if task.name in USUAL_METRICS:
+        return f"eval.{USUAL_METRICS[task.name]}"
+    if isinstance(task, Judge):  # its settings decide what it reports
+        return f"eval.{task.metric}"
+    return f"eval.{task.metrics[0] if task.metrics else task.name}"

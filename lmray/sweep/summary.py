@@ -1,0 +1,143 @@
+"""What a sweep's pages and its terminal output open with: a table of baseline and winner, one sentence, then notes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from lmray.job import SweepJob
+from lmray.job.task_scores import list_task_scores
+from lmray.sweep.answer import explain_pick, judge_difference, list_caveats, list_findings
+from lmray.sweep.baseline import describe_baseline, describe_gain, find_baseline
+from lmray.sweep.failures import describe_failures
+from lmray.sweep.formatting import find_task_score, format_value, list_shown_metrics
+from lmray.sweep.pareto import get_mean_metrics, pick_best
+from lmray.sweep.record import Trial
+from lmray.sweep.uncertainty import get_winner_interval
+
+
+@dataclass(frozen=True)
+class Summary:
+    """Without a winner it has only notes. Backticks in its texts enclose code."""
+
+    head: Sequence[str] = ()
+    rows: Sequence[Sequence[str]] = ()
+    """One for each metric and each varied key, so that the table stays narrow however many there are."""
+    sentence: str = ""
+    notes: Sequence[str] = ()
+
+
+def summarize_sweep(
+    job: SweepJob, trials: Sequence[Trial], *, recorded: Trial | None = None, is_over: bool = True
+) -> Summary:
+    """`trials` come from `compare_trials`. `recorded`: the winner of a finished sweep, which an earlier release may
+    have picked by another rule. Until the sweep `is_over`, its winner only leads."""
+    picked = pick_best(job, trials)
+    winner = recorded or picked
+    if winner is None:
+        return Summary(notes=list_findings(job, trials))
+
+    baseline = find_baseline(job, trials)
+    notes = list(_describe_task_score(job, trials, winner))
+    if baseline is None:
+        notes.append(describe_gain(job, trials) or f"The trial with {describe_baseline(job)} has not finished.")
+    elif job.prune_after_tuning:
+        notes.append(f"The baseline is {describe_baseline(job)}.")
+
+    if winner is picked:
+        if why := explain_pick(job, trials, winner):
+            notes.append(f"Trial {winner.id} is {why}.")
+        notes += [*list_findings(job, trials), *list_caveats(job, trials)]
+    else:
+        notes.append(f"Trial {winner.id} was picked by the rule of the release that finished this sweep.")
+        notes += describe_failures(job, trials)
+
+    head, rows = _tabulate(job, trials, baseline, winner)
+    sentence = _conclude(job, trials, baseline, winner, "wins" if is_over else "leads so far")
+    return Summary(head, rows, sentence, notes)
+
+
+def _tabulate(
+    job: SweepJob, trials: Sequence[Trial], baseline: Trial | None, winner: Trial
+) -> tuple[list[str], list[list[str]]]:
+    if baseline is None:
+        columns = {"winner": winner}
+    elif baseline.id == winner.id:
+        columns = {"baseline and winner": winner}
+    else:
+        columns = {"baseline": baseline, "winner": winner}
+    head = ["", *(f"{role} ({trial.id})" for role, trial in columns.items())]
+
+    score = find_task_score(job, trials)
+    metrics = sorted(list_shown_metrics(job, trials), key=lambda name: name != score)
+    metric_rows = []
+    for name in metrics:
+        metric_rows.append([name, *(_format_metric(job, trial, name) for trial in columns.values())])
+    value_rows = []
+    for key in job.space:
+        value_rows.append([key, *(format_value(trial.values.get(key)) for trial in columns.values())])
+
+    if "baseline" in columns:
+        head.append("difference (95 % interval)")
+        for name, row in zip(metrics, metric_rows, strict=True):
+            row.append(_format_difference(job, columns["baseline"], winner, name))
+        for row in value_rows:
+            row.append("")
+    return head, [*metric_rows, *value_rows]
+
+
+def _format_metric(job: SweepJob, trial: Trial, metric: str) -> str:
+    return format_value(get_mean_metrics(job, trial).get(metric))
+
+
+def _format_difference(job: SweepJob, baseline: Trial, winner: Trial, metric: str) -> str:
+    before = get_mean_metrics(job, baseline).get(metric)
+    after = get_mean_metrics(job, winner).get(metric)
+    if before is None or after is None:
+        return ""
+    if metric.startswith("model.") and before:
+        return f"{100 * (after - before) / before:+z.1f} %"
+
+    difference = f"{after - before:+z.3g}"
+    interval = get_winner_interval(job, baseline, metric)
+    # Trials that agree on every example get an interval of no width, which would claim a certainty.
+    if interval is None or interval[0] == interval[1]:
+        return difference
+    return f"{difference} ({interval[0]:+z.3g} to {interval[1]:+z.3g})"
+
+
+def _conclude(job: SweepJob, trials: Sequence[Trial], baseline: Trial | None, winner: Trial, verb: str) -> str:
+    """The task's score comes first: a better loss is no gain to the user unless that score follows."""
+    metrics = dict.fromkeys([find_task_score(job, trials) or job.quality_metric, job.quality_metric])
+    scores = " and ".join(f"{name} {_format_metric(job, winner, name)}" for name in metrics)
+    if baseline is None:
+        return f"Trial {winner.id} {verb}, with {scores}."
+    if baseline.id == winner.id:
+        return f"The baseline {verb}, with {scores}."
+
+    clauses = [_compare(job, baseline, winner, name) for name in metrics]
+    return f"Trial {winner.id} {verb}: against the baseline, {', and '.join(clauses)}."
+
+
+def _compare(job: SweepJob, baseline: Trial, winner: Trial, metric: str) -> str:
+    before = _format_metric(job, baseline, metric)
+    after = _format_metric(job, winner, metric)
+    if before == after:
+        return f"its {metric} stays at {after}"
+    interval = get_winner_interval(job, baseline, metric)
+    if interval is None:
+        return f"its {metric} goes from {before} to {after}, with no interval"
+    return f"its {metric} of {after} is {judge_difference(job, metric, interval)}"
+
+
+def _describe_task_score(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> Iterator[str]:
+    """What the table does not say about the task's score."""
+    score = find_task_score(job, trials)
+    wanted = next(iter(list_task_scores(job.job)), None)
+    if score is None and wanted is not None:
+        remedy = "`lmray run best.yaml` trains the winner again and scores it"
+        if wanted not in job.extra_metrics:
+            remedy += f"; with `extra_metrics: [{wanted}]`, a new sweep scores each finished trial"
+        yield f"No trial measured the task's score, {wanted}. {remedy}."
+    elif score not in (None, job.quality_metric) and winner.seed_scores:
+        yield f"{job.quality_metric} is the mean over the seeds, and {score} is that of the first seed."
