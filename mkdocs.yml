@@ -67,6 +67,7 @@ nav:
       - quantization.md
   - Evaluate:
       - evaluation.md
+      - hosted.md
       - generation.md
   - Serve:
       - serving.md
