@@ -160,7 +160,7 @@ class FederateJob(Job):
         """All sites, in units of the largest."""
         largest = max(self.sites, key=lambda site: (site.gpus, site.cpus))
         count = max(1, math.ceil(sum(site.cpus for site in self.sites) / largest.cpus))
-        return ResourceRequest(count, count, max(1, int(largest.cpus)), largest.gpus, priority=self.priority)
+        return self._add_queue_terms(ResourceRequest(count, count, max(1, int(largest.cpus)), largest.gpus))
 
     @model_validator(mode="before")
     @classmethod
