@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 
 from autoscaling import Simulation, Trace, drive_ray_serve
 
-from lmray.config.search import Search
+from lmray.config.search import SearchConfig
 from lmray.scheduling.admission import QueuedJob, QueueState, find_wait, share_idle_room
 from lmray.scheduling.endpoints import NODE_ID_LABEL, Endpoint, Replica
 from lmray.scheduling.preemption import Lease, PendingReplica, choose_preemptions
@@ -39,7 +39,7 @@ ONE_GPU = ResourceRequest(1, 1, CORES_PER_GPU, 1)
 NUM_WAITING = 6
 """The backlog never runs out: a job is submitted whenever fewer wait."""
 NUM_TRIALS = 16
-MAX_AUTO_TRIALS = Search(name="staged", num_trials=NUM_TRIALS).useful_concurrency
+MAX_AUTO_TRIALS = SearchConfig(name="staged", num_trials=NUM_TRIALS).useful_concurrency
 BURST_S = 300
 
 
@@ -223,7 +223,7 @@ class Day:
         self._backlog = draw_jobs(arm, rng)
 
     def run(self) -> Counter[str]:
-        """Counts the GPU-seconds that are `held`, `serving`, `training` and `lost` to `preemptions`, and the requests."""
+        """Counts GPU-seconds that are `held`, `serving`, `training` and `lost` to `preemptions`, and the requests."""
         with drive_ray_serve(lambda: self._now_s):
             for second in range(-REPLICA_START_S - 60, self._day_s):
                 self._now_s = second
