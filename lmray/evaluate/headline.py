@@ -53,7 +53,8 @@ def render_headline(
         yield render_paragraph("The base model is not scored on preferences, so chance stands in for it.")
     else:
         yield render_cards([tuned_tile], "lead")
-        yield render_paragraph(f"The {label} of the base model has not been measured.")
+        hint = "It is scored after training, by the job's evaluate.tasks, unless evaluate.base is false."
+        yield render_paragraph(f"The base model has not been measured. {hint}")
     yield render_paragraph(f"{name}: {get_metric(name).help}", "quiet")
 
 
