@@ -234,6 +234,7 @@ CLUSTER_METRICS = {
     "lmray_sweep_trials": Metric("trials", "Trials of a running sweep, by state."),
     "lmray_sweep_best": Metric("", "Best objective among a running sweep's finished trials."),
     "lmray_jobs": Metric("jobs", "1 for each active job, by name, kind and state: `waiting` or `running`."),
+    "lmray_gpus": Metric("GPUs", "The cluster's reserved GPUs, by use: `serving`, `training` or `borrowed`."),
     "lmray_jobs_ended_total": Metric("jobs", "Jobs that have ended, by kind and state: `done` or `failed`."),
 } | {f"lmray_{name.replace('.', '_')}": METRICS[name] for name in EXPORTED_TRAIN_METRICS}
 """Metrics that runs, sweeps and jobs on a cluster export to Ray's metrics."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import takewhile
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
@@ -59,6 +60,11 @@ def to_node_spec(resources: Mapping[str, float], labels: Mapping[str, str] | Non
         accelerator_types=frozenset(types),
         is_head=HEAD_NODE_RESOURCE in resources,
     )
+
+
+def get_log_folder(node: Mapping[str, Any]) -> Path:
+    """Ray's log folder on one of `ray.nodes()`. A node's session has the folders `sockets` and `logs`."""
+    return Path(node["RayletSocketName"]).parent.with_name("logs")
 
 
 def is_autoscaled(report: Mapping[str, Any] | None) -> bool:

@@ -20,7 +20,8 @@ from lmray.launcher import job_files
 from lmray.launcher.listing import is_control_job, is_same_job
 from lmray.launcher.records import FOLDER, read_records
 from lmray.launcher.state import JobRecord
-from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
+from lmray.on_ray.cluster_state import NODES_PATH, get_rows, parse_nodes
+from lmray.on_ray.private import HEAD_NODE_RESOURCE
 from lmray.on_ray.serve_state import SERVE_PATH, list_endpoints
 from lmray.redaction import redact
 from lmray.serve.http.audit import add_audit
@@ -58,7 +59,7 @@ class RayCluster:
     def describe(self, store: Store) -> dict[str, Any]:
         infos = []
         published = {}
-        facts = {"resources": [], "dashboard": None, "error": None}
+        facts = {"resources": [], "gpu_use": None, "dashboard": None, "error": None}
         try:
             if (address := self._get_address()) is not None:
                 from lmray.on_ray.jobs.submission import fetch_records, list_jobs
@@ -132,7 +133,8 @@ def _read_endpoints(address: str) -> list[dict[str, Any]]:
 
 
 def _read_resources(address: str) -> dict[str, Any]:
-    """`used` is None where Ray's monitor does not report it."""
+    """`used` is None where Ray's monitor does not report it, and `gpu_use` without GPUs or where it is unknown."""
+    from lmray.on_ray.gpu_use import fetch_gpu_use
     from lmray.on_ray.jobs.client import connect, query_dashboard
     from lmray.on_ray.jobs.submission import STATUS_PATH
 
@@ -142,4 +144,11 @@ def _read_resources(address: str) -> dict[str, Any]:
     usage = {name.upper(): pair for name, pair in (status.get("loadMetricsReport") or {}).get("usage", {}).items()}
     totals = {"GPU": sum(node.gpus for node in nodes), "CPU": sum(node.cpus for node in nodes)}
     resources = [{"name": name, "total": total, "used": usage.get(name, [None])[0]} for name, total in totals.items()]
-    return {"resources": resources, "num_nodes": len(nodes), "dashboard": client.get_address()}
+
+    gpu_use = None
+    if response and totals["GPU"]:
+        heads = (node["node_id"] for node in get_rows(response) if HEAD_NODE_RESOURCE in node["resources_total"])
+        used = usage.get("GPU", [None])[0]
+        if use := fetch_gpu_use(partial(query_dashboard, client), next(heads, ""), total=totals["GPU"], used=used):
+            gpu_use = asdict(use)
+    return {"resources": resources, "gpu_use": gpu_use, "num_nodes": len(nodes), "dashboard": client.get_address()}

@@ -15,7 +15,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from lmray.errors import RemoteError
 from lmray.logs import get_logger
 from lmray.on_ray.cluster import connect_ray
-from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, LOG_FILE, RECORD_FILE
+from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, LOG_FILE, RECORD_FILE, get_log_folder
 from lmray.on_ray.jobs.client import connect, convert_api_errors
 from lmray.on_ray.jobs.command import KIND as COMMAND_KIND
 from lmray.on_ray.queue_state import STARTED_FILE
@@ -67,7 +67,7 @@ class ClusterCleaner:
         if not self._submissions:
             return []
         kept = self._submissions.keys() - set(ids)
-        arguments = {id: (_get_log_folder(node), set(ids), kept, before) for id, node in self._nodes.items()}
+        arguments = {id: (get_log_folder(node), set(ids), kept, before) for id, node in self._nodes.items()}
         silent = self._nodes.keys() - self._call_on_nodes(remove_submission_files, arguments).keys()
 
         # Ray appends to a log that exists, so an id is freed only once its files are gone.
@@ -124,11 +124,6 @@ def _get_end(job: JobDetails) -> float | None:
     if not is_ours or not job.status.is_terminal():
         return None
     return (job.end_time or job.start_time or 0) / 1000
-
-
-def _get_log_folder(node: Mapping[str, Any]) -> Path:
-    """A node's session has the folders `sockets` and `logs`."""
-    return Path(node["RayletSocketName"]).parent.with_name("logs")
 
 
 @ray.remote(max_retries=0)

@@ -11,15 +11,21 @@ from pathlib import Path
 from typing import Any, ClassVar
 from weakref import WeakSet
 
+import ray
+from filelock import BaseFileLock, FileLock
 from ray.job_submission import JobDetails
 from ray.util import metrics as ray_metrics
 
 from lmray.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS
 from lmray.metrics.progress import StepProgress, read_total_steps
+from lmray.on_ray.cluster_state import Fetch, get_log_folder
+from lmray.on_ray.gpu_use import GPU_USE_FILE, count_serving_gpus, publish_gpu_use, split_gpus
+from lmray.on_ray.jobs.client import connect, query_dashboard
 from lmray.on_ray.jobs.submission import list_jobs
+from lmray.on_ray.lease_board import read_leases
 
 POLL_S = 10.0
-"""Interval for polling the waiting jobs."""
+"""Interval for polling the waiting jobs and the use of the GPUs."""
 REFRESH_S = 5.0
 """Interval for refreshing the gauges."""
 
@@ -50,6 +56,10 @@ class RefreshedGauges:
         if not RefreshedGauges._is_refreshing:
             RefreshedGauges._is_refreshing = True
             threading.Thread(target=_refresh_forever, name="lmray-metrics", daemon=True).start()
+
+    def clear(self) -> None:
+        """Lets the values expire."""
+        self._last.clear()
 
     @classmethod
     def refresh_all(cls) -> None:
@@ -149,15 +159,88 @@ class JobGauges:
             self._ended.inc(1, {"kind": job.kind, "state": state})
 
 
+class GpuGauges:
+    """Gauges of the cluster's GPUs by use. Of a node's drivers only the one that holds a lock counts them, so the cost
+    does not grow with the number of jobs. Ray itself exports the idle GPUs, also while no job runs."""
+
+    def __init__(self, fetch: Fetch):
+        self._fetch = fetch
+        self._gauges = RefreshedGauges(("lmray_gpus",), ("use",))
+        self._folder: Path | None = None
+        self._file_lock: BaseFileLock | None = None
+        self._mutex = threading.Lock()
+        """Keeps `close` waiting during a call to Ray, since the driver disconnects afterwards."""
+        self._is_closed = False
+
+    def report(self) -> None:
+        """After an error there are no counts, rather than old ones; the next poll retries."""
+        try:
+            with self._mutex:
+                folder = self._take_turn()
+            if folder is not None:
+                serving = count_serving_gpus(self._fetch)  # a slow dashboard must not delay the job's end
+                with self._mutex:
+                    if not self._is_closed:
+                        self._publish(serving, folder)
+        except Exception:  # also if another driver holds the lock
+            with self._mutex:
+                self._withdraw()
+
+    def close(self) -> None:
+        with self._mutex:
+            self._is_closed = True
+            self._withdraw()
+
+    def _take_turn(self) -> Path | None:
+        """Ray's log folder, once this driver holds the lock in it. None if there is nothing to count."""
+        if self._is_closed or not ray.is_initialized() or not ray.cluster_resources().get("GPU"):
+            self._withdraw()
+            return None
+
+        self._folder = self._folder or _find_log_folder()
+        if self._file_lock is None:
+            lock = FileLock(self._folder / f"{GPU_USE_FILE}.lock", thread_local=False)
+            lock.acquire(blocking=False)
+            self._file_lock = lock
+        return self._folder
+
+    def _publish(self, serving: float, folder: Path) -> None:
+        total = ray.cluster_resources().get("GPU", 0.0)
+        used = total - ray.available_resources().get("GPU", 0.0)
+        borrowed = sum(lease.gpus for lease in read_leases() if lease.kind != "job")
+        use = split_gpus(total=total, used=max(0.0, used), serving=serving, borrowed=borrowed)
+
+        for name, count in (("serving", use.serving), ("training", use.training), ("borrowed", use.borrowed or 0.0)):
+            self._gauges.set("lmray_gpus", count, {"use": name})
+        publish_gpu_use(use, folder)
+
+    def _withdraw(self) -> None:
+        self._gauges.clear()
+        if self._file_lock is not None:
+            with suppress(OSError):
+                Path(self._file_lock.lock_file).with_name(GPU_USE_FILE).unlink()
+            self._file_lock.release()
+            self._file_lock = None
+
+
+def _find_log_folder() -> Path:
+    """Ray's log folder on this driver's node."""
+    node_id = ray.get_runtime_context().get_node_id()
+    node = next(node for node in ray.nodes() if node["NodeID"] == node_id)
+    return get_log_folder(node)
+
+
 @contextmanager
 def export_job_metrics(job: Any) -> Iterator[None]:
-    """Exports metrics for this driver's job and for the waiting jobs within the block."""
+    """Exports metrics for this driver's job, the waiting jobs and the cluster's GPUs within the block."""
     gauges = JobGauges(list_jobs)
+    gpus = GpuGauges(lambda path: query_dashboard(connect(), path))
     done = threading.Event()
 
     def poll() -> None:
         while not done.wait(POLL_S):
             gauges.report_waiting()
+            gpus.report()
 
     threading.Thread(target=poll, name="lmray-jobs", daemon=True).start()
     try:
@@ -165,3 +248,4 @@ def export_job_metrics(job: Any) -> Iterator[None]:
             yield
     finally:
         done.set()
+        gpus.close()

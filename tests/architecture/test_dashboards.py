@@ -23,12 +23,12 @@ RULES = yaml.safe_load((ROOT / "dashboards" / "alerts.yaml").read_text(encoding=
 NAME = re.compile(r"\b(?:ray_)?lmray_\w+")
 KNOWN = SERVE_METRICS | {f"ray_{name}": metric for name, metric in CLUSTER_METRICS.items()}
 """As Prometheus knows them: Ray puts its name before those that it exports."""
-FOREIGN = re.compile(r"\bup\{|\bray_(?:placement_groups|serve_health_check_failures_total)\{")
+FOREIGN = re.compile(r"\bup\{|\bray_(?:placement_groups|resources|serve_health_check_failures_total)\{")
 """Metrics of Prometheus and Ray, for what lmray's processes cannot report: that they are gone, or not there yet."""
 ELSEWHERE = {"replica", "version", "measure", "evaluation", "target", "le"}
 """Labels of metrics that the gateway does not count itself."""
 LABELS_OF = {"model", "key", "path", "status", "filter", "on", "kind", "action", *ELSEWHERE}
-CLUSTER_LABELS = {"run", "kind", "state"}
+CLUSTER_LABELS = {"run", "kind", "state", "use"}
 HISTOGRAM = ("_bucket", "_sum", "_count")
 
 
@@ -112,7 +112,7 @@ def list_exported(tree: ast.Module) -> Iterator[str]:
     prose = docstrings(tree)
     for node in ast.walk(tree):
         if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in prose:
-            yield from re.findall(r"\blmray_(?:serve|train|sweep|jobs)\w*", node.value)
+            yield from re.findall(r"\blmray_(?:serve|train|sweep|jobs|gpus)\w*", node.value)
 
 
 @pytest.mark.integration

@@ -129,7 +129,9 @@ def queries() -> dict[str, str]:
     asked = (
         (panel["title"], target["expr"]) for board in boards for panel in board["panels"] for target in panel["targets"]
     )
-    return {title: re.sub(r"\$run\b", ".*", expression) for title, expression in asked if "_gpu_" not in expression}
+    return {
+        title: re.sub(r"\$run\b", ".*", expression) for title, expression in asked if "gpu" not in expression.lower()
+    }
 
 
 @pytest.fixture

@@ -28,10 +28,13 @@ async function live(read, render, signal, ms = POLL_MS) {
   return [notice, body];
 }
 
+/** `text`, with what stands between backticks as code. */
+const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", part) : part));
+
 /** What the job does or waits for, or why it ended. */
 function describeJob(job) {
   if (job.error) return h("details", h("summary", job.error.split("\n").at(-1)), h("pre", job.error));
-  if (job.why) return `The job ${job.why}`;
+  if (job.why) return withCode(`The job ${job.why}`);
   if (!job.doing || job.status === "succeeded") return "–";
   if (isEndpoint(job)) return job.doing;
   return `${job.doing} ${count(job.step)} of ${job.steps === null ? "?" : count(job.steps)}`;
@@ -56,6 +59,17 @@ function jobRow(job, button) {
   ];
 }
 
+function gpuPanel({ serving, training, borrowed, idle }) {
+  const isKnown = borrowed !== null;
+  return h("section.stack.tight", h("h2", `${count(serving + training + (borrowed ?? 0) + idle, "GPU")} by use`),
+    figures(
+      ["Serving", count(serving), "the endpoints' replicas"],
+      ["Training", count(training), "and all other jobs"],
+      ["Borrowed", isKnown ? count(borrowed) : "–",
+        isKnown ? "extra trials and workers, which give way" : "unknown, and counted as training"],
+      ["Idle", count(idle), "reserved by nothing"]));
+}
+
 function clusterPanel(cluster, button) {
   const active = cluster.jobs.filter(isActive), ended = cluster.jobs.filter((job) => !isActive(job)).reverse();
   const awaitsResume = (job) => job.state === "lost" && job.can_resume;
@@ -67,10 +81,12 @@ function clusterPanel(cluster, button) {
     h("td.end", job.kind !== "batch" && button(job, ...(job.paused ? ["resume", "Resume"] : ["pause", "Stop"])), " ",
       button(job, "cancel", "Cancel")),
   ]);
+  const resources = cluster.resources.filter(({ name }) => name !== "GPU" || !cluster.gpu_use);
   return [
     cluster.error && failure("The cluster does not respond; these are the store's jobs", cluster.error),
+    cluster.gpu_use && gpuPanel(cluster.gpu_use),
     cluster.dashboard && figures(
-      ...cluster.resources.map(({ name, total, used }) => used === null
+      ...resources.map(({ name, total, used }) => used === null
         ? [`${name}s`, count(total), "in all"] : [`${name}s free`, `${count(total - used)} of ${count(total)}`]),
       ["Nodes", count(cluster.num_nodes)],
       ["Waiting", count(active.filter((job) => job.state === "waiting").length)]),
@@ -82,7 +98,8 @@ function clusterPanel(cluster, button) {
       || empty("No job is running", "Jobs appear here however they were started."),
     section("The teams' unfinished jobs", ["Job", "Team", "State", "Now", ""], teamRows),
     section("Ended", endedHead, rows(ended.filter((job) => !awaitsResume(job)))),
-    cluster.num_older > 0 && h("p.quiet", `\`lmray jobs list --all\` has ${count(cluster.num_older)} older ones.`),
+    cluster.num_older > 0
+      && h("p.quiet", h("code", "lmray jobs list --all"), ` has ${count(cluster.num_older)} older ones.`),
   ];
 }
 

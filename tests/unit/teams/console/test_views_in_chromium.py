@@ -12,9 +12,10 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode, dump
 from lmray.job import SweepJob
 from lmray.launcher.job_files import save_log
-from lmray.launcher.state import Waiting
+from lmray.launcher.state import JobRecord, Waiting
 from lmray.launcher.tracker import JobTracker, describe_job
 from lmray.on_ray.console import RayCluster, make_views_app
+from lmray.on_ray.gpu_use import GpuUse
 from lmray.on_ray.serve_state import DeploymentStatus, EndpointStatus
 from lmray.storage.files import write_lock
 from lmray.storage.store import open_store, run_folder
@@ -156,7 +157,10 @@ def test_operator_sees_causes_logs_and_what_can_be_resumed(browser, tmp_path):  
         make_info("embed-1", 400, "RUNNING", metadata={"lmray.kind": "serve", "lmray.name": "embed"}),
     ]
     cluster = {"team_jobs": [], "resources": [], "num_nodes": 1, "dashboard": "http://127.0.0.1:1"}
-    cluster["jobs"] = make_rows(RecordFollower(store).read(), infos, {})
+    cluster["gpu_use"] = asdict(GpuUse(serving=4, training=8, borrowed=3, idle=1))
+    displaced = JobRecord("big-1", 500, state="waiting", wait_reason="waits for 8 GPUs", preempted_by="embed")
+    infos.append(make_info("big-1", 500, "RUNNING", metadata={"lmray.kind": "train", "lmray.name": "big"}))
+    cluster["jobs"] = make_rows(RecordFollower(store).read(), infos, {"big-1": displaced})
     model = DeploymentStatus("updating", 1, 1, 2, version="0123456789ab", phase="downloading")
     endpoints = [
         EndpointStatus("embed", "deploying", "http://127.0.0.1:1/embed", "embed-1", None, {"small": model}),
@@ -171,6 +175,9 @@ def test_operator_sees_causes_logs_and_what_can_be_resumed(browser, tmp_path):  
         assert [button.get_attribute("data-key") for button in buttons.all()] == ["resume chat-1", "resume tickets-2"]
         for text in ("no such file: a.csv", "No module named 'typo'", "Take offline"):
             see(page, text)
+        see(page, "16 GPUs by use")
+        expect(page.locator(".figures").first.locator("b")).to_have_text(["4", "8", "3", "1"])
+        expect(page.get_by_role("row", name="big-1")).to_contain_text("preempted by endpoint embed")
         check_both_widths(page, "jobs")
 
         page.get_by_role("link", name="Log of tickets-2").click()
