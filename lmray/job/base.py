@@ -147,6 +147,8 @@ class Job(Config):
             tree.pop("priority", None)
         if not self.preemptible:
             tree.pop("preemptible", None)
+        if tree.get("server") is None:  # a field of synthesis jobs
+            tree.pop("server", None)
         return tree
 
     def changed(self, values: dict[str, Any]) -> Any:

@@ -259,6 +259,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.data.examples import read_examples
     from lmray.data.retrieval import read_retrieval_examples
     from lmray.evaluate.program import find_length_warning, prepare_evaluation
+    from lmray.evaluate.servers import list_server_targets
     from lmray.models.pooling.spec import require_pooling_task
 
     prepared = prepare_evaluation(job)
@@ -280,6 +281,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
         shape = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
     memory, lines = _estimate_generation(job, prepared.model.folder, cluster=cluster, **shape)
     lines = _plan_judges(job, memory["worker_memory_bytes"], cluster=cluster) + lines
+    lines = [server.describe() for server in list_server_targets(job, prepared)] + lines
     tasks = ", ".join(task.name for task in args.tasks)
     head = [
         f"evaluate   {len(job.targets)} target(s): {', '.join(target.label for target in job.targets)}",
@@ -384,9 +386,16 @@ def check_generate(job: BatchJob, *, cluster: bool, examples: int) -> CheckRepor
 
 def check_synthesize(job: SynthesizeJob, *, cluster: bool, examples: int) -> CheckReport:
     """The check of batch inference, and the first prompts for the teacher."""
+    from lmray.generate.plan import check_can_start, plan_generation
     from lmray.generate.teacher import TeacherPrompts
+    from lmray.runner.server_checks import describe_teacher_requests
 
-    report = check_generate(job, cluster=cluster, examples=0)
+    if job.server is None:
+        report = check_generate(job, cluster=cluster, examples=0)
+    else:
+        plan = plan_generation(job)
+        check_can_start(job, plan)
+        report = CheckReport(plan.to_json(), [*plan.lines(), describe_teacher_requests(job)])
     prompts = [row.prompt for row in TeacherPrompts(job)[:examples]] if examples else []
     for prompt in prompts:
         turns = (f"{turn['role']}: {turn['content']}" for turn in prompt.messages)
@@ -402,6 +411,7 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.pipeline.gates import check_gates
     from lmray.pipeline.graph import format_graph
     from lmray.pipeline.resolve import step_job
+    from lmray.runner.server_checks import describe_later_requests
 
     steps = dump(job)["steps"]
     check_gates(job, steps, list(steps))
@@ -412,6 +422,7 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
             continue
         if any(find_references(step["job"])):
             lines += ["", f"{name}: checked once the steps it depends on have finished"]
+            lines += [f"  {line}" for line in describe_later_requests(step_job(job, name))]
             continue
         resolved = step_job(job, name)
         report = _check_step(resolved, cluster=cluster)
