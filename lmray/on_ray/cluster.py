@@ -179,8 +179,9 @@ def _mark_local() -> Iterator[None]:
 
 def get_job_api() -> JobApi | None:
     """The Jobs API of the connected cluster; None if it has none."""
-    address = private.read_dashboard_address(private.connect_gcs(ray.get_runtime_context().gcs_address))
-    if address is None:
+    gcs = private.connect_gcs(ray.get_runtime_context().gcs_address)
+    address = private.read_dashboard_address(gcs)
+    if address is None or private.is_dashboard_disabled(gcs):
         return None
     return JobApi(f"http://{address}", make_join_variables().get("RAY_AUTH_TOKEN") or read_user_token())
 

@@ -326,6 +326,13 @@ def read_dashboard_address(gcs: Any) -> str | None:
     return (gcs.internal_kv_get(DASHBOARD_ADDRESS.encode(), KV_NAMESPACE_DASHBOARD) or b"").decode() or None
 
 
+def is_dashboard_disabled(gcs: Any) -> bool:
+    """A head that was started without a dashboard still publishes the default address, where another Ray may listen."""
+    from ray._private.ray_constants import KV_NAMESPACE_DASHBOARD
+
+    return gcs.internal_kv_get(b"webui:url", KV_NAMESPACE_DASHBOARD) == b""
+
+
 def read_autoscaler_report(gcs: Any) -> dict[str, Any] | None:
     """The report behind `ray status`; None until Ray's monitor has written one."""
     if not AUTOSCALER_REPORT.is_available():
