@@ -60,7 +60,9 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
         if not is_final:
             raise
     trial = read_trial(storage.folder)
-    if trial.state == "unfinished" and until is not None and trial.step >= until:
+    # A trial that was asked to stop is judged when it resumes: this may be its last step, and then no rung.
+    is_paused = trial.state == "unfinished" and not storage.is_stop_requested()
+    if is_paused and until is not None and trial.step >= until:
         return _report_rung(job, trial, until) | {"replayed": False}
     return report_outcome(job, trial) | {"replayed": False}
 

@@ -18,7 +18,9 @@ from ray.exceptions import RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from lmray.context import Result
+from lmray.errors import CapacityError
 from lmray.job import EvaluateJob, Resources, SweepJob
+from lmray.job.space import with_values
 from lmray.logs import get_logger
 from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
@@ -29,6 +31,7 @@ from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import read_capacity, report_waiting, reserve
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.tune import tuner
+from lmray.on_ray.tune.borrowing import borrow
 from lmray.on_ray.tune.searchers import check_searcher, make_proposer
 from lmray.on_ray.tune.trainable import Program, SweepTrial, needs_ray_train
 from lmray.on_ray.workdir import call_in_workdir
@@ -36,11 +39,14 @@ from lmray.programs import open_local_context, run_program
 from lmray.resources.hardware import Machine, get_local_machine
 from lmray.runs.marker import StoreMarker, mark_store
 from lmray.runs.storage import open_run_storage
-from lmray.scheduling.queue import ResourceRequest, count_cores, to_request
+from lmray.scheduling.admission import count_max_drivers
+from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, to_request
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
+from lmray.sweep.concurrency import CPU_TRIALS_PER_NODE, estimate_concurrency
 from lmray.sweep.curve.jobs import check_curve
+from lmray.sweep.estimate import find_largest_trial
 from lmray.sweep.jobs import check_sweep, get_train_job, inherit_calibration, inherit_objectives, localize_timing_job
 from lmray.sweep.pareto import pick_best
 from lmray.sweep.program import read_finished_result, run_sweep
@@ -143,6 +149,25 @@ def _update_gauges(gauges: SweepGauges, job: SweepJob, trials: Sequence[Trial]) 
     gauges.report([trial.state for trial in trials], best_value)
 
 
+def _limit_concurrency(job: SweepJob, machines: Sequence[Machine], cluster: Cluster) -> int:
+    """The most trials at once. `auto` also stays within the memory that Ray does not reserve."""
+    limit = job.concurrency_limit
+    resources = job.job.resources
+    if job.max_concurrent_trials != "auto":
+        return limit
+
+    if not resources.num_gpus and not cluster.is_autoscaled:
+        nodes = [NodeSpec(machine.cpus, machine.gpus, machine.memory_bytes) for machine in machines]
+        try:
+            largest = with_values(get_train_job(job), find_largest_trial(job, tuple(machines)))
+            limit = estimate_concurrency(job, nodes, make_plan(largest, machines=machines).memory_bytes["total"])
+        except CapacityError:  # the largest trial does not even fit alone; the smaller ones may
+            limit = 1
+    if needs_ray_train(resources):  # each trial has an actor and a driver beside the sweep's driver
+        limit = max(1, int(min(limit, (count_max_drivers(cluster) - 1) / 2)))
+    return limit
+
+
 class TuneEngine:
     """Implements `lmray.sweep.program.SweepEngine` with Ray Tune."""
 
@@ -157,12 +182,19 @@ class TuneEngine:
         capacity = read_capacity()
         nodes = capacity.cluster.nodes
         request = to_request(resources)
+        self._limit = _limit_concurrency(job, machines, capacity.cluster)
         if request.gpus:
             max_cpus = count_cores(request, nodes)
         else:
             fewest_cpus = min((node.cpus for node in nodes if request.count_workers(node)), default=1.0)
-            max_cpus = max(1, int(fewest_cpus // job.concurrency_limit))
+            per_node = min(self._limit, CPU_TRIALS_PER_NODE) if job.max_concurrent_trials == "auto" else self._limit
+            max_cpus = max(1, int(fewest_cpus // per_node))
         self._cpus = resources.cpus_per_worker or capacity.share_cores(job.request_resources(), max_cpus)
+
+        cores = self._cpus
+        if needs_ray_train(resources):  # such a trial chooses its cores as a training job does
+            cores = resources.cpus_per_worker or capacity.choose_cores(request)
+        self._trial = replace(request, cpus=cores, priority=job.priority)
 
         self.grid: tune.ResultGrid | None = None
         """Tune's result, as long as it agrees with the trial folders."""
@@ -191,7 +223,8 @@ class TuneEngine:
         with waiting, mark_store(open_run_storage(self._job)) as marker:
             attributes["marker"] = marker
             trainable = type("SweepTrial", (SweepTrial,), attributes)
-            self.grid = tuner.fit(search, trainable)
+            with borrow(search, self._trial, limit=self._limit) as borrower:
+                self.grid = tuner.fit(search, trainable, borrower)
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
         self.grid = None  # the evaluation adds metrics to a trial, which Tune's result lacks

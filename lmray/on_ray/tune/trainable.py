@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import os
 import platform
-from _thread import interrupt_main
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -19,20 +18,20 @@ from typing import Any, ClassVar
 import numpy as np
 import ray
 from ray import tune
+from ray.util.placement_group import get_current_placement_group, placement_group_table
 
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, UnsharedStoreError
 from lmray.job import Resources, SweepJob, TrainJob
 from lmray.job.space import with_values
-from lmray.launcher.spawn import call_in_logged_subprocess
 from lmray.metrics.events import extract_metrics, read_events
 from lmray.metrics.polling import polling
 from lmray.on_ray.auto_gpus import resolve_auto_gpus
-from lmray.on_ray.cluster import connect_ray, make_join_variables
 from lmray.on_ray.compatibility import check_installed_ray
-from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.placement import to_bundle
+from lmray.on_ray.tune.mailbox import Mailbox
+from lmray.on_ray.tune.train_run import TrainRun
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
 from lmray.resources.hardware import Machine, freeze_gc
@@ -48,7 +47,7 @@ from lmray.train.shared import sharing
 
 TRIAL_KEY = "trial"
 """Key of a sweep trial's config that holds the name of its folder."""
-POLL_S = 0.2
+POLL_S = 1.0
 Program = Callable[..., Result]
 
 
@@ -61,24 +60,37 @@ class _Training(tune.Trainable):
     program: ClassVar[Program | None] = None
     has_report: ClassVar[bool] = False
     _prepared: tuple[str, PreparedTraining] | None = None
+    _run: TrainRun | None = None
 
     @cached_property
     def _shared(self) -> dict[str, tuple[str, Any]]:
         return {}
 
     def reset_config(self, new_config: dict[str, Any]) -> bool:
+        self.cleanup()
         self.setup(new_config)
         return True
+
+    def cleanup(self) -> None:
+        if self._run is not None:
+            self._run.close()
+            self._run = None
 
     def get_machines(self, job: TrainJob) -> Sequence[Machine]:
         """The machines that `job` is planned for; empty for the worker's own."""
         return self.machines
 
-    def run_training(self, job: TrainJob, place: str, until: int | None, *, driver: str = "") -> Result:
-        """Trains up to step `until`. `driver`: the run whose driver receives warnings."""
+    def run_training(
+        self, job: TrainJob, place: str, until: int | None, *, driver: str = "", mailbox: Mailbox | None = None
+    ) -> Result:
+        """Trains up to step `until`. `driver` and `mailbox` are a sweep's; see `TrainRun`."""
         free_memory()  # trials share this process, and the last one's model has reference cycles
         if needs_ray_train(job.resources):
-            return _run_ray_train(job, place, until, driver=driver)
+            if self._run is None or self._run.has_ended:
+                self.cleanup()
+                self._run = TrainRun(job, place, until, driver=driver, mailbox=mailbox)
+            return self._run.advance(until)
+
         machines = self.get_machines(job)
         program = type(self).program
         if program is None:
@@ -123,17 +135,31 @@ class SweepTrial(_Training):
         self.marker.adopt_actor()
         self._trial_id = config[TRIAL_KEY]
         self._reported_step = 0
+        self._mailbox = Mailbox.of_trial(self._trial_id)
 
     def step(self) -> dict[str, Any]:
         if not self._reported_step:
             self.marker.check(open_run_storage(self.sweep))
+            self._post_placement()
         report = call_in_workdir(self.cwd, advance_trial, self.sweep, self._trial_id, self._reported_step, self._train)
         self._reported_step = report["step"]
+        if report["done"]:  # the trial may resume in another actor, which needs its folder's lock
+            self.cleanup()
         return report
 
+    def _post_placement(self) -> None:
+        self._mailbox.clear()  # of a worker that died
+        group = get_current_placement_group()
+        if group is not None:
+            self._mailbox.write("group", group.id.hex())
+            if "CPU" in group.bundle_specs[0]:  # else the workers are those of a Ray Train run
+                self._mailbox.write_groups([placement_group_table(group)])
+
     def _train(self, job: TrainJob, place: str, until: int | None) -> Result:
+        driver = open_run_storage(self.sweep).location
         try:
-            return self.run_training(job, place, until, driver=open_run_storage(self.sweep).location)
+            with _report_first_step(open_run_storage(job, place).folder / "events.jsonl", self._mailbox):
+                return self.run_training(job, place, until, driver=driver, mailbox=self._mailbox)
         except UnsharedStoreError as error:
             # As a ConfigError, it would count against the trial's values, and the trial would never run again.
             raise RemoteError(error.where, error.found, hint=error.hint) from None
@@ -231,31 +257,20 @@ def request_driver_node() -> tune.PlacementGroupFactory:
     return tune.PlacementGroupFactory([{f"node:{ray.util.get_node_ip_address()}": 0.001}])
 
 
-def _run_ray_train(job: TrainJob, place: str, until: int | None, *, driver: str) -> Result:
-    """Runs in a separate Ray driver, which identifies the reservations that a dead Ray Train controller leaves."""
+def _report_first_step(events: Path, mailbox: Mailbox) -> AbstractContextManager[None]:
+    """Tells the sweep when the log `events` gets a new step, from which it learns what a trial's start costs."""
 
-    def log(text: str) -> None:
-        lines = "\n".join(f"trial {Path(place).name}: {line}" for line in text.splitlines())
-        log_to_driver(driver, lines) if driver else print(lines, flush=True)
+    def read_last_time() -> float:
+        return max((event["time"] for event in read_events(events)), default=0.0)
 
-    runtime_env = dict(ray.get_runtime_context().runtime_env)
-    try:
-        return call_in_logged_subprocess(log, _drive_ray_train, job, place, until, runtime_env, **make_join_variables())
-    except KeyboardInterrupt:
-        return Result("stopped", str(open_run_storage(job, place).folder))
+    before = read_last_time()
+    has_stepped = False
 
+    def poll() -> None:
+        nonlocal has_stepped
+        with suppress(OSError):  # the store is unavailable, which the training reports
+            if not has_stepped and read_last_time() > before:
+                mailbox.write("has_stepped", True)
+                has_stepped = True
 
-def _drive_ray_train(job: TrainJob, place: str, until: int | None, runtime_env: dict[str, Any]) -> Result:
-    from lmray.on_ray.train.driver import train
-
-    storage = open_run_storage(job, place)
-    interrupted = list[bool]()
-
-    def forward_stop() -> None:
-        """Workers that still wait for resources cannot see the request."""
-        if not interrupted and storage.is_stop_requested():
-            interrupted.append(True)
-            interrupt_main()
-
-    with connect_ray(job, runtime_env=runtime_env), polling(forward_stop, interval_s=POLL_S, name="lmray-stop"):
-        return train(job, progress=False, place=place, until=until)
+    return polling(poll, interval_s=POLL_S, name="lmray-first-step")

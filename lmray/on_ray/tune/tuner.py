@@ -28,7 +28,8 @@ from ray.util.placement_group import placement_group_table
 
 from lmray.job import SweepJob
 from lmray.on_ray.placement import remove_leaked_groups
-from lmray.on_ray.private import OUT_OF_MEMORY_TEXTS
+from lmray.on_ray.private import IDLE_ACTORS, OUT_OF_MEMORY_TEXTS
+from lmray.on_ray.tune.borrowing import Borrower
 from lmray.on_ray.tune.schedulers import SizeScheduler
 from lmray.on_ray.tune.trainable import TRIAL_KEY, request_driver_node
 from lmray.runs.marker import find_unshared_error
@@ -83,14 +84,20 @@ class ReplayScheduler(_NotSaved, FIFOScheduler):
         self._search = search
         self._inner = _make_scheduler(search.job)
         self._seen_steps: dict[str, int] = {}
+        self._known: dict[str, TuneTrial] = {}
+        """What the scheduler knows each open trial as. A trial that gave way returns as another trial of Tune's, whose
+        rungs must not count twice."""
 
     def on_trial_add(self, tune_controller: Any, trial: TuneTrial) -> None:
-        if not is_repeat(trial.config[TRIAL_KEY]):
+        trial_id = trial.config[TRIAL_KEY]
+        if not is_repeat(trial_id) and trial_id not in self._known:
+            self._known[trial_id] = trial
             self._inner.on_trial_add(tune_controller, trial)
 
     def on_trial_result(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> str:
         if is_repeat(trial.config[TRIAL_KEY]):
             return self.CONTINUE
+        trial = self._known[trial.config[TRIAL_KEY]]
         if result["step"] <= self._seen_steps.get(trial.trial_id, 0):  # replayed by a restarted worker
             return self.CONTINUE
         self._seen_steps[trial.trial_id] = result["step"]
@@ -101,9 +108,28 @@ class ReplayScheduler(_NotSaved, FIFOScheduler):
         return self.STOP
 
     def on_trial_complete(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> None:
+        if is_repeat(trial.config[TRIAL_KEY]) or result.get("state") == "unfinished":
+            return
+        trial = self._known.pop(trial.config[TRIAL_KEY])
         is_new = result.get("step", 0) > self._seen_steps.get(trial.trial_id, 0)
-        if is_new and not is_repeat(trial.config[TRIAL_KEY]) and result["state"] in ("finished", "stopped"):
+        if is_new and result["state"] in ("finished", "stopped"):
             self._inner.on_trial_complete(tune_controller, trial, result)
+
+
+class BorrowingScheduler(ReplayScheduler):
+    """Also gives a `Borrower` its turns, since only a scheduler gets Tune's controller."""
+
+    def __init__(self, search: SearchState, borrower: Borrower):
+        super().__init__(search)
+        self._borrower = borrower
+
+    def on_trial_add(self, tune_controller: Any, trial: TuneTrial) -> None:
+        super().on_trial_add(tune_controller, trial)
+        self._borrower.add(trial)
+
+    def choose_trial_to_run(self, tune_controller: Any) -> TuneTrial | None:
+        self._borrower.update(tune_controller)
+        return super().choose_trial_to_run(tune_controller)
 
 
 def _make_scheduler(job: SweepJob) -> TrialScheduler:
@@ -116,8 +142,9 @@ def _make_scheduler(job: SweepJob) -> TrialScheduler:
 class SearchCallback(_NotSaved, tune.Callback):
     """Forwards Tune's events, and stop requests from other threads, to the search."""
 
-    def __init__(self, search: SearchState):
+    def __init__(self, search: SearchState, borrower: Borrower | None = None):
         self._search = search
+        self._borrower = borrower
         budget_s = search.job.time_budget_s
         # Not Tune's own `time_budget_s`, which kills trials before they can save.
         self._budget = None if budget_s is None else TimeoutStopper(budget_s)
@@ -151,6 +178,10 @@ class SearchCallback(_NotSaved, tune.Callback):
             text = Path(trial.error_file).read_text(encoding="utf-8")  # type: ignore[arg-type]
         with suppress(OSError, TypeError):  # the ResultGrid would unpickle it; it takes the text instead
             Path(trial.pickled_error_file).unlink()  # type: ignore[arg-type]
+        if self._borrower is not None and self._borrower.has_killed(trial):
+            if is_last:  # otherwise Tune has it pending again, and the borrower withdraws it
+                self._search.put_back(trial.config[TRIAL_KEY])
+            return
         if (error := find_unshared_error(text)) is not None:  # no fault of the trial, which stays open
             self._search.error = error
             self._search.stop("error")
@@ -177,19 +208,20 @@ class _AfterSaving(_NotSaved, Stopper, tune.Callback):
         return self._search.stop_reason is not None and all(trial.status != TuneTrial.RUNNING for trial in self.trials)
 
 
-def fit(search: SearchState, trainable: type[tune.Trainable]) -> tune.ResultGrid | None:
+def fit(search: SearchState, trainable: type[tune.Trainable], borrower: Borrower) -> tune.ResultGrid | None:
     """Runs the search; returns None if it was stopped. The first interrupt makes running trials save and stop; the
     second is raised at once. Raises the search's `error`."""
     job = search.job
-    recorder = SearchCallback(search)
+    recorder = SearchCallback(search, borrower)
     stopper = _AfterSaving(search)
 
     def next_trial() -> Trial | None:
-        return None if search.error else search.next_trial()  # it is raised below, where Tune does not wrap it
+        return None if search.error else borrower.next_trial()  # it is raised below, where Tune does not wrap it
 
     searcher = TrialSearcher(next_trial, lambda: search.is_idle)
     config = _make_config(job, searcher, max_concurrent_trials=job.concurrency_limit)
-    config.scheduler = ReplayScheduler(search)
+    config.scheduler = BorrowingScheduler(search, borrower)
+    config.reuse_actors = not borrower.ends_idle_actors or IDLE_ACTORS.is_available()
     retries = tune.FailureConfig(max_failures=job.job.resources.max_failures)
     future = Future[tune.ResultGrid]()
     existing_groups = set(placement_group_table())

@@ -73,7 +73,7 @@ class InProcess:
         self.controller = SimpleNamespace(get_live_trials=lambda: running)
         for number in range(10_000):
             self.recorder.on_step_begin(number, [])
-            config = searcher.suggest(str(number)) if len(running) < self.job.max_concurrent_trials else None
+            config = searcher.suggest(str(number)) if len(running) < self.job.concurrency_limit else None
             if config == Searcher.FINISHED:
                 return
             if config is not None:

@@ -9,6 +9,7 @@ import signal
 
 import numpy
 import pytest
+import ray
 from mlflow import MlflowClient
 from peft import PeftConfig
 from ray import tune
@@ -28,7 +29,8 @@ from lmray.programs import run_program
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store
 from lmray.sweep.record import read_trials
-from lmray.testing.jobs import run_here, tiny_job
+from lmray.testing.jobs import curve, run_here, tiny_job
+from lmray.testing.waiting import wait_until
 from tests.contracts.test_trackers import wandb_records
 from tests.pooling_models import load_theirs, make_job, make_rows, save_model
 
@@ -120,14 +122,21 @@ def test_trial_losses_match_standalone_run(ray_cluster, make, folder, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forks")
-def test_trial_with_several_workers(ray_cluster, make, folder):
-    fields = {"space": {"train.learning_rate": {"choice": [0.01, 1e-5]}}, "scheduler": {"grace_steps": 4}}
+def test_trial_with_several_workers_loads_its_model_once(ray_cluster, make, folder, tmp_path):
+    fields = {"space": {"train.learning_rate": {"choice": [0.01, 1e-5]}}, "scheduler": {"grace_steps": 2}}
     job = make(job={"resources__workers": 2, "sharding": "ddp"}, max_concurrent_trials=1, **fields)
     result = sweep(job, progress=False)
-    trials = outcome(folder)["trials"]
-    assert result.status == "succeeded" and {one["state"] for one in trials} == {"finished", "stopped"}
-    attempts = read_attempts(folder / "trials" / result.details["best"])
-    assert len(attempts) == 2 and all(one.world_size == 2 for one in attempts), "one for each rung"
+    first, second = read_trials(folder)
+    assert result.status == "succeeded" and (first.state, second.state) == ("finished", "stopped")
+    assert {2, 4, STEPS} <= first.losses.keys()
+    for trial in (first, second):  # an attempt begins whenever workers have loaded the model
+        assert [attempt.world_size for attempt in read_attempts(folder / "trials" / trial.id)] == [2]
+    wait_until(lambda: ray.available_resources().get("CPU") == 4, "the exit of the stopped trial's workers")
+
+    alone = make().job.changed(dict(first.values))
+    run_here(alone, tmp_path / "scratch")
+    losses = [event["train.loss"] for event in read_events(folder / "trials" / first.id / "events.jsonl")]
+    assert losses == pytest.approx(curve(alone), rel=1e-5)
 
 
 @pytest.mark.slow
