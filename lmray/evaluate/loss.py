@@ -10,10 +10,13 @@ import torch
 from lmray.data.batching.batch import Batch, PackedDataset, PackedSequence, collate, flatten_sequences
 from lmray.heartbeat import HEARTBEAT
 from lmray.models.kernels.length_buckets import make_length_bucketer
-from lmray.models.kernels.lm_loss import supervised_losses
+from lmray.models.kernels.lm_loss import Inputs, Labels, supervised_losses
 from lmray.models.kernels.packing_support import is_padding_free
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import uses_dynamic_rope
+
+TokenLossesFn = Callable[[torch.nn.Module, Inputs, Labels], torch.Tensor]
+"""A function like `supervised_losses`."""
 
 
 @torch.no_grad()
@@ -26,17 +29,19 @@ def example_losses(
     device: str,
     progress: Callable[[int], None] = lambda num_rows: None,
     on_last_losses: Callable[[list[float]], None] = lambda losses: None,
+    token_losses_fn: TokenLossesFn | None = None,
 ) -> list[tuple[float, int]]:
     """Summed loss in nats and number of supervised tokens of each example in `rows`, in order. `progress` receives the
     number of finished rows, and `on_last_losses` the loss of each example's last supervised token. The model's training
     mode is restored."""
+    compute_losses = token_losses_fn or supervised_losses
     was_training = model.training
     model.eval()
     losses: list[tuple[float, int]] = []
     last_losses: list[float] = []
     for num_done, batch in held_out_batches(model, rows, batch_size, pad_token_id=pad_token_id, device=device):
         with mixed_precision(model):
-            losses_N = supervised_losses(model, batch.inputs, batch.labels_BT)
+            losses_N = compute_losses(model, batch.inputs, batch.labels_BT)
         parts = losses_N.cpu().split(batch.completion_lengths)
         sums = [float(part.sum(dtype=torch.float64)) for part in parts]
         last_losses += [float(part[-1:].sum()) for part in parts]

@@ -16,7 +16,7 @@ from peft import PeftModel
 from lmray.engines.base import SamplingParams
 from lmray.evaluate.decisions import DecisionTarget, read_distributed_logprobs
 from lmray.evaluate.evaluator import EvalData, ModelEvaluator, evaluate_model
-from lmray.evaluate.loss import distributed_example_losses
+from lmray.evaluate.loss import TokenLossesFn, distributed_example_losses
 from lmray.evaluate.result_cache import ResultCache
 from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
@@ -26,10 +26,11 @@ from lmray.models.vision.image import Image
 from lmray.tasks.base import Task
 from lmray.tasks.retrieval import Retrieval
 from lmray.train.checkpoint import get_rng_state, set_rng_state
+from lmray.train.decision_recorder import DecisionRecorder
 from lmray.train.interrupts import StepAbortedError, throttle
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.planning.task_validation import make_task_args, sample_corpus, sample_rows
+from lmray.train.planning.task_validation import make_task_args, sample_corpus, sample_rows, shares_loss_pass
 
 MUTED_LOGGERS = ("lmray.evaluate.evaluator", "lmray.evaluate.decisions", "lmray.evaluate.retrieval")
 """They warn of the validation rows. The final evaluation says that once, so not every rank at every validation must."""
@@ -58,6 +59,18 @@ class TaskValidator:
             batch_size = collator.micro_batch
         self._args = make_task_args(job, self._task).model_copy(update={"batch_size": batch_size})
 
+        self._shared_rows = prepared.eval_sequences if shares_loss_pass(job, prepared) else None
+        self._recorder: DecisionRecorder | None = None
+
+    def record_loss_pass(self) -> TokenLossesFn | None:
+        """What the validation loss should be computed with, if that spares the next `evaluate` a pass of its own."""
+        question = self._data.examples[0].question
+        if self._shared_rows is None or question is None:
+            return None
+        token_ids = DecisionTarget().make_prompt(self._tokenizer, question).token_ids
+        self._recorder = DecisionRecorder(self._shared_rows, token_ids, self._collator)
+        return self._recorder.compute_token_losses
+
     def evaluate(self, step: int) -> dict[str, float]:
         """The task's metrics after `step`. All ranks get those of rank 0, so that they stop and save together. Raises
         StepAbortedError on all ranks. Collective."""
@@ -69,6 +82,7 @@ class TaskValidator:
             with _muting_warnings():
                 return self._score_completions() if self._task.generates else self._score_forward_passes()
         finally:
+            self._recorder = None
             model.train(was_training)
             set_rng_state(rng_state, step=step)
 
@@ -101,6 +115,8 @@ class TaskValidator:
         shard = self._collator.shard
         all_reduce = self._policy.parallel.all_reduce_tensor
         logprobs_fn = partial(read_distributed_logprobs, shard=shard, all_reduce=all_reduce)
+        if self._recorder is not None:
+            logprobs_fn = partial(self._recorder.read_logprobs, logprobs_fn)
         result = evaluate_model(
             self._policy.model,
             self._tokenizer,

@@ -455,6 +455,7 @@ class Trainer:
         def keep_last_losses(losses: list[float]) -> None:
             self.last_token_losses = losses
 
+        token_losses_fn = self._task_validator.record_loss_pass() if self._task_validator else None
         with self.policy.abort_points():
             return held_out_loss(
                 self.policy.model,
@@ -467,6 +468,7 @@ class Trainer:
                 progress=partial(self.ctx.report_progress, "held-out loss"),
                 on_losses=keep_example_losses,
                 on_last_losses=keep_last_losses,
+                token_losses_fn=token_losses_fn,
             )
 
     def _is_save_due(self, step: int) -> bool:

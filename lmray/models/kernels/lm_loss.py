@@ -4,12 +4,12 @@ The output head is the widest layer of a small model. The model's own forward ru
 supervised positions. If nothing follows the head (`lmray.models.kernels.head`), it returns the chunked loss in place of
 logits. Otherwise it returns their logits, and the architecture applies its own soft cap or scale.
 
-Shapes: B batch, T positions, D hidden size, N supervised tokens, V vocabulary, X either D or V.
+Shapes: B batch, T positions, D hidden size, N supervised tokens, V vocabulary, C chosen tokens, X either D or V.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -74,6 +74,29 @@ def supervised_losses(model: torch.nn.Module, inputs: Inputs, labels: Labels) ->
     if (head := find_linear_head(model)) is None:
         return cross_entropy_per_token(*supervised_logits(model, inputs, labels)).detach()
     return _compute_in_head(model, head, inputs, labels, _split(model, linear_cross_entropy_per_token))
+
+
+def supervised_losses_and_logits(
+    model: torch.nn.Module, inputs: Inputs, labels: Labels, token_ids: Sequence[int]
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """`supervised_losses`, and from the same pass the logits (N, C) of `token_ids` at those positions."""
+    chosen = list(token_ids)
+    if (head := find_linear_head(model)) is None:
+        logits_NV, ids_N = supervised_logits(model, inputs, labels)
+        logits_NC = logits_NV[:, chosen]
+        return cross_entropy_per_token(logits_NV, ids_N).detach(), logits_NC
+
+    logits = []
+
+    def compute(
+        hidden_ND: torch.Tensor, weight_VD: torch.Tensor, ids_N: torch.Tensor, bias_V: torch.Tensor | None
+    ) -> torch.Tensor:
+        bias_C = None if bias_V is None else bias_V[chosen]
+        logits.append(torch.nn.functional.linear(hidden_ND.to(weight_VD.dtype), weight_VD[chosen], bias_C))
+        return _split(model, linear_cross_entropy_per_token)(hidden_ND, weight_VD, ids_N, bias_V)
+
+    losses_N = _compute_in_head(model, head, inputs, labels, compute)
+    return losses_N, logits[0]
 
 
 def supervised_logprobs(model: torch.nn.Module, inputs: Inputs, labels: Labels) -> torch.Tensor:

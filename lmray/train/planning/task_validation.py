@@ -70,6 +70,15 @@ def _draw(rows: Sequence[Example], count: int) -> list[Example]:
     return [rows[index] for index in sorted(indices)]
 
 
+def shares_loss_pass(job: TrainJob, prepared: PreparedTraining) -> bool:
+    """Whether the pass of the validation loss gives the task its outputs. It does for decisions, unless their loss
+    covers more than the token of the choice."""
+    task = job.validation_task
+    if task is None or task.needs != "decisions" or job.method.has_own_metrics:
+        return False
+    return bool((prepared.eval.examples.supervised == 1).all())
+
+
 def check_task_validation(job: TrainJob, prepared: PreparedTraining) -> None:
     """Raises ConfigError if the data or the model keeps the task from running during training."""
     task = job.validation_task
@@ -137,7 +146,7 @@ def _count_scored(job: TrainJob, prepared: PreparedTraining) -> tuple[int, int]:
 def count_task_flops(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> float:
     """The FLOPs that a task without generation adds to one validation, on all workers together."""
     task = job.validation_task
-    if task is None or task.generates:
+    if task is None or task.generates or shares_loss_pass(job, prepared):
         return 0.0
 
     lengths = prepared.eval.examples.lengths

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import math
+from unittest.mock import Mock
 
 import pytest
 import torch
 
+from lmray.config import dump
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DivergenceError
+from lmray.evaluate.decisions import read_distributed_logprobs
 from lmray.metrics.progress import RunProgress
 from lmray.resources.hardware import get_local_machine
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.storage.store import run_folder
 from lmray.tasks.chrf import Chrf
-from lmray.testing.jobs import curve, run_here
+from lmray.testing.jobs import curve, run_here, write_jsonl
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import preflight
 from lmray.train.planning.prepare import prepare_training
@@ -31,6 +34,7 @@ GRPO = {"name": "grpo", "num_prompts": 2, "num_generations": 2, "max_completion_
 CASES = {
     "decisions": ("decisions", DROPOUT),
     "text": ("text", DROPOUT | {"train.neftune_noise_alpha": 5, "train.gradient_checkpointing": True}),
+    "adapted head": ("decisions", {"adapter.target_modules": ["o_proj", "lm_head"]}),
     "choices": ("choices", DROPOUT),
     "embedder": ("encoder", {}),
     "reranker": ("reranker", {}),
@@ -78,6 +82,21 @@ def test_scores_as_the_final_evaluation_does_and_changes_no_curve(tiny_model, tm
         assert len(curve(job, name)) == len(curve(plain, plain.best_metric)) > 0
         assert curve(job, name)[-1] == pytest.approx(expected[name], abs=1e-4)
     assert scored_texts[-2 * len(final_texts) :] == 2 * final_texts
+
+
+@pytest.mark.slow
+def test_decisions_take_a_pass_only_for_rows_that_the_loss_dropped(tiny_model, tmp_path, monkeypatch):
+    tickets = ["x" * 300, "y", "y", "zz"]
+    rows = write_jsonl(tmp_path / "eval.jsonl", [{"prompt": text, "completion": "pay"} for text in tickets])
+    job = make_job("decisions", tiny_model, tmp_path)
+    source = dump(job.data.train[0]) | {"source": str(rows)}
+    job = job.changed({"data.eval": {"split": None, "by": None, "sources": [source]}})
+    read = Mock(wraps=read_distributed_logprobs)
+    monkeypatch.setattr("lmray.train.task_validation.read_distributed_logprobs", read)
+    metrics = run_here(job, tmp_path / "scratch").metrics
+
+    assert [len(call.args[1]) for call in read.call_args_list] == [1, 1, 1]
+    assert curve(job, "eval.log_loss")[-1] == pytest.approx(metrics["eval.log_loss"], abs=1e-5)
 
 
 def script_scores(monkeypatch, name: str, scores: list[float]) -> None:
@@ -137,12 +156,14 @@ def test_a_stop_during_generation_resumes_with_that_validation(tiny_model, tmp_p
 
 
 @pytest.mark.parametrize(("reported", "error"), [({}, ConfigError), ({"eval.log_loss": math.nan}, DivergenceError)])
+@pytest.mark.slow
 def test_a_missing_score_is_an_error(tiny_model, tmp_path, monkeypatch, reported, error):
     monkeypatch.setattr(TaskValidator, "evaluate", lambda self, step: reported)
     with pytest.raises(error, match=r"eval\.log_loss"):
         run_here(make_job("decisions", tiny_model, tmp_path), tmp_path / "scratch")
 
 
+@pytest.mark.slow
 def test_the_sample_is_bounded_and_has_labels_that_take_turns(tiny_model, tmp_path):
     job = make_job("text", tiny_model, tmp_path, num_rows=3 * 256)
     job = job.changed({"data.eval": {"split": None, "by": None, "sources": [{"source": job.data.train[0].source}]}})
@@ -155,7 +176,7 @@ def test_the_sample_is_bounded_and_has_labels_that_take_turns(tiny_model, tmp_pa
     assert "256 of 768 rows" in "\n".join(make_plan(job, prepared).lines())
 
 
-@pytest.mark.parametrize("kind", ["decisions", "text"])
+@pytest.mark.parametrize("kind", ["choices", "text", pytest.param("encoder", marks=pytest.mark.slow)])
 def test_each_validation_counts_in_the_planned_time(tiny_model, tmp_path, kind):
     job = make_job(kind, tiny_model, tmp_path)
     prepared = prepare_training(job)
