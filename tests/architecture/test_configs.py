@@ -21,6 +21,7 @@ KEPT = {f"artifact:{kept}" for path in CONFIGS if (kept := read_document(path).t
 """Artifacts that other configs register."""
 BANKING77 = "https://raw.githubusercontent.com/PolyAI-LDN/task-specific-datasets/master/banking_data/"
 """Where its authors publish it; no package has it."""
+LOCAL_CHAT_SERVER = "http://127.0.0.1:8080/v1"
 HUB = {
     "8b": {"Qwen/Qwen3-8B", "Qwen/Qwen3-VL-8B-Instruct"},
     "9b": {"Qwen/Qwen3.5-9B"},
@@ -56,8 +57,10 @@ def test_a_dumped_config_decodes_to_the_same_job(path):
 
 @pytest.mark.parametrize("path", CONFIGS, ids=name_of)
 def test_a_config_refers_to_known_models_packages_and_files_of_the_repository_only(path):
-    for where, value in strings(read_document(path).tree):
-        if value.startswith(BANKING77):
+    texts = dict(strings(read_document(path).tree))
+    for where, value in texts.items():
+        server = texts.get(where.replace("model.source", "server.url"), "")
+        if value.startswith(BANKING77) or server == LOCAL_CHAT_SERVER:  # that address, or a model's name there
             continue
         assert "://" not in value, f"{where}: a URL"
         assert not value.startswith(("/", "~")), f"{where}: a path of one machine"
