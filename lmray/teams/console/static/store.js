@@ -8,7 +8,7 @@ import { runAddress } from "./runs.js";
 function scoreCell(score) {
   if (!score) return "–";
   const rows = score.digest && h("p", h("small.quiet", `rows ${score.digest.slice(0, 6)}`));
-  return [metric(score.value), " ", h("small.quiet", score.metric.replace("eval.", "")), rows];
+  return [metric(score.value), " ", h("small.quiet", score.metric.replace("eval.", "").replaceAll("_", " ")), rows];
 }
 
 function artifactSection({ name, label, versions, error }) {
@@ -18,7 +18,7 @@ function artifactSection({ name, label, versions, error }) {
     scoreCell(version.score),
     version.endpoints ? version.endpoints.join(", ") || "–" : "unknown",
     ownerName(version.owner),
-    bytes(version.num_bytes),
+    h("td.nowrap", bytes(version.num_bytes)),
     when(version.created),
     h("td.end", version.run && h("a", { href: `${runAddress(version.run)}/report` }, "Report")),
   ]);
