@@ -114,7 +114,7 @@ def bench(
             metavar="NAME",
             help="train, align, federate, serve, speculation, endpoint, autoscaling, soak, prune, sweep, "
             "sweep-grids, preparing, memory, rope, vision, little-data, convert, convert-parity, contention, console, "
-            "embed, decide, submit, sharing",
+            "calibration, embed, decide, submit, sharing",
         ),
     ],
 ) -> None:
