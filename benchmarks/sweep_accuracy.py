@@ -153,7 +153,8 @@ def count_costs(sweep: SweepJob, cpu_s: float, num_validation_rows: int) -> dict
         "finished trials": num_finished,
         "steps": sum(trial.step for trial in trials),
         "rows scored by the task": num_scorings * num_validation_rows,
-        "rows scored for the loss": len(validations) * num_validation_rows,
+        # A validation's loss and task share one pass, and the final evaluation has its own.
+        "validation rows in forward passes": (len(validations) + num_finished) * num_validation_rows,
     }
 
 

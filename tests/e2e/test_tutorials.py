@@ -184,7 +184,7 @@ def test_a_sweep_over_rank_alpha_and_pruning_ratio(reader):
     (accuracy,) = re.findall(r"^\S*accuracy +([\d.]+)", reader.saw("lmray evaluate"), re.MULTILINE)
 
     if reader.has_real_model:
-        assert "adapter.lora_alpha=32, method.remaining=0.7, model.source" in reader.saw("lmray run")
+        assert re.search(r"adapter.lora_alpha +8 +32\nmethod.remaining +- +0.7\n", reader.saw("lmray run"))
         assert float(accuracy) >= 0.85
 
 

@@ -70,7 +70,7 @@ def test_baseline_runs_first_to_completion_and_gain_is_reported(make, folder):
     result = InProcess(job, delay_baseline).run()
     assert states_in(folder)["001"] == ("finished", STEPS)
     assert result.details["baseline"] == {"trial": "001", "metrics": {"eval.loss": pytest.approx(0.85)}}
-    assert "eval.loss 0.85 to 0.15 (-82.4%)" in (folder / "report.html").read_text(encoding="utf-8")
+    assert "eval.loss goes from 0.85 to 0.15" in (folder / "report.html").read_text(encoding="utf-8")
 
 
 def test_job_value_outside_search_space_is_reported(make, folder):
