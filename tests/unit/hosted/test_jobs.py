@@ -22,6 +22,7 @@ from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from tests.architecture.source import ROOT
 
+pytestmark = pytest.mark.integration
 ROWS = [{"text": f"ticket {number}", "label": "login" if number % 2 else "billing"} for number in range(10)]
 REFUSAL = {"message": {"refusal": "I cannot discuss billing."}}
 
