@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from lmray.testing.jobs import curve, run_here
-from tests.support.best_metric import make_job
+from lmray.testing.tiny import tiny_model_folder
+from tests.support.best_metric import FIELD, make_job
 from tests.support.matrix import sharding
 from tests.support.ranks import train_ranks
 
+CHECKSUM = {"evaluate.tasks": ["tests.support.best_metric:Checksum"], FIELD: "checksum", "train.learning_rate": 1e-3}
 CASES = {
     "decisions, ddp": ("decisions", "ddp", {}),
     "decisions, fsdp2": ("decisions", "fsdp2", {}),
@@ -27,6 +29,9 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_two_ranks_match_one(tiny_model, tmp_path, case):
     kind, strategy, changes = CASES[case]
+    if kind in ("text", "images"):
+        tiny_model = tiny_model_folder(tmp_path / "varied", initializer_range=0.3)  # its text depends on the prompt
+        changes = changes | CHECKSUM
     one = make_job(kind, tiny_model, tmp_path).changed(changes | {"train.load_best_model_at_end": True})
     split = {"resources.workers": 2, "train.per_device_train_batch_size": 2}
     two = one.changed({"name": "two", "sharding": sharding(strategy, tmp_path), **split})

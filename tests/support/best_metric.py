@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 
 from lmray.job import TrainJob
+from lmray.tasks.base import Task
 from lmray.testing.families import tiny_family_folder, write_image_rows
 from lmray.testing.jobs import tiny_job, write_jsonl
 from tests import pooling_models
@@ -20,6 +22,16 @@ TASKS = {
     "encoder": ("retrieval", "ndcg_at_10"),
     "reranker": ("retrieval", "mrr"),
 }
+
+
+class Checksum(Task):
+    """Changes if any row gets another completion, where a real task would give a tiny model 0 throughout."""
+
+    needs = "answers"
+    metrics = ("checksum",)
+
+    def score(self, example, completion):
+        return {"checksum": zlib.crc32(f"{example.where} {completion}".encode()) / 2**32 if completion else 0.0}
 
 
 def make_job(kind: str, model: Path, folder: Path, *, num_rows: int = 44) -> TrainJob:
