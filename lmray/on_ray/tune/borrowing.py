@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass, field
+from io import StringIO
 from typing import Any
 
 import ray
@@ -173,7 +174,8 @@ class Borrower:
         for trial in reversed(self._live):
             is_surplus = num_surplus > 0 and not trial.is_leaving
             if trial.tune_trial.status == TuneTrial.PENDING and (is_surplus or trial.is_leaving):
-                controller.stop_trial(trial.tune_trial)
+                with redirect_stdout(StringIO()):  # at any verbosity, Tune would print that the trial is completed
+                    controller.stop_trial(trial.tune_trial)
                 self._search.put_back(trial.id)
             elif is_surplus and self._uses_ray_train and not trial.workers:  # its own driver waits for them
                 self._ask_to_leave(trial)

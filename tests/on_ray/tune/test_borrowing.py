@@ -71,6 +71,7 @@ class Tune:
         self.search.record_report(trial_id, {"done": True, "replayed": False, "state": state, "step": 2})
 
     def stop_trial(self, trial) -> None:
+        print("Trial completed.")  # as Tune does
         del self.trials[trial.config["trial"]]
 
     def _cleanup_cached_actors(self, force_all: bool) -> None:
@@ -143,7 +144,9 @@ def test_trial_that_misses_its_deadline_is_killed_and_not_restarted_by_tune(make
 
     tune.trials["002"].status = "PENDING"
     SearchCallback(tune.search, tune.borrower).on_trial_recover(0, [], tune.trials["002"])
-    assert tune.turn() == ["001"] and "failed" not in capsys.readouterr().out
+    assert tune.turn() == ["001"]
+    printed = capsys.readouterr().out
+    assert "failed" not in printed and "completed" not in printed
 
 
 @pytest.mark.parametrize("stopped_at", [3, 4])

@@ -133,7 +133,7 @@ def test_trial_with_several_workers_loads_its_model_once(ray_cluster, make, fold
         assert [attempt.world_size for attempt in read_attempts(folder / "trials" / trial.id)] == [2]
     wait_until(lambda: ray.available_resources().get("CPU") == 4, "the exit of the stopped trial's workers")
 
-    alone = make().job.changed(dict(first.values))
+    alone = make(job={"train__gradient_accumulation_steps": 2}).job.changed(dict(first.values))
     run_here(alone, tmp_path / "scratch")
     losses = [event["train.loss"] for event in read_events(folder / "trials" / first.id / "events.jsonl")]
     assert losses == pytest.approx(curve(alone), rel=1e-5)

@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forks")]
 @pytest.mark.parametrize(("workers", "hangs"), [(1, False), (1, True), (2, False)], ids=["saves", "hangs", "two"])
 def test_borrowed_trial_gives_way_and_resumes(ray_cluster, make, folder, tmp_path, monkeypatch, workers, hangs):
     monkeypatch.setattr("lmray.on_ray.tune.driver._limit_concurrency", lambda *_: 3)  # Ray's four cores hold two trials
+    if hangs:  # a third trial waits in Ray, as if for a node that never comes
+        monkeypatch.setattr("lmray.on_ray.tune.room.Room._count_fitting", lambda *_: 3)
     gate = {"name": "tests.on_ray.tune.gates:Gate", "folder": str(tmp_path), "hangs": hangs}
     changes = {"callbacks": [gate], "resources__max_failures": 0, "train__save_steps": 4, "sharding": "ddp"}
     changes |= {"resources__workers": workers, "resources__cpus_per_worker": 2 // workers}
@@ -47,7 +49,7 @@ def test_borrowed_trial_gives_way_and_resumes(ray_cluster, make, folder, tmp_pat
             is_placed = replica.wait(60)
             remove_placement_group(replica)
             assert is_placed, "no idle actor keeps the cores"
-            assert [trial.state for trial in read_trials(folder)] == ["unfinished"] * 2
+            assert [trial.state for trial in read_trials(folder)] == ["unfinished"] * (3 if hangs else 2)
         finally:
             lease_board.remove_post(post_id)
 
@@ -62,7 +64,7 @@ def test_borrowed_trial_gives_way_and_resumes(ray_cluster, make, folder, tmp_pat
     resumed_after = read_attempts(folder / "trials" / "002")[-1].after_step
     assert resumed_after in ((4,) if hangs else (5, 6))
 
-    alone = make().job.changed(dict(trials[1].values))
+    alone = make(job={"train__gradient_accumulation_steps": workers}).job.changed(dict(trials[1].values))
     run_here(alone, tmp_path / "scratch")
     losses = [event["train.loss"] for event in read_events(folder / "trials" / "002" / "events.jsonl")]
     assert losses == (curve(alone) if workers == 1 else pytest.approx(curve(alone), rel=1e-5))
