@@ -152,6 +152,22 @@ def test_time_budget_saves_running_trials(shell, write, folder):
     assert {one.state for one in read_trials(folder)} == {"unfinished"}
 
 
+def test_auto_sweep_in_bucket_keeps_two_workers_across_rungs(shell, write, bucket, bucket_server):
+    job = {"resources__workers": 2, "sharding": "ddp"}
+    path = write(job, scheduler={"grace_steps": 2}, max_concurrent_trials="auto", storage=bucket)
+    shell.env["AWS_ENDPOINT_URL"] = bucket_server.url
+    done = shell.lmray("run", path, "--json")
+    assert done.returncode == 0 and "the cluster did not say" not in done.stderr, done.stderr
+
+    folder = Path(json.loads(done.stdout)["run"])
+    trials = read_trials(folder)
+    assert len(trials) == 2 and {2, 4, 6} <= trials[0].losses.keys()
+    for trial in trials:
+        place = folder / "trials" / trial.id
+        assert trial.state in ("finished", "stopped") and len(read_attempts(place)) == 1
+        assert [one["step"] for one in read_events(place / "events.jsonl")] == list(range(1, trial.step + 1))
+
+
 def test_sweep_in_bucket_is_extended_from_another_machine(shell, write, bucket, bucket_server, tmp_path):
     space = {"train.learning_rate": {"loguniform": [1e-4, 1e-2]}}
     search = {"name": "hyperopt", "num_trials": 3}

@@ -140,6 +140,8 @@ def test_check_of_a_sweep_counts_trials_and_plans_one(cli, train_file, tmp_path)
     assert value["sweep"]["trials"] == 6 and "of disk in the store" in result.out
     adapter_bytes = value["model"]["disk_bytes"]["result"]
     assert value["sweep"]["peak_disk_bytes"] > value["sweep"]["final_disk_bytes"] == 6 * adapter_bytes
+    auto = cli("check", path, "max_concurrent_trials=auto").out
+    assert "6 trials, 2 at a time" in auto and "from 1 to 6 trials at a time" in auto
     assert value["sweep"]["seconds"] == pytest.approx(6 * value["preflight"]["total_seconds"][1]), "one machine"
 
 
