@@ -94,6 +94,22 @@ def test_free_resources_are_listed_by_node(ray_cluster):
     assert private.HEAD_NODE_RESOURCE in private.get_available_resources()[node["NodeID"]]
 
 
+@pytest.mark.slow
+def test_the_gcs_tells_a_placed_actor_from_one_that_waits(ray_cluster):
+    holder = ray.remote(num_cpus=3)(type("Holder", (), {}))
+    actors = [holder.remote(), holder.remote()]
+    size = {"CPU": 3.0}
+    try:
+        wait_until(lambda: (size, ray.nodes()[0]["NodeID"]) in private.list_own_actors(), "the placed actor")
+        wait_until(lambda: (size, 1) in private.read_unmet_demand()[0], "the waiting actor")
+        group = ray.util.placement_group([size], name="spanning")
+        wait_until(lambda: private.read_unmet_demand()[1] == {"spanning": [size]}, "the pending group")
+        ray.util.remove_placement_group(group)
+    finally:
+        for actor in actors:
+            ray.kill(actor)
+
+
 def test_messages_come_once_and_in_order(ray_cluster):
     for key, text in (("a:2", "later"), ("a:1", "先"), ("b:1", "another's")):
         private.put_message(b"test", key, text)
@@ -103,6 +119,7 @@ def test_messages_come_once_and_in_order(ray_cluster):
 def test_the_gcs_names_the_dashboard_and_the_autoscalers_report(ray_cluster):
     gcs = private.connect_gcs(ray.get_runtime_context().gcs_address)
     assert private.read_dashboard_address(gcs).rpartition(":")[2].isdecimal()
+    assert private.is_dashboard_disabled(gcs)
     wait_until(lambda: private.read_autoscaler_report(gcs), "the monitor's report")
     assert ray.nodes()[0]["NodeID"] in private.read_autoscaler_report(gcs)["node_type_mapping"]
 

@@ -49,10 +49,17 @@ def make_fork_variables() -> dict[str, str]:
 @pytest.fixture(scope="session")
 def fork_server(tmp_path_factory) -> Iterator[Path]:
     """The socket of the running server."""
-    address = Path(_make_socket_folder().name, "server")
+    with start_fork_server(tmp_path_factory.mktemp("fork-server")) as address:
+        yield address
+
+
+@contextmanager
+def start_fork_server(home: Path, **extra_variables: str) -> Iterator[Path]:
+    """Runs a server within the block, and yields its socket."""
+    address = Path(tempfile.mkdtemp(dir=_make_socket_folder().name), "server")
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "LMRAY_", "HF_"))}
     variables |= DEFAULT_VARIABLES
-    variables |= {"HOME": make_home(tmp_path_factory.mktemp("fork-server")), "OMP_NUM_THREADS": "1"}
+    variables |= {"HOME": make_home(home), "OMP_NUM_THREADS": "1", **extra_variables}
 
     with socket.create_server(str(address), family=socket.AF_UNIX) as listener:
         server = subprocess.Popen(

@@ -1,11 +1,13 @@
 """On the PYTHONPATH of a cluster whose GPUs are fake: what asks for one computes on the CPU.
 
 A driver also stops in the preparation and in the planning of a run until the test creates a file of that name in the
-folder `$TEST_GATES`, as it would for a large model. A step takes three seconds while the file `$TEST_BRAKE` exists, and
-idle replicas go after `$TEST_DOWNSCALE_DELAY_S`.
+folder `$TEST_GATES`, as it would for a large model. A step takes three seconds while the file `$TEST_BRAKE` exists.
+With `$TEST_HURRY`, idle replicas go after ten seconds, and a job's minimum running time ends with its first step.
 """
 
 import os
+import signal
+import sys
 import threading
 from dataclasses import replace
 from importlib.machinery import SourceFileLoader
@@ -29,24 +31,37 @@ def patch_driver(module):
     preamble.make_plan = gate(preamble.make_plan, "plan")
 
 
-def brake_steps(module):
-    report = module.LocalContext.report
+def brake(cls, name, when=lambda self: True):
+    method = getattr(cls, name)
 
-    def report_slowly(*arguments, **named):
-        report(*arguments, **named)
-        if os.path.exists(os.environ.get("TEST_BRAKE", "")):
+    def call_slowly(self, *arguments, **named):
+        result = method(self, *arguments, **named)
+        if os.path.exists(os.environ.get("TEST_BRAKE", "")) and when(self):
             threading.Event().wait(3)
+        return result
 
-    module.LocalContext.report = report_slowly
+    setattr(cls, name, call_slowly)
+
+
+def brake_steps(module):
+    brake(module.LocalContext, "report")
+    brake(module.LocalContext, "report_progress", when=lambda context: context.folder.name == "evaluation")
 
 
 def shorten_downscale_delay(module):
-    if delay_s := os.environ.get("TEST_DOWNSCALE_DELAY_S"):
-        module.PRESETS["balanced"] = replace(module.PRESETS["balanced"], downscale_delay_s=float(delay_s))
+    if "TEST_HURRY" in os.environ:
+        module.PRESETS["balanced"] = replace(module.PRESETS["balanced"], downscale_delay_s=10.0)
+
+
+def shorten_min_run(module):
+    if "TEST_HURRY" in os.environ:
+        module.MIN_RUN_PER_START = 0.0
 
 
 PATCHES = {
     "lmray.context": brake_steps,
+    "lmray.generate.worker": lambda module: brake(module.GenerateWorker, "generate_shard"),
+    "lmray.scheduling.preemption": shorten_min_run,
     "lmray.scheduling.autoscaling": shorten_downscale_delay,
     "lmray.on_ray.train.driver": patch_driver,
     "lmray.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
@@ -62,3 +77,9 @@ def execute_and_patch(loader, module, execute=SourceFileLoader.exec_module):
 
 # In the loader, since lmray's finder for deprecated names would precede a finder of ours, and uses a subclass of it.
 SourceFileLoader.exec_module = execute_and_patch
+
+# This file hides the fork server's client. A supervisor is not forked: it must stay in the session that Ray starts.
+if "TEST_HURRY" in os.environ and sys.argv[0] != "-m":
+    if sys.argv[0] == "-c":  # a driver unblocks SIGTERM itself, but the client that passes it on to the fork does not
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+    exec((Path(__file__).parents[2] / "support" / "fork_site" / "sitecustomize.py").read_bytes(), {})
