@@ -181,7 +181,7 @@ def get_job_api() -> JobApi | None:
     """The Jobs API of the connected cluster; None if it has none."""
     gcs = private.connect_gcs(ray.get_runtime_context().gcs_address)
     address = private.read_dashboard_address(gcs)
-    if address is None or private.is_dashboard_disabled(gcs):
+    if address is None:
         return None
     return JobApi(f"http://{address}", make_join_variables().get("RAY_AUTH_TOKEN") or read_user_token())
 

@@ -321,16 +321,13 @@ def connect_gcs(address: str) -> Any:
 
 
 def read_dashboard_address(gcs: Any) -> str | None:
+    """None if the head has no dashboard."""
     from ray._private.ray_constants import DASHBOARD_ADDRESS, KV_NAMESPACE_DASHBOARD
 
+    # A head that was started without a dashboard still publishes the default address, where another Ray may listen.
+    if gcs.internal_kv_get(b"webui:url", KV_NAMESPACE_DASHBOARD) == b"":
+        return None
     return (gcs.internal_kv_get(DASHBOARD_ADDRESS.encode(), KV_NAMESPACE_DASHBOARD) or b"").decode() or None
-
-
-def is_dashboard_disabled(gcs: Any) -> bool:
-    """A head that was started without a dashboard still publishes the default address, where another Ray may listen."""
-    from ray._private.ray_constants import KV_NAMESPACE_DASHBOARD
-
-    return gcs.internal_kv_get(b"webui:url", KV_NAMESPACE_DASHBOARD) == b""
 
 
 def read_autoscaler_report(gcs: Any) -> dict[str, Any] | None:

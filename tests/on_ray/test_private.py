@@ -118,8 +118,7 @@ def test_messages_come_once_and_in_order(ray_cluster):
 
 def test_the_gcs_names_the_dashboard_and_the_autoscalers_report(ray_cluster):
     gcs = private.connect_gcs(ray.get_runtime_context().gcs_address)
-    assert private.read_dashboard_address(gcs).rpartition(":")[2].isdecimal()
-    assert private.is_dashboard_disabled(gcs)
+    assert private.read_dashboard_address(gcs) is None, "this head has no dashboard"
     wait_until(lambda: private.read_autoscaler_report(gcs), "the monitor's report")
     assert ray.nodes()[0]["NodeID"] in private.read_autoscaler_report(gcs)["node_type_mapping"]
 
