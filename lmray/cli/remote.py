@@ -283,7 +283,8 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
         texts = values[name] if isinstance(values[name], list | tuple) else [values[name]]
         for text in texts:
             # A folder that is merely named like an artifact, such as that of its data, is not meant.
-            if text and (text.startswith(".") or any(Path(text, file).is_file() for file in MODEL_FILES)):
+            # `Path.is_file` would raise for a chat server's target, which can be longer than a file's name.
+            if text and (text.startswith(".") or any(os.path.isfile(Path(text, file)) for file in MODEL_FILES)):
                 check_cluster_path(name, text)
 
     if paths.runs is not None:

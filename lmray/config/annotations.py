@@ -41,6 +41,8 @@ def find_annotated(value: Any, kind: type[Mark], place: Place = ()) -> Iterator[
     """Key path, value and annotation of every field annotated with `kind`, recursively."""
     if isinstance(value, Config):
         for name, field in type(value).model_fields.items():
+            if kind is HoldsPath and value.is_name_on_server(name):
+                continue
             inner = getattr(value, name)
             yield from (((*place, name), inner, mark) for mark in field.metadata if isinstance(mark, kind))
             yield from find_annotated(inner, kind, (*place, name))

@@ -48,6 +48,10 @@ class Config(BaseModel):
         annotate_schema(handler.resolve_ref_schema(result), cls)
         return result
 
+    def is_name_on_server(self, field: str) -> bool:
+        """Whether `field`, which may otherwise hold a path, names a model of a server and no local file."""
+        return False
+
     @field_validator("*", mode="before")
     @classmethod
     def _refuse_bool(cls, value: Any, info: ValidationInfo) -> Any:

@@ -118,7 +118,7 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
 
 def _parse_server(text: str) -> dict[str, object]:
     """The fields of the target `server:model=NAME:url=URL`. Those that are not a target's own are its server's."""
-    server = _parse_component("TARGET", text)
+    server = _parse_component("TARGET", text, verbatim=("model", "system"))
     del server["name"]
     if missing := [name for name in ("model", "url") if name not in server]:
         hint = "write it like `server:model=gpt-4.1-mini:url=https://api.openai.com/v1:api_key_file=~/.openai-key`"
@@ -347,23 +347,24 @@ def _parse_mapping(text: str) -> Any:
     return _parse_pairs("--mapping", text.split(",")) if "=" in text else text
 
 
-def _parse_component(option: str, text: str) -> Any:
-    """A colon starts a field only before `NAME=`, so that values may be URLs. A dotted name is a nested field."""
+def _parse_component(option: str, text: str, *, verbatim: Sequence[str] = ()) -> Any:
+    """A colon starts a field only before `NAME=`, so that values may be URLs. A dotted name is a nested field. The
+    fields in `verbatim` are not read as YAML, which would end a sentence at its ` #`."""
     name, sign, fields = text.strip().partition(":")
     if not sign:
         return name
     document = Document("command line", {"name": name})
     where = f"{option} {name}"
-    for key, value in _parse_pairs(where, re.split(r":(?=\s*[\w.]+\s*=)", fields)).items():
+    for key, value in _parse_pairs(where, re.split(r":(?=\s*[\w.]+\s*=)", fields), verbatim).items():
         document = set_value(document, key.split("."), value, where)
     return document.tree
 
 
-def _parse_pairs(where: str, texts: Sequence[str]) -> dict[str, Any]:
+def _parse_pairs(where: str, texts: Sequence[str], verbatim: Sequence[str] = ()) -> dict[str, Any]:
     pairs: dict[str, Any] = {}
     for pair in texts:
         key, sign, value = pair.partition("=")
         if not (key.strip() and sign and value.strip()):
             raise ConfigError(where, f"`{pair}` is not `field=value`")
-        pairs[key.strip()] = parse_value(value, where)
+        pairs[key.strip()] = value.strip() if key.strip() in verbatim else parse_value(value, where)
     return pairs

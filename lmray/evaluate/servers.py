@@ -14,9 +14,7 @@ from functools import partial
 
 from lmray.data.base import Example, Prompt
 from lmray.data.chat.tool_calls import read_calls
-from lmray.data.question import format_choice
 from lmray.data.reasoning import split_reasoning
-from lmray.data.values import parse_bool
 from lmray.errors import DataError, RemoteError
 from lmray.evaluate.completions import CompletionRecord, sample_evenly
 from lmray.evaluate.evaluator import TargetResult
@@ -29,7 +27,8 @@ from lmray.metrics.progress_state import ProgressCallback
 from lmray.recipes.base import find_user_text, replace_user_text
 from lmray.tasks._judge.chat import ChatReply
 from lmray.tasks._judge.session import MAX_LISTED, UNANSWERED
-from lmray.tasks._labels import LabelTask, ask_for_label, find_label
+from lmray.tasks._labels import LabelTask, ask_for_label, find_label, read_asked_label
+from lmray.tasks._words import split_words
 from lmray.tasks.base import ScoredExample, Task
 from lmray.tasks.decision import Decision
 
@@ -111,6 +110,16 @@ class ServerTarget:
         labels = self._list_labels(example)
         return find_label(text, labels) is not None if labels else bool(text)
 
+    def _is_cut_before_answer(self, example: Example, reply: ChatReply) -> bool:
+        """A label in the midst of an unfinished reply may be one that the server was about to rule out."""
+        if not reply.is_truncated:
+            return False
+        text = _read_answer(reply)
+        if not (labels := self._list_labels(example)):
+            return not text
+        words = split_words(text)
+        return not any(words[: len(label)] == label for label in map(split_words, labels))
+
     def _check_requests(self, outcomes: Sequence[Outcome]) -> None:
         if failed := [row for row, outcome in enumerate(outcomes) if outcome.failure]:
             failure = str(outcomes[failed[0]].failure)
@@ -119,7 +128,8 @@ class ServerTarget:
             raise error_type(self._where, found, allowed="none, as they would lower its score", hint=HINTS[failure])
 
     def _check_answers(self, outcomes: Sequence[Outcome], unanswered: Sequence[int]) -> None:
-        if cut := [row for row in unanswered if outcomes[row].reply.is_truncated]:
+        cut = [row for row, one in enumerate(outcomes) if self._is_cut_before_answer(self._examples[row], one.reply)]
+        if cut:
             hint = "raise `--max-new-tokens` or `evaluate.max_new_tokens`, or the limit in `server.extra_body`"
             found = self._describe_rows("were cut off before their answer", cut, outcomes)
             raise DataError(self._where, found, hint=f"{hint}; only replies that were cut off are requested again")
@@ -155,11 +165,7 @@ def _read_answer(reply: ChatReply) -> str:
 def _find_choice(example: Example, text: str) -> str | None:
     """The label of a decision that `text` names. `Yes` names the choice `true`."""
     assert example.question is not None
-    label = find_label(text, example.question.labels)
-    flag = parse_bool(text.partition(",")[0].strip(" .!*"))
-    if text != label and flag is not None and flag in example.question.choices:
-        return format_choice(flag)
-    return label
+    return read_asked_label(text, example.question.labels)
 
 
 def _score(task: Task, example: Example, text: str) -> ScoredExample:

@@ -12,6 +12,7 @@ from lmray.errors import ConfigError, ContextLengthError, DataError, LmrayError,
 from lmray.hosted.cache import ReplyCache, ReplyKey
 from lmray.hosted.requests import ChatRequest
 from lmray.logs import get_logger
+from lmray.storage.files import sha256_json
 from lmray.tasks._judge.chat import ChatClient, ChatReply, RateLimitError
 from lmray.tasks._judge.config import ChatServer
 from lmray.tasks._judge.session import BACKOFF_S, MAX_CONSECUTIVE_FAILURES, REJECTED, UNANSWERED
@@ -21,7 +22,8 @@ MAX_RETRY_AFTER_S = 600.0
 RESUME_HINT = "the same command then sends only the requests that have no reply yet"
 HINTS = {
     REJECTED: "if the reason names a parameter, change it in `server.extra_body`, as in "
-    "`{temperature: null, max_tokens: null, max_completion_tokens: 4096}`; if it is about a row, shorten or remove it",
+    "`{temperature: null, max_tokens: null, max_completion_tokens: 4096}`; if it is about a row, shorten or remove it. "
+    "A changed synthesis job needs `--restart`, which keeps the cached replies",
     UNANSWERED: f"check the server, lower `server.max_concurrency` or raise `server.timeout_s`; {RESUME_HINT}",
 }
 logger = get_logger(__name__)
@@ -49,8 +51,8 @@ class ChatSession:
         self._loop = asyncio.Runner()
         self._pauses = set[asyncio.Task[None]]()
         self._fatal: LmrayError | None = None
-        self._has_answered = False
-        self._num_failures = 0
+        self._num_replies = 0
+        self._failed_in_a_row = set[str]()  # digests of bodies, so that the samples of one prompt count once
 
     def ask(
         self, requests: Sequence[ChatRequest], progress: Callable[[int, int], None] = lambda done, total: None
@@ -59,8 +61,6 @@ class ChatSession:
         key, the model or every request."""
         keys = [self._cache.make_key(request) for request in requests]
         known = {key: Outcome(reply, is_cached=True) for key, reply in self._cache.find_all(keys).items()}
-        if known:
-            self._has_answered = True
         if missing := {key: request for key, request in zip(keys, requests, strict=True) if key not in known}:
             progress(0, len(missing))
             known |= self._loop.run(self._send_all(missing, progress))
@@ -100,22 +100,27 @@ class ChatSession:
     async def _send(self, body: Mapping[str, object]) -> Outcome | None:
         """Sends one request, with retries. None after a fatal error."""
         backoff = iter(BACKOFF_S)
+        num_replies = self._num_replies
         while await self._wait_for_turn():
             try:
                 reply = await self._client.complete(body)
             except ConfigError as error:
                 self._fatal = error
             except DataError as error:
-                return self._give_up(error, REJECTED)
+                return self._give_up(body, error, REJECTED)
             except RemoteError as error:
                 if isinstance(error, RateLimitError) and error.retry_after_s:
                     self._pause_all(error)
+                if isinstance(error, RateLimitError) and self._num_replies > num_replies:
+                    # The server works, and other requests have used up its limit.
+                    backoff = iter(BACKOFF_S)
+                    num_replies = self._num_replies
                 if (backoff_s := next(backoff, None)) is None:
-                    return self._give_up(error, UNANSWERED)
+                    return self._give_up(body, error, UNANSWERED)
                 await asyncio.sleep(backoff_s)
             else:
-                self._has_answered = True
-                self._num_failures = 0
+                self._num_replies += 1
+                self._failed_in_a_row.clear()
                 return Outcome(reply)
         return None
 
@@ -136,12 +141,13 @@ class ChatSession:
             logger.info(f"{self.where} {found}")
         self._pauses.add(asyncio.create_task(asyncio.sleep(error.retry_after_s)))
 
-    def _give_up(self, error: LmrayError, failure: str) -> Outcome:
-        is_about_row = failure == REJECTED and (self._has_answered or isinstance(error, ContextLengthError))
-        if not is_about_row:
-            self._num_failures += 1
-        if self._num_failures >= MAX_CONSECUTIVE_FAILURES:
-            found = f"{self._num_failures} requests in a row failed, the last with: {error.found}"
+    def _give_up(self, body: Mapping[str, object], error: LmrayError, failure: str) -> Outcome:
+        """Rejections count even after replies, since some APIs answer HTTP 400 once an account has no credit."""
+        is_too_long = isinstance(error, ContextLengthError) or (failure == REJECTED and "too long" in error.found)
+        if not is_too_long:
+            self._failed_in_a_row.add(sha256_json(body))
+        if len(self._failed_in_a_row) >= MAX_CONSECUTIVE_FAILURES:
+            found = f"{len(self._failed_in_a_row)} requests in a row failed, the last with: {error.found}"
             error_type = ConfigError if failure == REJECTED else RemoteError
             self._fatal = error_type(self.where, found, hint=HINTS[failure])
         return Outcome(ChatReply(error.found), failure)

@@ -34,6 +34,9 @@ class Target(Config):
     """With `server`: the system message, which explains the task that other targets have learned. Default: that of
     each row."""
 
+    def is_name_on_server(self, field: str) -> bool:
+        return field == "model" and self.server is not None
+
     @model_validator(mode="after")
     def _check_server(self):
         if self.server is None:

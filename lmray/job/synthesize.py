@@ -101,6 +101,9 @@ class SynthesizeJob(Job):
     resources: Resources = Resources()
     """The number of workers, and the hardware of each."""
 
+    def is_name_on_server(self, field: str) -> bool:
+        return field == "model" and self.server is not None
+
     @model_validator(mode="after")
     def _check_server(self):
         if self.server is None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, ClassVar
 
-from pydantic import Field, model_serializer
+from pydantic import Field, field_validator, model_serializer
 
 from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example, Prompt
@@ -27,7 +27,7 @@ from lmray.recipes.base import (
     list_parents,
     replace_user_text,
 )
-from lmray.tasks._labels import ask_for_label, find_label
+from lmray.tasks._labels import ask_for_label, read_asked_label
 from lmray.tasks._words import tokenize_answer
 
 Fraction = Annotated[float, Field(gt=0.0, le=1.0)]
@@ -53,6 +53,14 @@ class Label(Recipe):
     """System message for the teacher. Default: that of the row, which the row keeps in any case."""
     placeholders: ClassVar[tuple[str, ...]] = ("prompt",)
     excluded_from_run_key: ClassVar[frozenset[str]] = frozenset({"min_agreement", "min_confidence"})
+
+    @field_validator("labels", mode="before")
+    @classmethod
+    def _convert_labels(cls, value: object):
+        """Takes whole numbers and booleans, so that one list serves here and as the `choices` of a decision."""
+        if not isinstance(value, list | tuple):
+            return value
+        return tuple(json.dumps(label) if isinstance(label, int) else label for label in value)
 
     @model_serializer(mode="wrap")
     def _with_name(self, handler) -> dict[str, Any]:
@@ -90,7 +98,7 @@ class Label(Recipe):
     def _reduce_to_label(self, sample: TeacherSample) -> TeacherSample:
         if sample.failure is not None:
             return sample
-        label = find_label(sample.text, self.labels)
+        label = read_asked_label(sample.text, self.labels)
         return replace(sample, failure="no label") if label is None else replace(sample, text=label)
 
     def make_candidates(self, request: TeacherRequest, samples: Sequence[TeacherSample]) -> Iterator[Candidate]:

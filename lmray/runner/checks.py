@@ -435,6 +435,8 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
 def _check_step(job: Job, *, cluster: bool) -> CheckReport:
     """A pipeline restarts a step whose run has other data or settings, so that run is no reason to refuse it."""
     from lmray.job import TrainJob
+    from lmray.job.synthesize import has_server_teacher
+    from lmray.runner.server_checks import describe_teacher_requests
     from lmray.runs.archive import is_run_conflict
 
     try:
@@ -447,6 +449,8 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
     report = CheckReport({}, [])
     if isinstance(job, TrainJob):
         report = check_train(job, cluster=cluster, examples=0, trial=True)
+    elif has_server_teacher(job):
+        report.lines.append(describe_teacher_requests(job))
     report.lines.insert(0, f"repeated   {reason}")
     return report
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Annotated, Self
 
@@ -14,6 +15,7 @@ from lmray.tasks.base import Task
 
 MAX_LABELS = 100
 """With more distinct references than this, the data is not a classification dataset."""
+_YES_OR_NO = re.compile(r"\W*(yes|no) *(?:[^\w -]|$)", re.IGNORECASE)
 
 
 class LabelTask(Task):
@@ -61,3 +63,11 @@ def ask_for_label(text: str, labels: Sequence[str]) -> str:
     Cached replies depend on this wording."""
     listed = "".join(f"- {label}\n" for label in labels)
     return f"Answer with exactly one of these labels, and nothing else:\n{listed}\n{text}\n\nLabel:"
+
+
+def read_asked_label(reply: str, labels: Sequence[str]) -> str | None:
+    """The label in a reply to `ask_for_label`. Between `true` and `false`, an opening yes or no decides, since the
+    first label in `No, that is not true` is the wrong one."""
+    if set(labels) == {"true", "false"} and (opening := _YES_OR_NO.match(reply)):
+        return "true" if opening[1].lower() == "yes" else "false"
+    return find_label(reply, labels)

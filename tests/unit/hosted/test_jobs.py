@@ -10,11 +10,13 @@ from fastapi import Response
 
 import lmray
 from lmray.artifacts.artifact import Artifacts
+from lmray.cli.remote import Paths, Transfer, _place_files
 from lmray.config import Document, decode, dump
+from lmray.config.paths import list_paths
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.evaluate.command import EvaluateCommand, make_job
-from lmray.job import SynthesizeJob
+from lmray.job import PipelineJob, SynthesizeJob
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.runner.checks import check_evaluate, check_pipeline, check_synthesize
 from lmray.runner.in_process import run_in_process
@@ -95,6 +97,7 @@ def test_decision_model_is_compared_with_a_server_that_gives_only_text(server, e
         ({3: Response("oops", 500)}, RemoteError, r"1 of 10 rows got no reply.*rows.jsonl:4"),
         ({3: Response("too long", 400)}, DataError, "too long"),
         ({3: {"message": {"content": "<think>login"}, "finish_reason": "length"}}, DataError, "cut off before"),
+        ({3: {"message": {"content": "It could be billing, but"}, "finish_reason": "length"}}, DataError, "cut off"),
         ({1: REFUSAL, 2: "", 3: "Hello!"}, DataError, "3 of 10"),
     ],
 )
@@ -171,6 +174,39 @@ def test_teacher_calls_tools_and_writes_pairs(server, synthesis, tmp_path):
     server.reply = lambda text: '{"question": "When does it open?", "answer": "At nine."}'
     (row,) = read_kept(run_in_process(synthesis.changed({"name": "pairs", "recipe": recipe})))
     assert row["messages"][1]["content"] == "At nine." and "response_format" in server.requests[-1]
+
+
+def test_no_is_the_label_false_whatever_follows(server, evaluation, synthesis, tmp_path):
+    write_jsonl(tmp_path / "rows.jsonl", [{"text": "ticket 0", "label": False}, {"text": "ticket 1", "label": True}])
+    server.reply = lambda text: "No. That is not true." if "ticket 0" in text else "**Yes**"
+    assert run_in_process(evaluation(mapping="decision")).metrics["eval.accuracy"] == 1.0
+
+    kept = read_kept(run_in_process(synthesis.changed({"recipe.labels": [True, False]})))
+    assert [row["messages"][1]["content"] for row in kept[:2]] == ["false", "true"]
+
+
+def test_name_on_a_server_is_no_path(evaluation, synthesis, tmp_path):
+    (tmp_path / "big").mkdir()
+    (tmp_path / "job.yaml").write_text(json.dumps(dump(synthesis)))
+    assert lmray.load(tmp_path / "job.yaml").model.source == "big"
+    assert "targets.0.model" not in [key for key, _, _ in list_paths(evaluation())]
+
+
+def test_system_message_on_the_command_line_arrives_whole(server, evaluation):
+    system = "Rule #1: be brief." * 20
+    target = f"server:system={system}:model=big:url={server.url}"
+    assert evaluation(target).targets[1].system == system
+    assert _place_files({"targets": [target]}, Paths(models=("targets",)), Transfer()) == {"targets": [target]}
+
+
+def test_check_counts_the_requests_of_a_step_that_is_repeated(server, synthesis, tmp_path):
+    script(server)
+    run_in_process(synthesis.changed({"name": "all.label"}))
+    write_jsonl(tmp_path / "prompts.jsonl", [{"prompt": f"ticket {number}"} for number in range(13)])
+    step = {name: dump(synthesis)[name] for name in ("kind", "model", "server", "recipe")}
+    job = decode(PipelineJob, Document("job", {"name": "all", "steps": {"label": {"job": step}}}))
+    lines = str(check_pipeline(job, cluster=False, examples=0).lines)
+    assert "repeated" in lines and ": 3 requests go to" in lines
 
 
 @pytest.mark.slow

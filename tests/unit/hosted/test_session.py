@@ -17,7 +17,7 @@ from lmray.hosted.requests import ChatRequest
 from lmray.hosted.session import ChatSession, count_usage
 from lmray.hosted.usage import describe_counts
 from lmray.models.vision.image import read_image
-from lmray.tasks._judge.chat import parse_retry_after
+from lmray.tasks._judge.chat import ChatClient, ChatReply, RateLimitError, parse_retry_after
 from lmray.tasks._judge.config import ChatServer
 
 
@@ -131,3 +131,32 @@ def test_images_and_tool_calls_take_the_form_of_the_api(server):
     assert assistant["tool_calls"][0]["function"]["arguments"] == '{"at": 1}'
     assert [one["id"] for one in assistant["tool_calls"]] == [first["tool_call_id"], second["tool_call_id"]]
     assert first["tool_call_id"] != second["tool_call_id"]
+
+
+def test_request_that_loses_a_rate_limit_to_others_keeps_its_tries(server, monkeypatch):
+    """Only the first letter without a reply gets one, and the others meet the limit."""
+    letters = "abcd"
+    answered = []
+    turns = [asyncio.Event() for _ in letters]
+
+    async def complete(client, body):
+        text = body["messages"][0]["content"]
+        if text != letters[len(answered)]:
+            await turns[len(answered)].wait()
+            raise RateLimitError("server", "HTTP 429")
+        await asyncio.sleep(0)
+        turns[len(answered)].set()
+        answered.append(text)
+        return ChatReply(text)
+
+    monkeypatch.setattr(ChatClient, "complete", complete)
+    assert [one.failure for one in ask(server, letters)] == [None] * 4
+
+
+def test_account_that_runs_out_of_credit_ends_the_run_and_long_rows_do_not(server):
+    server.reply = lambda text: text if text == "0" else Response("Your credit balance is too low", 400)
+    with pytest.raises(ConfigError, match="credit balance"):
+        ask(server, "0123456789", max_concurrency=1)
+
+    server.reply = lambda text: Response("prompt is too long", 400)
+    assert count_usage(ask(server, "0123456789"))["failed"] == 9
