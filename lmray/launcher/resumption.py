@@ -86,7 +86,8 @@ def _pair_lost(records: Sequence[JobRecord]) -> Iterator[tuple[JobRecord, JobRec
 
 def keeps_its_turn(record: JobRecord) -> bool:
     """Whether the job goes ahead of the waiting ones when it is resumed. One that failed or was stopped does not."""
-    return record.state == "lost" and record.origin == "submission" and (bool(record.attempts) or record.had_turn)
+    has_left_queue = bool(record.attempts or record.had_turn or record.preempted_by)
+    return record.state == "lost" and record.origin == "submission" and has_left_queue
 
 
 def _get_queue_position(record: JobRecord) -> tuple[bool, bool, bool, float]:

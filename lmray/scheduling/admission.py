@@ -272,7 +272,9 @@ def _sort_by_priority(jobs: Sequence[QueuedJob]) -> list[QueuedJob]:
     preempted jobs in front. Equals keep their order."""
 
     def rank(job: QueuedJob) -> tuple[int, ...]:
-        if job.had_turn and not job.was_preempted:
+        # A preemption must never move a job back. Earlier releases would still see the job in its old place, and would
+        # wait for it while it waits for them.
+        if job.had_turn:
             return 0, not job.is_endpoint
         priority = job.request.priority if job.request else 0
         return 1, -priority, not job.was_preempted

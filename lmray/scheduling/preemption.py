@@ -83,7 +83,7 @@ def choose_preemptions(
     now_s: float,
 ) -> list[Preemption]:
     """The leases that must end now, so that the waiting replicas fit. Nothing ends for a replica that would still not
-    fit. Leases that are ending already count as free, so a second call chooses nothing more.
+    fit. Leases that are ending already count as free, so they are not replaced by further victims.
 
     Args:
         pending: The waiting replicas of all endpoints. The replica that has waited longest is served first.
@@ -92,6 +92,13 @@ def choose_preemptions(
         cluster: Says which nodes an autoscaler may add.
     """
     room = _Room(free, leases)
+
+    # Placed by age, a small replica could take a part of what is being freed for a large replica.
+    soon_free = FreeResources([room.count_free(node_id, (), ()) for node_id in free])
+    workers = [_to_worker(replica.request) for replica in pending for _ in range(replica.request.workers)]
+    if all(soon_free.take(worker) for worker in sorted(workers, key=lambda worker: worker.size, reverse=True)):
+        return []
+
     candidates = [lease for lease in leases if not lease.preempted_by and not is_exempt(lease, now_s=now_s)]
     candidates.sort(key=lambda lease: _compute_cost([lease]))
     new_nodes = FreeResources(cluster.list_possible_nodes()[len(cluster.nodes) :])
@@ -170,12 +177,16 @@ def _add_workers(node: NodeSpec, request: ResourceRequest, count: int) -> NodeSp
     )
 
 
+def _to_worker(request: ResourceRequest) -> ResourceRequest:
+    return replace(request, workers=1, max_workers=1, cpus=1 if request.cpus is None else request.cpus)
+
+
 def _place(
     request: ResourceRequest, room: _Room, placed: list[Replica], victims: list[Lease], candidates: Sequence[Lease]
 ) -> tuple[list[Replica], list[Lease]] | None:
     """Puts each worker of a replica on the node where that costs least. Returns `placed` and `victims` with what the
     replica adds, or None if one of its workers fits nowhere."""
-    worker = replace(request, workers=1, max_workers=1, cpus=1 if request.cpus is None else request.cpus)
+    worker = _to_worker(request)
     by_node = defaultdict[str | None, list[Lease]](list)
     for lease in candidates:
         for node_id in {held.node_id for held in lease.workers}:

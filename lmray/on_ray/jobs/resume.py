@@ -271,9 +271,10 @@ def _claim_and_submit(view: _View, record: JobRecord, client: Any) -> Run | None
         **record.resources,
     }
     if keeps_its_turn(record):
-        metadata[HAD_TURN_KEY] = "1"
         if record.preempted_by:
             metadata[PREEMPTED_KEY] = record.preempted_by
+        else:
+            metadata[HAD_TURN_KEY] = "1"
 
     with tempfile.TemporaryDirectory() as folder:
         job_files = restore_job_files(view.store, record, Path(folder))

@@ -252,6 +252,14 @@ def test_a_preempted_job_comes_back_behind_those_that_ran_and_still_counts_as_pr
     world.add("running", attempts=(DriverAttempt(1.0),))
     assert world.resume_lost() == ["running-2", "displaced-2", "waiting-2"]
     assert [job.metadata.get(PREEMPTED_KEY) for job in world.submitted] == [None, "chat", None]
+    assert [job.id for job in world.submitted if HAD_TURN_KEY in job.metadata] == ["running-2"]
+
+
+def test_a_preempted_job_keeps_its_place_through_a_second_restart(world):
+    world.add("waiting")
+    world.add("displaced", preempted_by="chat")  # it was resumed, and lost again before it started
+    assert world.resume_lost() == ["displaced-2", "waiting-2"]
+    assert world.submitted[0].metadata[PREEMPTED_KEY] == "chat"
 
 
 def test_a_given_runtime_env_fills_in_only_what_a_job_lacks(world, capsys):

@@ -57,6 +57,14 @@ def test_victim_is_spared_if_a_larger_victim_frees_enough():
     assert choose(leases, worker(), worker()) == ["job"]
 
 
+def test_small_replica_is_not_counted_into_what_is_freed_for_a_large_replica():
+    leases = [lease("large", "trial", "bbbb"), lease("small", "trial", "b")]
+    requests = worker(), worker(4), worker(4)
+    free = {"a": NodeSpec(8, 7)}
+    assert choose(leases, *requests, free=free) == ["large"]
+    assert choose([replace(leases[0], preempted_by="chat"), leases[1]], *requests, free=free) == []
+
+
 def test_smaller_and_then_younger_job_goes():
     leases = [
         lease("large", "job", "aabb", started_s=9),
@@ -153,7 +161,14 @@ def test_replica_that_waits_for_gpus_holds_back_no_job_on_cpus():
 def test_preempted_job_waits_at_the_front_of_its_priority():
     preempted = job("preempted", 8, was_preempted=True)
     assert list_startable(job("older", 8), preempted) == ["preempted"]
-    assert list_startable(replace(preempted, had_turn=True), job("urgent", 8, priority=1)) == ["urgent"]
+    assert list_startable(preempted, job("urgent", 8, priority=1)) == ["urgent"]
+
+
+def test_preempted_job_never_waits_for_a_job_of_an_earlier_release_that_waits_for_it():
+    resumed = replace(job("resumed", 8), had_turn=True)
+    for other in (job("other", 8, priority=1), replace(job("other", 8), had_turn=True)):
+        assert list_startable(resumed, other) == ["resumed"], "as an earlier release sees the line"
+        assert list_startable(replace(resumed, was_preempted=True), other) == ["resumed"]
 
 
 def test_new_endpoint_waits_only_for_what_cannot_be_taken():
