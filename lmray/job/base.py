@@ -137,7 +137,20 @@ class Job(Config):
             raise ValueError(f"an endpoint cannot be `preemptible`, since jobs give way to it; hint: {hint}")
         if self.preemptible and getattr(self, "superlink", None) is not None:
             raise ValueError(f"sites behind `superlink` hold nothing of the cluster to give back; hint: {hint}")
+        if self.preemptible and not self._can_resume():
+            found = "a `preemptible` job resumes from a checkpoint, which NVMe offload does not support"
+            raise ValueError(f"{found}; hint: {hint}, or offload to the `cpu` instead of `nvme`")
         return self
+
+    def _can_resume(self) -> bool:
+        """Whether every training in this job, also in its inner jobs, can resume from a checkpoint."""
+        sharding = getattr(self, "sharding", None)
+        if sharding is not None:
+            return sharding.can_resume
+        inner_jobs = [getattr(self, "job", None)]
+        if self.kind == "pipeline":
+            inner_jobs = [step.job for step in getattr(self, "steps", {}).values()]
+        return all(job._can_resume() for job in inner_jobs if job is not None)
 
     @model_serializer(mode="wrap")
     def _omit_default_priority(self, handler) -> Any:

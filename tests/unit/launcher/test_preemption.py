@@ -60,6 +60,14 @@ def test_the_field_is_refused_or_named_where_it_does_nothing(capfd):
     assert "`job.preemptible` has no effect" in capfd.readouterr().err and not sweep.request_resources().is_preemptible
 
 
+@pytest.mark.parametrize(("kind", "prefix"), [("train", ""), ("sweep", "job."), ("pipeline", "steps.train.job.")])
+def test_a_job_that_cannot_resume_cannot_be_preemptible(kind, prefix):
+    disk = {"name": "deepspeed", "stage": 3, "offload_param": "nvme", "nvme_path": "/disk"}
+    job = load(f"configs/{kind}/demo.yaml").changed({f"{prefix}sharding": disk})
+    with pytest.raises(ConfigError, match="NVMe offload does not support"):
+        job.changed({"preemptible": True})
+
+
 def test_a_preempted_job_says_who_displaced_it():
     assert explain(replay(*NOTICE)) == "is saving, to give way to endpoint `chat`"
     waiting = replay(*NOTICE, STOPPED, Exited(0), Waiting("waits for 1 GPU"))
