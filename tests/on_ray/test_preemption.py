@@ -11,6 +11,7 @@ import ray.train
 
 from lmray.launcher.preemption import INBOX_VARIABLE, Notice, NoticeInbox
 from lmray.on_ray import lease_board, private, reservation
+from lmray.on_ray.gc import remove_submission_files
 from lmray.on_ray.job_leases import WorkerLeases
 from lmray.on_ray.lease_board import is_replica_waiting, make_post_id, read_leases
 from lmray.on_ray.leases import LeaseHolder
@@ -113,6 +114,12 @@ def test_dead_drivers_leave_nothing(world):
     world.poll(world.add_endpoint({"replica": GPU}))
     world.switch_driver(kills=True)
     assert read_leases() == [] and not is_replica_waiting() and world.values == {}
+
+
+def test_gc_removes_the_marker_of_a_preempted_job_that_was_killed(tmp_path):
+    (tmp_path / "job-started-a.preempted").touch()
+    remove_submission_files(tmp_path, ["a"], [], before=0)
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_reservation_stays_away_until_a_new_endpoint_has_asked_for_its_replicas(world, monkeypatch):
