@@ -13,10 +13,11 @@ from lmray.data.base import DataRow
 from lmray.data.mappings.decision import Decision as DecisionMapping
 from lmray.data.question import PosedQuestion, get_fold
 from lmray.errors import DataError
-from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.completions import CompletionRecord, completions_path, read_completions, save_completions
 from lmray.evaluate.decision_report import describe_threshold, list_coverage, render_decisions
 from lmray.evaluate.decisions import calibrate, fit_temperature
 from lmray.evaluate.evaluator import check_tasks
+from lmray.runs.layout import list_foreign_files
 from lmray.tasks.accuracy import Accuracy
 from lmray.tasks.decision import Decision
 from lmray.testing.contracts import EXAMPLE
@@ -125,3 +126,16 @@ def test_the_report_has_the_error_before_and_after_and_warns_of_texts_without_a_
     page = "".join(render_decisions({"tuned": records}))
     assert page.index(">0.240<") < page.index(">0.050<")
     assert "fits no label" in page
+
+
+def test_raw_confidences_stay_out_of_the_file_that_earlier_releases_read(tmp_path):
+    path = completions_path(tmp_path, "v1.2")
+    records = [CompletionRecord("", "a", "a", confidence=2 / 3, raw_confidence=0.99)]
+    save_completions(records, path)
+    assert "raw_confidence" not in path.read_text()
+    assert read_completions(tmp_path) == {"v1.2": records}
+    assert list_foreign_files([file.name for file in tmp_path.glob("answers-*")]) == []
+
+    uncalibrated = [CompletionRecord("", "a", "a", confidence=0.6)]
+    save_completions(uncalibrated, path)
+    assert read_completions(tmp_path) == {"v1.2": uncalibrated}
