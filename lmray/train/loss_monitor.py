@@ -79,7 +79,14 @@ class LossMonitor:
         return max(args.divergence_factor * median_loss, median_loss + MIN_RISE)
 
     def record_evaluation(
-        self, step: int, loss: float, args: TrainArgs, *, is_comparable: bool = True, tiebreak: float | None = None
+        self,
+        step: int,
+        loss: float,
+        args: TrainArgs,
+        *,
+        is_comparable: bool = True,
+        tiebreak: float | None = None,
+        uses_patience: bool = True,
     ) -> str | None:
         """Records a held-out loss, a candidate for the best if `is_comparable`. Returns the problem if not finite.
         Of two steps with the same `loss`, as is common for an accuracy, the one with the lower `tiebreak` is better."""
@@ -88,7 +95,10 @@ class LossMonitor:
         if not is_comparable:
             return None
         improved = self.best_loss is None or self.best_loss - loss > args.early_stopping_threshold
-        self.without_improvement = 0 if improved else self.without_improvement + 1
+        if improved:
+            self.without_improvement = 0
+        elif uses_patience:
+            self.without_improvement += 1
         if self.best_loss is None or (loss, tiebreak or 0.0) < (self.best_loss, self.best_tiebreak or 0.0):
             self.best_step = step
             self.best_loss = loss

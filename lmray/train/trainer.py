@@ -400,7 +400,12 @@ class Trainer:
             raise make_refusal(self.job, f"the validation at step {step} reported only {reported}")
         if not math.isfinite(value):
             return f"`{self.metric_for_best}` is {value}"
-        return record(step, self.metric_sign * value, self.job.train, tiebreak=own)
+
+        # A sweep's first rungs come early and close together, where a score may still be flat. They must not end a
+        # trial that would train on as a job of its own.
+        eval_steps = self.job.train.eval_steps
+        is_scheduled = bool(eval_steps and step % eval_steps == 0)
+        return record(step, self.metric_sign * value, self.job.train, tiebreak=own, uses_patience=is_scheduled)
 
     def _save_example_values(self) -> None:
         """Writes the last evaluation's values per example on rank 0, if this step is the run's result so far."""

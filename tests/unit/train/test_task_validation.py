@@ -131,6 +131,17 @@ def test_resumed_run_stops_early_and_returns_the_best_step(
 
 
 @pytest.mark.slow
+def test_a_score_that_is_flat_at_a_sweeps_rungs_uses_up_no_patience(tiny_model, tmp_path, monkeypatch):
+    script_scores(monkeypatch, "eval.accuracy", [0.3, 0.3, 0.3, 0.3, 0.8, 0.9])
+    changes = {FIELD: "accuracy", "train.eval_steps": 5, "train.early_stopping_patience": 2}
+    job = make_job("decisions", tiny_model, tmp_path).changed(changes | BEST)
+    context = LocalContext(run_folder(job), scratch=tmp_path / "scratch")
+    result = train(job, context, until=1, promote=lambda rung: 2 * rung)
+    assert curve(job, "eval.accuracy") == [0.3, 0.3, 0.3, 0.8, 0.9]
+    assert result.metrics["train.best_step"] == 6
+
+
+@pytest.mark.slow
 def test_a_metric_of_the_method_selects(tiny_model, tmp_path):
     changes = {"method": "reward", "evaluate.tasks": [], FIELD: "preference_margin"}
     job = make_job("pairs", tiny_model, tmp_path).changed(changes | BEST)
