@@ -71,8 +71,7 @@ def scaffold_sweep(
     job = _apply_changes(job, changes)
     objective = choose_objective(job)
     if objective.needs_validation_task:
-        why = "scored at each validation and rung, so that weak trials stop early"
-        changes.append(("  train", {"metric_for_best_model": objective.metric}, why))
+        changes.append(_name_best_metric(job, objective.metric))
         job = job.changed({BEST_METRIC_KEY: objective.metric})
 
     tunes_first = prune and isinstance(job.method, Prune) and job.method.slices
@@ -120,6 +119,17 @@ def scaffold_sweep(
         *([("time_budget_s", seconds, "then running trials are saved, and the best is picked")] if seconds else []),
     ]
     return Scaffold(_render(lines), tuple(findings))
+
+
+def _name_best_metric(job: TrainJob, metric: str) -> Line:
+    values: dict[str, str | float] = {"metric_for_best_model": metric}
+    why = "scored at each rung, so that weak trials stop early"
+    if job.train.load_best_model_at_end or job.train.early_stopping_patience:
+        why += "; it also replaces the loss in judging a trial's steps"
+    if job.train.early_stopping_threshold:  # 0.05 nats of loss would become five points of accuracy
+        values["early_stopping_threshold"] = 0.0
+        why += "; the job's threshold is in the loss's unit"
+    return "  train", values, why
 
 
 def _keep_trial_tasks(job: TrainJob, objective: Objective) -> TrainJob:

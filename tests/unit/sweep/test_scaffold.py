@@ -131,3 +131,10 @@ def test_few_decisions_are_ranked_by_their_log_loss(scaffold, tmp_path, num_rows
     sweep = scaffold({"data__train": [source], "data__eval": split, "evaluate__tasks": ["loss", "decision"]})
     assert sweep.objectives == objective and sweep.stops_early and sweep.max_concurrent_trials == "auto"
     assert sweep.job.train.learning_rate == 0.01, "the job's other settings of `train` stay"
+
+
+def test_a_threshold_for_the_loss_is_not_applied_to_a_score(scaffold, monkeypatch):
+    monkeypatch.setattr("lmray.sweep.objective.MIN_ACCURACY_EXAMPLES", 2)
+    stopping = {"train__eval_steps": 2, "train__early_stopping_patience": 2, "train__early_stopping_threshold": 0.05}
+    job = scaffold({"evaluate__tasks": ["exact_match"], **stopping}).job
+    assert (job.best_metric, job.train.early_stopping_threshold) == ("eval.exact_match", 0.0)
