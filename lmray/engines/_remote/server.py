@@ -316,6 +316,9 @@ def read_api_key(path: str | None, field: str = "engine.api_key_file") -> str | 
     try:
         key = Path(path).expanduser().read_text(encoding="utf-8").strip()
     except (OSError, ValueError) as error:
+        if re.fullmatch(r"[\w-]{32,}", Path(path).name):  # a pasted key must not reach the log
+            found = "names no readable file, and looks like the key itself"
+            raise ConfigError(field, found, hint="save the key in a file, and give that file's path") from None
         raise ConfigError(field, f"{path} cannot be read: {error}") from None
     if not key or len(key.split()) != 1:
         raise ConfigError(field, f"{path} does not contain a key", allowed="one key and nothing else")

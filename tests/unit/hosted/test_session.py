@@ -12,6 +12,7 @@ from fastapi import Response
 
 from lmray.data.base import Prompt
 from lmray.data.chat.contents import IMAGE_MARK
+from lmray.engines._remote.server import read_api_key
 from lmray.errors import ConfigError, RemoteError
 from lmray.hosted.requests import ChatRequest
 from lmray.hosted.session import ChatSession, count_usage
@@ -102,6 +103,13 @@ def test_refusals_are_cached_and_failures_are_not(server):
     assert "3 refused, 2 failed" in line and "no token count for 2" in line
     server.reply = str.upper
     assert [one.is_cached for one in ask(server, "abcdef")] == [True] * 4 + [False] * 2
+
+
+def test_key_in_place_of_its_file_is_not_shown(tmp_path):
+    key = "sk-" + "a1" * 20
+    with pytest.raises(ConfigError, match="api_key_file") as caught:
+        read_api_key(str(tmp_path / key))
+    assert key not in str(caught.value)
 
 
 def test_unknown_parameter_or_wrong_key_ends_the_run_early(server, tmp_path):
