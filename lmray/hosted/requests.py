@@ -41,7 +41,7 @@ def _convert_messages(prompt: Prompt) -> list[dict[str, object]]:
             open_ids = [call.get("id") or f"c{number:04d}{index:04d}" for index, call in enumerate(calls)]
             message["tool_calls"] = list(map(_convert_call, open_ids, (call["function"] for call in calls)))
         if turn["role"] == "tool" and open_ids:
-            named = turn.get("tool_call_id")
+            named = turn.get("tool_call_id", "")
             message["tool_call_id"] = open_ids.pop(open_ids.index(named) if named in open_ids else 0)
         messages.append(message)
     return messages
