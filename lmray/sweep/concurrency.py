@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from lmray.job import SweepJob
 from lmray.scheduling.admission import QueuedJob, QueueState, share_idle_room
+from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import FreeResources, NodeSpec, ResourceRequest, count_cores, to_request
 
 CPU_TRIALS_PER_NODE = 2
@@ -46,6 +47,31 @@ def count_fitting_trials(
     while count < limit and free.take(trial):
         count += 1
     return count
+
+
+def is_blocked(group: Sequence[ResourceRequest], free: Mapping[str, NodeSpec], borrowed: Sequence[Replica]) -> bool:
+    """Whether a `group` of waiting workers fits on the `free` nodes only once `borrowed` workers have left."""
+
+    def fits(nodes: Mapping[str, NodeSpec]) -> bool:
+        left = FreeResources(list(nodes.values()))
+        return all(left.take(worker) for worker in group)
+
+    return not fits(free) and fits(release_workers(free, borrowed))
+
+
+def release_workers(free: Mapping[str, NodeSpec], workers: Sequence[Replica]) -> dict[str, NodeSpec]:
+    """The `free` resources of each node, by its id, once `workers` have left."""
+    nodes = dict(free)
+    for worker in workers:
+        if worker.node_id is not None and worker.node_id in nodes:
+            node = nodes[worker.node_id]
+            nodes[worker.node_id] = replace(
+                node,
+                cpus=node.cpus + (worker.request.cpus or 0),
+                gpus=node.gpus + worker.request.gpus,
+                memory_bytes=node.memory_bytes + worker.request.memory_bytes,
+            )
+    return nodes
 
 
 def share_with_queue(

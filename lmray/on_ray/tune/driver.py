@@ -39,7 +39,7 @@ from lmray.programs import open_local_context, run_program
 from lmray.resources.hardware import Machine, get_local_machine
 from lmray.runs.marker import StoreMarker, mark_store
 from lmray.runs.storage import open_run_storage
-from lmray.scheduling.admission import count_max_drivers
+from lmray.scheduling.admission import DRIVER_BYTES, count_max_drivers
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, to_request
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Retry
@@ -164,7 +164,12 @@ def _limit_concurrency(job: SweepJob, machines: Sequence[Machine], cluster: Clus
         except CapacityError:  # the largest trial does not even fit alone; the smaller ones may
             limit = 1
     if needs_ray_train(resources):  # each trial has an actor and a driver beside the sweep's driver
-        limit = max(1, int(min(limit, (count_max_drivers(cluster) - 1) / 2)))
+        on_head = max(1, int(min(limit, (count_max_drivers(cluster) - 1) / 2)))
+        if on_head < limit:
+            found = f"the head's memory holds the drivers of {on_head} trial(s) at a time"
+            remedy = f"give it {2 * DRIVER_BYTES / 2**30:g} GiB more for each further trial"
+            logger.info(f"note: {found}: {remedy}, or set `max_concurrent_trials` to a number")
+        limit = on_head
     return limit
 
 

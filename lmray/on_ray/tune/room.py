@@ -6,8 +6,7 @@ own figures cover what no queue knows: a cluster without one, a pipeline's other
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 
 import ray
 from ray.util.placement_group import placement_group_table
@@ -19,8 +18,8 @@ from lmray.on_ray.leases import LeaseHolder
 from lmray.on_ray.placement import list_group_workers, read_free_nodes
 from lmray.on_ray.queue_state import QueueReader, make_fetch, to_worker_request
 from lmray.on_ray.tune.mailbox import Mailbox
-from lmray.scheduling.queue import ResourceRequest
-from lmray.sweep.concurrency import count_fitting_trials, share_with_queue
+from lmray.scheduling.queue import NodeSpec, ResourceRequest
+from lmray.sweep.concurrency import count_fitting_trials, is_blocked, release_workers, share_with_queue
 
 logger = get_logger(__name__)
 
@@ -35,6 +34,7 @@ class Room:
         self._trial = trial
         self._holder = holder
         self._has_warned = False
+        self._blocked_ids = set[str]()
         self._ray_job_ids = {ray.get_runtime_context().get_job_id()}
         """Those of the sweep and its trials. An ended trial's stays, since its workers take a moment to exit."""
 
@@ -77,24 +77,32 @@ class Room:
         self._ray_job_ids.update(filter(None, (mailbox.read("driver") for mailbox in mailboxes)))
         own_ids = tuple(self._ray_job_ids)
         held = [actor for mailbox in mailboxes for actor in mailbox.read_workers("actors")]
-        waiting = [[replica.request] for replica in lease_board.read_pending_replicas()]
+        pending = {}
         for id, group in placement_group_table().items():
             if id.endswith(own_ids):
                 held += list_group_workers(group)
             elif group["state"] == "PENDING":
-                waiting.append([to_worker_request(bundle) for bundle in group["bundles"].values()])
-
-        nodes = read_free_nodes()
-        for worker in held:
-            if worker.node_id is not None and worker.node_id in nodes:
-                node = nodes[worker.node_id]
-                nodes[worker.node_id] = replace(
-                    node,
-                    cpus=node.cpus + (worker.request.cpus or 0),
-                    gpus=node.gpus + worker.request.gpus,
-                    memory_bytes=node.memory_bytes + worker.request.memory_bytes,
-                )
+                pending[id] = [to_worker_request(bundle) for bundle in group["bundles"].values()]
 
         cluster = read_cluster()
         addable = cluster.list_possible_nodes()[len(cluster.nodes) :]
-        return count_fitting_trials(self._trial, [*nodes.values(), *addable], limit=self.limit, waiting=waiting)
+        free = read_free_nodes() | {f"new-{index}": node for index, node in enumerate(addable)}
+
+        # Fewer trials are not enough: the remaining trials may be spread over all nodes, or be on the only nodes that
+        # suit the waiting job. So no borrowed trial is replaced until that job is placed.
+        self._blocked_ids = self._find_blocked(pending, free)
+        if self._blocked_ids:
+            return 1
+
+        nodes = list(release_workers(free, held).values())
+        replicas = [[replica.request] for replica in lease_board.read_pending_replicas()]
+        return count_fitting_trials(self._trial, nodes, limit=self.limit, waiting=[*replicas, *pending.values()])
+
+    def _find_blocked(self, pending: Mapping[str, Sequence[ResourceRequest]], free: Mapping[str, NodeSpec]) -> set[str]:
+        """The `pending` placement groups that wait for the borrowed trials of any sweep."""
+        leases = lease_board.read_leases() if pending else []
+        borrowed = [worker for lease in leases if lease.kind == "trial" for worker in lease.workers]
+        if not borrowed:
+            return set()
+        # A group stays blocked, because the resources of a trial that is exiting are neither borrowed nor free.
+        return {id for id, group in pending.items() if id in self._blocked_ids or is_blocked(group, free, borrowed)}
