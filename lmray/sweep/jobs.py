@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+import yaml
+
+from lmray.config import dump
 from lmray.data.mappings.decision import UNKNOWN_LABEL
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
@@ -17,6 +20,7 @@ from lmray.methods.base import list_validation_metrics
 from lmray.resources.spec import ONE_WORKER
 from lmray.runs.archive import RESTART_HINT
 from lmray.runs.storage import make_run_storage
+from lmray.storage.files import write_atomic
 from lmray.storage.store import open_store
 from lmray.sweep.record import RESULT_FILE, Trial, read_trials
 from lmray.sweep.trial_jobs import apply_values, get_train_job, make_trial_job, produces_any
@@ -152,6 +156,20 @@ def inherit_objectives(sweep: SweepJob, folder: Path) -> SweepJob:
 
     logger.warning("sweep `%s` keeps its objective `eval.loss`; `--restart` ranks by `%s`", sweep.name, default)
     return sweep.model_copy(update={"objectives": stored.objectives})
+
+
+def write_sweep(sweep: SweepJob, folder: Path) -> None:
+    """Stores `sweep` in `folder`. Earlier releases would call a file with `auto` or `preemptible` corrupt. No stored
+    result depends on these settings, so they are written as comments."""
+    tree = dump(sweep)
+    comments = ""
+    if sweep.max_concurrent_trials == "auto":
+        del tree["max_concurrent_trials"]
+        comments += "# The sweep was started with `max_concurrent_trials: auto`.\n"
+    if tree.pop("preemptible", False):
+        comments += "# The sweep was started with `preemptible: true`.\n"
+    tree["job"].pop("preemptible", None)  # that of an inner job has no effect
+    write_atomic(folder / "job.yaml", comments + yaml.safe_dump(tree, sort_keys=False, allow_unicode=True))
 
 
 def read_sweep(folder: Path) -> SweepJob | None:

@@ -17,14 +17,12 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, Protocol
 
-import yaml
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ArtifactError, LmrayError
 from lmray.job import EvaluateJob, SweepJob
@@ -34,7 +32,7 @@ from lmray.metrics.progress_state import EtaEstimator, ProgressState
 from lmray.redaction import redact_urls
 from lmray.runs.owner import write_owner_if_new
 from lmray.runs.storage import open_run_storage
-from lmray.storage.files import read_json, write_atomic, write_json
+from lmray.storage.files import read_json, write_json
 from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
 from lmray.sweep.baseline import find_baseline
@@ -42,7 +40,7 @@ from lmray.sweep.curve.analysis import read_curve
 from lmray.sweep.curve.report import write_curve
 from lmray.sweep.failures import list_failed, summarize_failures
 from lmray.sweep.formatting import format_value, list_shown_metrics, tabulate_trials
-from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep
+from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep, write_sweep
 from lmray.sweep.outcome import log_outcome, make_no_eligible_trial_error, write_outcome
 from lmray.sweep.overview import register_trial
 from lmray.sweep.pareto import list_results, pick_best, rank_trials
@@ -123,7 +121,7 @@ def run_sweep(
     # The old result goes first: beside the new job file, it would mark that job as finished after a kill.
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_owner_if_new(folder)
-    write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
+    write_sweep(job, folder)
 
     log = logger.info if progress else lambda text: None
     if needs_trials and (reason := explain_no_rungs(job)) is not None:

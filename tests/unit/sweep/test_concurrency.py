@@ -11,6 +11,7 @@ from lmray.pipeline.capacity import ComputeResources, required_resources
 from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 from lmray.sweep.concurrency import count_fitting_trials, estimate_concurrency, share_with_queue
+from lmray.sweep.jobs import check_sweep, read_sweep, write_sweep
 
 GIB = 2**30
 NODE = NodeSpec(cpus=64, gpus=8, memory_bytes=64 * GIB)
@@ -63,6 +64,13 @@ def test_plan_counts_what_the_machine_holds(make, resources, worker_gib, expecte
     search = {"name": "random", "num_trials": 50}
     job = make(job={"resources": resources, "sharding": "ddp"}, search=search, max_concurrent_trials="auto")
     assert estimate_concurrency(job, [NODE], worker_gib * GIB) == expected
+
+
+def test_stored_sweep_has_no_placement_that_earlier_releases_refuse_and_resumes(make, tmp_path):
+    job = make(job={"preemptible": True}, max_concurrent_trials="auto", preemptible=True)
+    write_sweep(job, tmp_path)
+    assert read_sweep(tmp_path) == make()
+    check_sweep(job, tmp_path)
 
 
 def test_waiting_groups_go_first_unless_they_cannot_fit():
