@@ -24,7 +24,7 @@ from lmray.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.sweep.answer import describe_answer, describe_recorded_answer
 from lmray.sweep.formatting import list_shown_metrics
 from lmray.sweep.jobs import read_sweep
-from lmray.sweep.pareto import find_pareto_front, pick_best, rank_trials
+from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
 from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.uncertainty import compare_trials, get_margin
@@ -165,7 +165,7 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
         "trials": [
             {name: getattr(trial, name) for name in ("id", "state", "step", "error", "is_tied", "interval")}
             | {"values": {key: _to_cell(value) for key, value in trial.values.items()}}
-            | {"metrics": select_finite(trial.metrics), "is_on_front": trial.id in front}
+            | {"metrics": select_finite(get_mean_metrics(job, trial)), "is_on_front": trial.id in front}
             | {"has_weights": has_weights(folder, trial)}
             for trial in trials
         ],

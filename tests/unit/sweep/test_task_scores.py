@@ -116,3 +116,15 @@ def test_a_missing_score_or_baseline_is_named(make):
 def test_a_page_shows_code_without_backticks():
     page = "".join(render_summary(Summary(notes=["Raise `<b>`."])))
     assert "<code>&lt;b&gt;</code>" in page and "`" not in page
+
+
+def test_both_tables_show_the_mean_over_the_seeds(make):
+    sweep = make(NAMED, confirm_seeds=1)
+    store_trials(sweep, 19)
+    repeat = run_folder(sweep) / "trials" / "002-seed01"
+    open_trial(repeat, {"adapter.r": 2})
+    write_json(repeat / "result.json", {"metrics": {"eval.loss": 1.0}})
+
+    shown = read_report(open_store(sweep.storage), f"runs/{sweep.name}").sweep
+    assert shown["summary"]["rows"][1][:3] == ["eval.loss", "3", "1.5"]
+    assert shown["trials"][0]["metrics"]["eval.loss"] == 1.5
