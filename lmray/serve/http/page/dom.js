@@ -131,3 +131,6 @@ export function code(text, label) {
   }
   return h("div.code", h("button.small", { type: "button", onclick: copy }, "Copy"), block);
 }
+
+/** `text`, with what stands between backticks as code. */
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", part) : part));

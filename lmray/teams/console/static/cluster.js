@@ -1,7 +1,7 @@
 // For operators: the jobs with their logs and the cluster's resources; the endpoints, usage and the audit log.
 
 import { get, poll, post } from "./api.js";
-import { actionButton, badge, code, empty, failure, figures, fill, fillOnChange, h, heading, table } from "./dom.js";
+import { actionButton, badge, code, empty, failure, figures, fill, fillOnChange, h, heading, table, withCode } from "./dom.js";
 import { count, duration, metric, ownerName, when } from "./format.js";
 import { connectionNotice } from "./jobs.js";
 import { runAddress, stateBadge } from "./runs.js";
@@ -27,9 +27,6 @@ async function live(read, render, signal, ms = POLL_MS) {
   poll(refresh, { ms, signal, onError });
   return [notice, body];
 }
-
-/** `text`, with what stands between backticks as code. */
-const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", part) : part));
 
 /** What the job does or waits for, or why it ended. */
 function describeJob(job) {

@@ -2,7 +2,7 @@
 
 import { get, poll, post } from "./api.js";
 import { scatterChart } from "./chart.js";
-import { actionButton, announce, badge, empty, fill, fillOnChange, h, table } from "./dom.js";
+import { actionButton, announce, badge, empty, fill, fillOnChange, h, table, withCode } from "./dom.js";
 import { count, metric } from "./format.js";
 import { connectionNotice } from "./jobs.js";
 import { cell, compareAddress, runsView, runView, stateBadge } from "./runs.js";
@@ -10,8 +10,6 @@ import { cell, compareAddress, runsView, runView, stateBadge } from "./runs.js";
 const POLL_MS = 3000, MAX_COMPARED = 10;
 const signed = (value) => (value > 0 ? "+" : "") + metric(value);
 const objective = (value) => (Number.isInteger(value) ? count(value) : cell(value));
-/** Backticks enclose code. */
-const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", part) : part));
 /** A header that may break after its dots and underscores, so that the table fits the page. */
 const dotted = (name) => h("th", name.split(/(?<=[._])/).flatMap((part) => [part, h("wbr")]));
 
