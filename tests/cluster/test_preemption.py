@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -78,7 +78,8 @@ class Cluster:
 
     def read_records(self):
         store = open_store(self.store)
-        return {record.name: record for record in read_records(store, list_record_keys(store))}
+        records = sorted(read_records(store, list_record_keys(store)), key=lambda record: record.created_at)
+        return {record.name: record for record in records}
 
     def wait(self, condition, what):
         def check():
@@ -115,16 +116,17 @@ class Cluster:
         return httpx.post(url, json=request, timeout=300, trust_env=False).status_code
 
 
-@pytest.fixture(scope="module")
-def head(tmp_path_factory):
-    root = tmp_path_factory.mktemp("head")
+@contextmanager
+def start_head(root, **variables):
     ports = choose_ports()
     url = f"http://127.0.0.1:{ports['dashboard-port']}"
     options = ["--head", "--num-cpus=4", "--num-gpus=3", f"--memory={16 * 2**30}"]
     options += [f"--{name}={port}" for name, port in ports.items()]
     paths = [str(Path(__file__).with_name("fake_gpus")), os.environ.get("PYTHONPATH")]
     patches = {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "TEST_HURRY": "1"}
+    patches["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Ray on loopback
     environment = make_environment(root) | patches | {"TEST_BRAKE": str(root / "brake"), "RAY_worker_niceness": "0"}
+    environment |= variables
 
     def responds():
         with suppress(httpx.HTTPError):
@@ -139,15 +141,26 @@ def head(tmp_path_factory):
         yield SimpleNamespace(url=url, address=f"127.0.0.1:{ports['port']}", environment=environment)
 
 
-@pytest.fixture
-def cluster(head, tmp_path, tiny_model, tiny_data, monkeypatch):
-    made = Cluster(head, tmp_path, tiny_model, tiny_data)
+@pytest.fixture(scope="module")
+def head(tmp_path_factory):
+    with start_head(tmp_path_factory.mktemp("head")) as started:
+        yield started
+
+
+def connect(head, monkeypatch):
     monkeypatch.setattr("lmray.testing.waiting.POLL_S", 0.25)  # the cluster needs the cores
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     for name in ("HOME", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN"):
         monkeypatch.setenv(name, head.environment[name])
     private._switch_to_token_mode()
-    with ray.init(address=head.address, log_to_driver=False):
+    monkeypatch.setattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER", False)  # this driver too stays on loopback
+    return ray.init(address=head.address, log_to_driver=False)
+
+
+@pytest.fixture
+def cluster(head, tmp_path, tiny_model, tiny_data, monkeypatch):
+    made = Cluster(head, tmp_path, tiny_model, tiny_data)
+    with connect(head, monkeypatch):
         yield made
     for run in made.runs:
         if not run.info().status.is_terminal():
@@ -175,6 +188,30 @@ def read_curves(sweep):
 
 def read_weights(job):
     return (run_folder(job) / "adapter" / "adapter_model.safetensors").read_bytes()
+
+
+def test_a_head_that_dies_during_a_preemption_loses_no_job(
+    tmp_path_factory, tmp_path, tiny_model, tiny_data, monkeypatch
+):
+    with start_head(tmp_path_factory.mktemp("first")) as first, connect(first, monkeypatch):
+        cluster = Cluster(first, tmp_path, tiny_model, tiny_data)
+        job = cluster.make_training("job", preemptible=True, train__max_steps=30)
+        cluster.submit(job)
+        cluster.await_leases("job")
+        (lease,) = lease_board.read_leases()
+        lease_board.write_notice(lease.id, Notice("chat", time.time() + 120))
+        cluster.wait(lambda: cluster.read_records()["job"].preempted_by, "the notice")
+
+    with start_head(tmp_path_factory.mktemp("second"), LMRAY_STORE=cluster.store) as second:
+        cluster = Cluster(second, tmp_path, tiny_model, tiny_data)
+        cluster.brake.unlink()
+        calm_job = job.changed({"name": "calm-job"})
+        cluster.run("jobs", "resume", "--lost")
+        cluster.submit(calm_job)
+        cluster.await_success("job", "calm-job")
+
+    assert cluster.read_records()["job"].resumes
+    assert read_weights(job) == read_weights(calm_job)
 
 
 def test_an_endpoint_wakes_on_a_full_cluster_and_the_work_returns_unchanged(cluster):
