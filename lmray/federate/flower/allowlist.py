@@ -187,7 +187,8 @@ _TRAIN: Rule = {
     **_each(PLAIN, "learning_rate warmup_ratio warmup_steps weight_decay max_grad_norm neftune_noise_alpha"),
     **_each(PLAIN, "gradient_checkpointing activation_offloading torch_compile tf32 profile prefix_sharing"),
     **_each(PLAIN, "eval_steps save_steps save_interval_s divergence_factor router_aux_loss_coef"),
-    **_each(PLAIN, "early_stopping_patience early_stopping_threshold load_best_model_at_end metric_for_best_model"),
+    **_each(PLAIN, "early_stopping_patience early_stopping_threshold load_best_model_at_end"),
+    "metric_for_best_model": UNUSED,  # a federation allows only the loss, which is the default
 }
 
 _TASK = Implementations(
