@@ -158,7 +158,7 @@ def test_metadata_without_a_valid_request(metadata):
         (
             "train",
             {"resources.workers": {"min": 1, "max": 4}, "resources.cpus_per_worker": 2},
-            request_of(2, max_workers=4),
+            ResourceRequest(1, 4, cpus=2, is_elastic=True),
         ),
         ("train", {"resources.workers": 2, "resources.gpus_per_worker": 1}, request_of(None, 1, workers=2)),
         ("evaluate", {}, request_of(None)),
