@@ -1,7 +1,9 @@
 // For operators: the jobs with their logs and the cluster's resources; the endpoints, usage and the audit log.
 
 import { get, poll, post } from "./api.js";
-import { actionButton, badge, code, empty, failure, figures, fill, fillOnChange, h, heading, table, withCode } from "./dom.js";
+import {
+  actionButton, badge, code, empty, failure, figures, fill, fillOnChange, h, heading, table, withCode,
+} from "./dom.js";
 import { count, duration, metric, ownerName, when } from "./format.js";
 import { connectionNotice } from "./jobs.js";
 import { runAddress, stateBadge } from "./runs.js";
