@@ -24,6 +24,8 @@ from lmray.ops.cross_entropy import cross_entropy_per_token
 from lmray.storage.files import read_json, write_atomic
 
 ProbeTask = Literal["generate", "reward", "embed", "rerank"]
+CHUNK_TOKENS = 8
+"""Tokens whose logits are converted to float32 at a time. All at once could take more memory than a training step."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +105,9 @@ def compute_outputs(
     if task == "reward":
         return score_sequences(model, inputs, [[len(row.ids)] for row in rows]).cpu()
     logits_NV, targets_N = supervised_logits(model, inputs, labels_BT.to(device))
-    return -cross_entropy_per_token(logits_NV, targets_N).float().cpu()
+    chunks = zip(logits_NV.split(CHUNK_TOKENS), targets_N.split(CHUNK_TOKENS), strict=True)
+    losses_N = torch.cat([cross_entropy_per_token(logits, targets) for logits, targets in chunks])
+    return -losses_N.float().cpu()
 
 
 def describe_rope(config: Any) -> str:

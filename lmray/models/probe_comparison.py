@@ -172,7 +172,9 @@ def _read_as_nf4(read: Reader, dtype: str, device: str, is_transposed: bool) -> 
     packed, state = functional.quantize_4bit(
         weight, blocksize=NF4_BLOCK_SIZE, compress_statistics=True, quant_type="nf4"
     )
-    rounded = functional.dequantize_4bit(packed, state).reshape(weight.shape).cpu()
+    shape = weight.shape
+    del weight  # or the GPU would hold the matrix twice
+    rounded = functional.dequantize_4bit(packed, state).reshape(shape).cpu()
     return rounded.T if is_transposed else rounded
 
 

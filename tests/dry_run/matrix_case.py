@@ -10,7 +10,6 @@ from typing import Any
 from safetensors import safe_open
 
 from lmray.errors import LmrayError
-from lmray.models import probe_comparison
 from lmray.runs.checkpoints import list_names
 from lmray.storage.files import read_json
 from lmray.train import program
@@ -42,16 +41,9 @@ def prepare_cases(root: Path) -> None:
     os.fsync = lambda descriptor: None
     # It compares values, of which there are none, and would double a case's time. The shipped configs go through it.
     program.check_kernels = lambda job, plan, prepared, ctx: plan
-    probe_comparison._measure = _run_without_comparing
     scale_buffers()
     publish_models(Path(os.environ["HF_HUB_CACHE"]))
     make_plan(make_job(Case.parse("H100 sft qlora single"), root), machines=make_nodes(GPUS["H100"]))
-
-
-def _run_without_comparing(model, run, *_) -> tuple[float, float]:
-    """The saved model runs under the meter, but a fake GPU gives no outputs to compare with the trainer's."""
-    run()
-    return 0.0, 0.0
 
 
 def run_case(case: Case, meter: Meter, folder: Path) -> dict[str, Any]:

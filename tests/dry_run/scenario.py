@@ -1,5 +1,5 @@
-"""Runs `lmray.train.program.train` under the meter. Of lmray only the engine's `step` is wrapped, to tell its counts
-from the others. The other ranks are a fake process group."""
+"""Runs `lmray.train.program.train` under the meter. Of lmray only the engine's `step` and the check of the saved model
+are wrapped, to tell their counts from the others. The other ranks are a fake process group."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from lmray.engines.base import SampledCompletion, TokenLogprob
 from lmray.episodes.episode import Episode
 from lmray.episodes.loop import EpisodeRequest
 from lmray.methods.base import get_data_kind
+from lmray.models import probe_comparison
 from lmray.resources.hardware import Machine
 from lmray.testing.families import make_image_bytes
 from lmray.testing.jobs import write_jsonl
@@ -133,6 +134,7 @@ def run_job(
     ctx.world_size = world_size
     ctx.remote_sampler = _invent_rollouts if job.resources.rollout_workers else None
     decodes = _observe_engine(meter, num_decode_steps)
+    verification_bytes = _observe_verification(meter)
     phases = Phases(meter, last_step=plan.steps, stops=stops)
     with meter, suppress(_StoppedError):
         assert train(job, ctx, plan=plan, prepared=prepared, callbacks=[phases]).status == "succeeded"
@@ -142,6 +144,7 @@ def run_job(
         "supervised_tokens": phases.supervised_tokens,
         "shares_prefixes": plan.prefix_sharing is not None,
         "decodes": decodes,
+        "verification_bytes": verification_bytes,
         "phases": {name: _describe(counts) for name, counts in phases.counts.items()},
     }
 
@@ -150,6 +153,22 @@ def _describe(counts: Counts) -> dict[str, Any]:
     facts = vars(counts) | {"num_launches": counts.launches.total(), "num_syncs": counts.syncs.total()}
     facts |= {"attention_kernels": sorted(counts.attention_kernels), "quadratic": sorted(counts.quadratic)}
     return facts | {"launches": dict(counts.launches.most_common(12))}
+
+
+def _observe_verification(meter: Meter) -> list[int]:
+    """The GPU memory that each check of a saved model adds. A fake GPU gives no outputs, so none are compared."""
+    added_bytes: list[int] = []
+
+    def run_without_comparing(model, run, *_) -> tuple[float, float]:
+        before = meter.live_bytes
+        counts = meter.begin()
+        run()
+        meter.end(counts)
+        added_bytes.append(counts.peak_bytes - before)
+        return 0.0, 0.0
+
+    probe_comparison._measure = run_without_comparing
+    return added_bytes
 
 
 def _observe_engine(meter: Meter, num_decode_steps: int) -> list[dict[str, Any]]:

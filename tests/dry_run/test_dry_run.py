@@ -201,6 +201,23 @@ def test_config_stays_within_its_plan_and_its_budgets(name, record_property, pyt
     check_memory(case, report, is_cut=is_cut)
 
 
+@pytest.mark.parametrize(
+    ("config", "max_bytes"),
+    [
+        # A few chunks of a matrix, but not the logits, which take 86 MB.
+        pytest.param("sft-8b", 32 * 2**20, id="sft-8b"),
+        # As in a training step, the largest matrix once in 16 bits. Its NF4 form takes less than a byte a weight.
+        pytest.param("qlora-70b", 8192 * 28672 * (2 + 1), id="qlora-70b"),
+    ],
+)
+def test_checking_the_saved_model_takes_little_gpu_memory(config, max_bytes):
+    """The plan has no part for the check, which runs while the trained model is still on the GPU."""
+    settings = ('output={"artifact": "result"}', "resources.workers=1", 'evaluate.tasks=["loss"]', "train.max_steps=1")
+    report = run_module("tests.dry_run", f"configs/train/{config}.yaml", *settings, "--layers=1")
+    (added_bytes,) = report["verification_bytes"]
+    assert 0 < added_bytes <= max_bytes
+
+
 def test_every_gpu_training_config_has_a_case():
     stated = {path for path in ROOT.glob("configs/*/*.yaml") if "Planned memory:" in path.read_text()}
     on_gpus = {path for path in ROOT.glob("configs/train/*.yaml") if "accelerator_type" in path.read_text()}

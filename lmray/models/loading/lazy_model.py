@@ -160,7 +160,8 @@ class _UpcastInChunks(TorchFunctionMode):
             return func(inputs, self._lazy.read(weight), *rest, **(kwargs or {})).to(weight.dtype)
         inputs = inputs.to(self._device)
         chunks = (rows.to(self._device).to(weight.dtype) for rows in split_rows(self._lazy.read(weight)))
-        outputs = torch.cat([func(inputs, rows) for rows in chunks], -1).cpu()
+        # The outputs are joined on the host, because a trained model may fill the GPU.
+        outputs = torch.cat([func(inputs, rows).cpu() for rows in chunks], -1)
         bias = rest[0] if rest else (kwargs or {}).get("bias")
         return outputs if bias is None else outputs + bias
 
