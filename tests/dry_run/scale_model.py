@@ -12,6 +12,7 @@ from typing import Any
 from transformers import Qwen3Config
 
 from lmray.job import TrainJob
+from lmray.models.loading import lazy_model
 from lmray.ops import linear_cross_entropy
 from lmray.resources import peak_flops
 from lmray.sharding import _ddp_model
@@ -33,6 +34,7 @@ def scale_buffers() -> None:
     """Shrinks lmray's buffers of a fixed size with the model. They would hold all its logits or gradients, and more."""
     linear_cross_entropy.CHUNK_BYTES["cuda"] //= SCALE**2
     _ddp_model.BUCKET_BYTES //= SCALE**2
+    lazy_model.CHUNK_ELEMENTS //= SCALE**2
     peak_flops.MATMUL_SIZES = (max(peak_flops.MATMUL_SIZES) // SCALE,)
 
 
