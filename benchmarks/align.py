@@ -23,15 +23,15 @@ from typing import Any
 import torch
 
 import lmray
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
 from lmray.data.examples import read_examples
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines.base import SamplingParams
-from lmray.engines.native import sample
-from lmray.metrics.events import read_events
+from lmray.inference.engines.base import SamplingParams
+from lmray.inference.engines.native import sample
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
+from lmray.store.metrics.events import read_events
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

@@ -22,8 +22,8 @@ from starlette.testclient import TestClient
 from lmray.config import dump
 from lmray.config.shipped import shipped_jobs
 from lmray.job import load
-from lmray.metrics.names import METRICS
-from lmray.storage.store import open_store
+from lmray.store.metrics.names import METRICS
+from lmray.store.storage.store import open_store
 from lmray.teams.console.routes import API, make_store_app
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))

@@ -29,15 +29,15 @@ from machine import describe
 
 from lmray.cli.new import DEFAULT_MODEL
 from lmray.context import LocalContext
-from lmray.engines._native.loading import load_model_for_engine
-from lmray.engines.base import Request, SamplingParams
-from lmray.engines.llama_cpp import LlamaCpp
-from lmray.engines.native import Native
 from lmray.errors import LmrayError
-from lmray.metrics.events import read_events
+from lmray.inference.engines._native.loading import load_model_for_engine
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.engines.llama_cpp import LlamaCpp
+from lmray.inference.engines.native import Native
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.program import train
 

@@ -17,7 +17,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-from lmray.convert.program import convert_file
+from lmray.cli.convert.program import convert_file
 from lmray.errors import ConfigError
 from lmray.job import load
 

@@ -17,10 +17,10 @@ from pathlib import Path
 
 from environments import peer_packages
 
-from lmray.convert.program import convert_file
+from lmray.api.runner.in_process import run_in_process
+from lmray.cli.convert.program import convert_file
 from lmray.job import load
 from lmray.models.loading.source import find_model
-from lmray.runner.in_process import run_in_process
 from lmray.testing.jobs import curve, write_jsonl
 from lmray.train.planning.prepare import prepare_training
 

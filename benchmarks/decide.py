@@ -28,17 +28,17 @@ import numpy as np
 import torch
 from machine import describe
 
+from lmray.api.runner.in_process import run_in_process
 from lmray.cli.new import DEFAULT_MODEL
+from lmray.components.tasks.accuracy import Accuracy
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.decision import Decision
 from lmray.config import dump
 from lmray.evaluate.confidence import wilson_interval
 from lmray.job import ServeJob, TrainJob, load
-from lmray.runner.in_process import run_in_process
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
-from lmray.tasks.accuracy import Accuracy
-from lmray.tasks.base import ScoredExample
-from lmray.tasks.decision import Decision
 from lmray.teams.app import build_gateway_app
 from lmray.testing.jobs import write_jsonl
 from lmray.train.scaffold import scaffold_train_job

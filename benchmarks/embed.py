@@ -35,9 +35,9 @@ from sentence_transformers import SentenceTransformer, SentenceTransformerTraine
 from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
 from transformers import TrainerCallback
 
+from lmray.api.runner.in_process import run_in_process
 from lmray.cli.new import DEFAULT_EMBEDDER
 from lmray.job import TrainJob
-from lmray.runner.in_process import run_in_process
 from lmray.testing.jobs import curve, write_jsonl
 from lmray.testing.listening import free_port
 

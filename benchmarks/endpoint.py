@@ -46,9 +46,8 @@ from machine import describe
 from safetensors.torch import load_file, save_file
 
 import lmray
-from lmray.artifacts.artifact import Artifacts
 from lmray.cli.new import DEFAULT_MODEL
-from lmray.engines.base import Request, SamplingParams
+from lmray.inference.engines.base import Request, SamplingParams
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
@@ -60,7 +59,8 @@ from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.plan import ServePlan, check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
 

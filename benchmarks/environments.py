@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from lmray.config.places import cache_root
-from lmray.storage.files import build_once
+from lmray.store.storage.files import build_once
 
 TORCH = "torch==2.13.0"
 INSTALLS = {

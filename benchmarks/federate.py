@@ -41,8 +41,8 @@ from lmray.federate.setup import FederationSetup
 from lmray.federate.site_worker import load_plain_tokenizer
 from lmray.job import FederateJob
 from lmray.models.loading.source import find_job_model
-from lmray.runs.storage import open_run_storage
-from lmray.storage.files import write_atomic, write_json
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import write_atomic, write_json
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

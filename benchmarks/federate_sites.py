@@ -23,15 +23,15 @@ from safetensors.torch import load, load_file, save
 from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 
+from lmray.components.schedules.base import compute_learning_rate
 from lmray.federate.aggregation import make_aggregation_mode
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.record import ADAPTER_FOLDER, get_round_folder, read_rounds
 from lmray.job import FederateJob, Site
 from lmray.models.loading.load import load_model
 from lmray.models.lora_delta import LoraDeltas, apply_deltas, parse_factors, scale_factors
-from lmray.runs.storage import open_run_storage
-from lmray.schedules.base import compute_learning_rate
-from lmray.storage.files import sha256_json, write_atomic
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import sha256_json, write_atomic
 
 Row = dict[str, str]
 ADAPTED_LAYERS = range(24, 30)

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from peft import PeftModel
 
+from lmray.components.tasks.base import ScoredExample
 from lmray.config import Document, decode
 from lmray.config.places import cache_root
 from lmray.evaluate.confidence import TaskScores, compute_deltas
@@ -31,8 +32,7 @@ from lmray.job import EvaluateJob
 from lmray.models.loading.adapters import find_adapter
 from lmray.models.loading.load import load_model
 from lmray.models.precision import resolve_dtype
-from lmray.storage.files import sha256_json, write_atomic, write_json
-from lmray.tasks.base import ScoredExample
+from lmray.store.storage.files import sha256_json, write_atomic, write_json
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from little_data_arms import STUDENT, Arm, Jobs, Part, Tree, make_parts, split_banking, split_e2e

@@ -26,11 +26,11 @@ from typing import Any
 
 from ray.cluster_utils import Cluster
 
+from lmray.api.runner.kinds import open_data_pool
 from lmray.config import Document, decode
 from lmray.data.parallel import use_pool
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
-from lmray.runner.kinds import open_data_pool
 from lmray.train.planning.plan import make_plan
 
 WORDS = "the a river stone light moves slowly over under green market winter asks why how many small city".split()  # noqa: SIM905

@@ -47,15 +47,15 @@ import torch
 from filelock import FileLock
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
+from lmray.components.tasks.decode_speed import DecodeSpeed
 from lmray.config import Document, decode
 from lmray.context import LocalContext, Result
 from lmray.evaluate.scores import read_scores
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
-from lmray.storage.files import write_atomic
-from lmray.storage.store import run_folder
+from lmray.store.storage.files import write_atomic
+from lmray.store.storage.store import run_folder
 from lmray.sweep.uncertainty import Resampled, compute_interval, resample_losses
-from lmray.tasks.decode_speed import DecodeSpeed
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training

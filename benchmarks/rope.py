@@ -24,9 +24,9 @@ from lmray.data.spec import DataSource, DataSpec
 from lmray.data.tokenization.tokenize import tokenize_example
 from lmray.models.loading.load import load_config, load_model, load_tokenizer
 from lmray.models.loading.source import find_model
+from lmray.models.ops.cross_entropy import cross_entropy_per_token
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import RopeScaling, get_max_positions
-from lmray.ops.cross_entropy import cross_entropy_per_token
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe

@@ -40,7 +40,7 @@ from pathlib import Path
 
 from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

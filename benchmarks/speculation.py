@@ -29,16 +29,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lmray.engines._native.paged_core import PagedCore
-from lmray.engines._native.speculation.draft import Draft
-from lmray.engines._native.speculation.prompt_lookup import PromptLookup
-from lmray.engines.base import Request, SamplingParams
-from lmray.engines.native import Native
 from lmray.errors import LmrayError
+from lmray.inference.engines._native.paged_core import PagedCore
+from lmray.inference.engines._native.speculation.draft import Draft
+from lmray.inference.engines._native.speculation.prompt_lookup import PromptLookup
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.engines.native import Native
 from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 
 TRAIN = "train.jsonl"
 HELD_OUT = "held-out.jsonl"

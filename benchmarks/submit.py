@@ -28,8 +28,8 @@ from pathlib import Path
 import httpx
 import psutil
 
-from lmray.metrics.events import read_events
-from lmray.storage.files import sha256_file
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.files import sha256_file
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder

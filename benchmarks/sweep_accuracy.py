@@ -25,15 +25,15 @@ import yaml
 from decide import read_shuffled
 from machine import describe
 
+from lmray.api.runner.in_process import run_in_process
 from lmray.cli.new import DEFAULT_MODEL
 from lmray.cli.output import format_table
 from lmray.config import dump
 from lmray.evaluate.metric_table import comparison_rows
 from lmray.job import EvaluateJob, SweepJob
-from lmray.metrics.events import read_events
-from lmray.runner.in_process import run_in_process
-from lmray.storage.files import write_json
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import run_folder
 from lmray.sweep.formatting import format_value
 from lmray.sweep.record import RESULT_FILE, read_trials
 from lmray.sweep.scaffold import LORA_RATES, RANKS

@@ -19,7 +19,7 @@ from typing import Any
 
 import yaml
 
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 from lmray.sweep.record import Trial, read_trials
 
 RECORD = Path(__file__).with_suffix(".json")

@@ -23,12 +23,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from lmray.common.libraries import DEFAULT_VARIABLES
 from lmray.data.base import Example
 from lmray.data.tokenization.tokenize import tokenize_example
-from lmray.libraries import DEFAULT_VARIABLES
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

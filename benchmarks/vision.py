@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from lmray.data.readers.digits import read_digits
-from lmray.metrics.events import read_events
 from lmray.models.chat import ChatSettings
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.source import find_model
+from lmray.store.metrics.events import read_events
 from lmray.testing.jobs import write_jsonl
 
 HERE = Path(__file__).resolve().parent

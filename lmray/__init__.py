@@ -9,7 +9,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from lmray.deprecations import Finder
+from lmray.common.deprecations import Finder, read_table
 
 if TYPE_CHECKING:
     from lmray.api.data import dataset
@@ -97,6 +97,8 @@ def __getattr__(name: str) -> Any:
         import_module("lmray.config.installation").require_full_install(f"lmray.{name}", instead="")
     if name in _MODULES:
         return getattr(import_module(_MODULES[name]), name)
+    if f"lmray.{name}" in read_table()["packages"]:  # lmray's own imports once bound these attributes
+        return import_module(f"lmray.{name}")
     raise AttributeError(f"module 'lmray' has no attribute {name!r}")
 
 

@@ -13,14 +13,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
-from lmray.metrics.events import EventLog
-from lmray.metrics.progress_state import ProgressFile
-from lmray.runs.checkpoints import checkpoint_name
-from lmray.runs.storage import FolderRunStorage, RunStorage
-from lmray.storage.files import STOP_FILE as STOP_FILE
-from lmray.storage.files import WRITER_LOCK as WRITER_LOCK
-from lmray.storage.files import write_manifest
-from lmray.storage.retry import Retry, transient_reason
+from lmray.store.metrics.events import EventLog
+from lmray.store.metrics.progress_state import ProgressFile
+from lmray.store.runs.checkpoints import checkpoint_name
+from lmray.store.runs.storage import FolderRunStorage, RunStorage
+from lmray.store.storage.files import STOP_FILE as STOP_FILE
+from lmray.store.storage.files import WRITER_LOCK as WRITER_LOCK
+from lmray.store.storage.files import write_manifest
+from lmray.store.storage.retry import Retry, transient_reason
 
 T = TypeVar("T")
 StopSignal = Literal["continue", "save", "stop"]
@@ -31,10 +31,10 @@ WRITER_WAIT_S = 120.0
 """How long a worker waits for one of an earlier attempt to release the run folder's write lock."""
 
 RemoteSampler = Callable[[Path, Sequence[Any], Callable[[int], None]], list[Any]]
-"""Samples on separate rollout workers. Takes an adapter folder, the requests of `lmray.engines.native.sample`, and a
-progress callback for the number finished; returns what `sample` returns. For a job with tools, it takes requests for
-episodes, and returns those. Rank 0 calls it from background threads, two at a time at most. It must call the callback
-every few seconds, which ends the wait by raising."""
+"""Samples on separate rollout workers. Takes an adapter folder, the requests of
+`lmray.inference.engines.native.sample`, and a progress callback for the number finished; returns what `sample` returns.
+For a job with tools, it takes requests for episodes, and returns those. Rank 0 calls it from background threads, two at
+a time at most. It must call the callback every few seconds, which ends the wait by raising."""
 
 
 class RunContext(Protocol):

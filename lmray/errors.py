@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 
-from lmray.redaction import redact_urls
+from lmray.common.redaction import redact_urls
 
 
 class LmrayError(Exception):

@@ -11,12 +11,12 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 from lmray.errors import LmrayError
-from lmray.runs.storage import pull_run_folder
-from lmray.storage.store import check_run_writable
+from lmray.store.runs.storage import pull_run_folder
+from lmray.store.storage.store import check_run_writable
 
 if TYPE_CHECKING:
     from lmray.job import Resources, TrainJob
-    from lmray.resources.hardware import Machine
+    from lmray.scheduling.resources.hardware import Machine
     from lmray.train.planning.data_facts import PreviewSpan
 
 
@@ -40,8 +40,8 @@ class FindMachines(Protocol):
 def find_local_machines(*, on_gpu: bool, speed_in: str | None, resources: Resources | None) -> tuple[Machine, ...]:
     """`FindMachines` for this machine."""
     from lmray.models.precision import with_measured_flops
-    from lmray.resources.cuda import check_cuda
-    from lmray.resources.hardware import get_local_machine
+    from lmray.scheduling.resources.cuda import check_cuda
+    from lmray.scheduling.resources.hardware import get_local_machine
 
     if on_gpu:
         check_cuda()
@@ -60,9 +60,9 @@ def check_training(
 ) -> CheckReport:
     """The plan, the preflight report and examples with their loss mask: for the nodes that `cluster` finds, else for
     this machine. A sweep's `trial` has no run folder yet. `rehearses`: also rehearses a long run that has not begun."""
-    from lmray.resources.capacity import find_eligible_nodes
-    from lmray.resources.cuda import check_cuda
-    from lmray.resources.hardware import get_local_machine
+    from lmray.scheduling.resources.capacity import find_eligible_nodes
+    from lmray.scheduling.resources.cuda import check_cuda
+    from lmray.scheduling.resources.hardware import get_local_machine
     from lmray.train.planning.data_facts import preview
     from lmray.train.planning.identity import load_stored_plan
     from lmray.train.planning.plan import make_plan

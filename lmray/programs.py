@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S, LocalContext, Result, RunContext
 from lmray.errors import ConfigError
-from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import Cluster, NodeSpec
-from lmray.storage.retry import Retry
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.retry import Retry
 
 if TYPE_CHECKING:
     from lmray.job import Job
@@ -41,7 +41,7 @@ def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
 
 def run_on_one_rank(job: Any) -> Result:
     """Runs or resumes `job`, with the cores and the GPU that it asks for."""
-    from lmray.resources.hardware import get_local_machine
+    from lmray.scheduling.resources.hardware import get_local_machine
 
     if job.has_auto_gpus:
         job = job.resolve_gpus(Cluster((NodeSpec(cpus=1, gpus=get_local_machine().gpus),)))
@@ -66,7 +66,7 @@ def open_local_context(
 
     `place`: the run's key in its store. `cpus`: default for `cpus_per_worker`. `as_worker`: obey the run's stop file
     and take the worker's lock, waiting for it: a worker of a killed driver may outlive it by seconds."""
-    from lmray.resources.cuda import select_device
+    from lmray.scheduling.resources.cuda import select_device
 
     storage = open_run_storage(job, place)
     resources = getattr(job, "resources", None)  # a pipeline has none

@@ -16,6 +16,9 @@ from pathlib import Path, PurePosixPath
 ROOT = Path(__file__).resolve().parents[1]
 DAY_S = 24 * 60 * 60
 
+PACKAGE_GROUPS = ("components", "inference", "store")
+"""These hold only packages, each of which has its own folder of tests."""
+
 TRAINING = ("numerics/*", "distributed/*", "drawn/*", "dry_run/*", "gpu/*")
 SERVING = ("on_ray/serve/*", "vllm/*", "e2e/test_client_libraries.py", "e2e/test_month.py")
 CHAOS = ("on_ray/train/*", "e2e/*chaos.py")
@@ -23,33 +26,45 @@ CHAOS = ("on_ray/train/*", "e2e/*chaos.py")
 RELATED = {
     ("",): ("architecture/*",),
     ("pyproject.toml", "constraints.txt"): ("*",),
-    ("lmray/train/", "lmray/methods/", "lmray/adapters/", "lmray/sharding/", "lmray/models/", "lmray/ops/"): TRAINING,
+    (
+        "lmray/train/",
+        "lmray/components/methods/",
+        "lmray/components/adapters/",
+        "lmray/components/sharding/",
+        "lmray/models/",
+        "lmray/models/ops/",
+    ): TRAINING,
     ("lmray/train/", "lmray/on_ray/train/", "lmray/scheduling/"): CHAOS,
-    ("lmray/train/", "lmray/methods/"): ("contracts/test_method*.py", "unit/methods/*"),
-    ("lmray/models/",): ("unit/adapters/*",),
+    ("lmray/train/", "lmray/components/methods/"): ("contracts/test_method*.py", "unit/components/methods/*"),
+    ("lmray/models/",): ("unit/components/adapters/*",),
     ("lmray/config/", "lmray/job/"): ("unit/config/*", "unit/job/*", "plugins/*"),
-    ("lmray/tasks/", "lmray/evaluate/"): ("unit/tasks/*", "unit/evaluate/*", "drawn/*"),
-    ("lmray/optim/",): ("*/test_optimizers.py",),
-    ("lmray/pruning/",): ("distributed/test_prune.py", "distributed/test_atp.py"),
+    ("lmray/components/tasks/", "lmray/evaluate/"): ("unit/components/tasks/*", "unit/evaluate/*", "drawn/*"),
+    ("lmray/components/optim/",): ("*/test_optimizers.py",),
+    ("lmray/components/pruning/",): ("distributed/test_prune.py", "distributed/test_atp.py"),
     ("lmray/data/",): ("contracts/test_templates.py", "numerics/test_packing.py"),
-    ("lmray/serve/", "lmray/on_ray/serve", "lmray/engines/"): SERVING,
+    ("lmray/serve/", "lmray/on_ray/serve", "lmray/inference/engines/"): SERVING,
     ("lmray/models/loading/", "lmray/models/exporting/"): ("contracts/test_saved.py",),
-    ("lmray/engines/",): ("contracts/test_speculation.py", "unit/test_paced_vllm.py"),
-    ("lmray/protocol/",): ("unit/serve/*", "e2e/test_client_libraries.py"),
+    ("lmray/inference/engines/",): ("contracts/test_speculation.py", "unit/test_paced_vllm.py"),
+    ("lmray/inference/protocol/",): ("unit/serve/*", "e2e/test_client_libraries.py"),
     ("lmray/teams/", "lmray/api_jobs/"): ("e2e/test_fine_tuning_api.py",),
     ("lmray/sweep/", "lmray/on_ray/tune/"): ("on_ray/tune/*", "*sweep*.py"),
-    ("lmray/federate/", "lmray/aggregators/"): ("federated/*", "unit/federate/*"),
-    ("lmray/storage/",): ("contracts/test_stores.py", "*bucket*.py", "cluster/test_seaweedfs.py"),
-    ("lmray/artifacts/", "lmray/removal/"): ("contracts/test_removal*.py", "contracts/test_stages.py"),
-    ("lmray/launcher/", "lmray/runner/", "lmray/on_ray/jobs/", "jobs/"): ("unit/launcher/*", "on_ray/jobs/*"),
-    ("lmray/runner/",): ("unit/cli/*", "unit/api/*"),
-    ("lmray/storage/snapshots.py", "lmray/removal/", "lmray/on_ray/jobs/data_upload.py"): ("unit/api/test_data.py",),
-    ("lmray/api/", "lmray/metrics/display.py", "docs/tutorials/router.ipynb"): ("e2e/test_notebook.py",),
+    ("lmray/federate/", "lmray/components/aggregators/"): ("federated/*", "unit/federate/*"),
+    ("lmray/store/storage/",): ("contracts/test_stores.py", "*bucket*.py", "cluster/test_seaweedfs.py"),
+    ("lmray/store/artifacts/", "lmray/launcher/removal/"): ("contracts/test_removal*.py", "contracts/test_stages.py"),
+    ("lmray/launcher/", "lmray/api/runner/", "lmray/on_ray/jobs/", "jobs/"): ("unit/launcher/*", "on_ray/jobs/*"),
+    ("lmray/api/runner/",): ("unit/cli/*", "unit/api/*"),
+    ("lmray/store/storage/snapshots.py", "lmray/launcher/removal/", "lmray/on_ray/jobs/data_upload.py"): (
+        "unit/api/test_data.py",
+    ),
+    ("lmray/api/", "lmray/store/metrics/display.py", "docs/tutorials/router.ipynb"): ("e2e/test_notebook.py",),
     ("lmray/on_ray/",): ("on_ray/test_*.py", "e2e/test_other_rays.py"),
     ("lmray/cli/", "lmray/__", "lmray/preflight.py"): ("unit/cli/*", "e2e/*"),
-    ("lmray/plugins.py", "lmray/components.py", "lmray/libraries.py", "lmray/testing/"): ("plugins/*", "contracts/*"),
+    ("lmray/plugins.py", "lmray/config/components.py", "lmray/common/libraries.py", "lmray/testing/"): (
+        "plugins/*",
+        "contracts/*",
+    ),
     ("lmray/testing/",): ("unit/test_*.py",),
-    ("lmray/renamed.json",): ("unit/test_deprecations.py",),
+    ("lmray/common/renamed.json",): ("unit/common/test_deprecations.py",),
     ("cluster/", "lmray/scheduling/", "lmray/on_ray/autoscaler.py"): ("unit/cluster/*", "cluster/*"),
     ("client/",): ("e2e/test_month.py",),
     ("configs/",): ("dry_run/*", "unit/cluster/*", "unit/train/test_large_configs.py"),
@@ -108,7 +123,8 @@ def list_patterns(changed: str) -> list[str]:
 
     if changed.startswith("lmray/"):
         names = (*folders, path.stem)
-        patterns.append(f"unit/{names[0]}/*")
+        depth = 2 if names[0] in PACKAGE_GROUPS and len(folders) > 1 else 1
+        patterns.append("/".join(["unit", *names[:depth], "*"]))
         patterns += [f"*/test_{name}.py" for name in names]
     elif changed.startswith("tests/"):
         if path.name.startswith("test_"):
@@ -118,6 +134,8 @@ def list_patterns(changed: str) -> list[str]:
         elif folders:
             # Tests also start programs and read files that lie beside them.
             depth = 2 if folders[0] in ("unit", "on_ray") else 1
+            if folders[:depth][-1] in PACKAGE_GROUPS:
+                depth += 1
             patterns.append("/".join([*folders[:depth], "test_*"]))
     return patterns
 

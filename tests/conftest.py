@@ -22,11 +22,11 @@ from hypothesis import HealthCheck, settings
 from matplotlib.figure import Figure
 from xdist.scheduler import LoadScopeScheduling
 
-from lmray.metrics import plots
 from lmray.models import precision
 from lmray.models.kernels.packing_support import probe_packing_support
-from lmray.resources.hardware import measure_flops
-from lmray.storage.files import write_json
+from lmray.scheduling.resources.hardware import measure_flops
+from lmray.store.metrics import plots
+from lmray.store.storage.files import write_json
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import interrupts, scaffold
@@ -42,7 +42,7 @@ RAY_FOLDERS = ("on_ray", "e2e")
 """Tests of the first share a cluster; each of the second starts its own. Under xdist, one process begins with each, and
 all share the rest."""
 
-LONG = ("architecture/test_types.py", *RAY_FOLDERS, "distributed", "unit/train", "contracts", "unit/methods")
+LONG = ("architecture/test_types.py", *RAY_FOLDERS, "distributed", "unit/train", "contracts", "unit/components/methods")
 TESTS = Path(__file__).parent
 
 

@@ -25,7 +25,7 @@ from transformers import (
 
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.source import find_model
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 

@@ -6,7 +6,7 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmray.storage.files import folder_digests, sha256_json
+from lmray.store.storage.files import folder_digests, sha256_json
 from lmray.train.rollouts.worker import RolloutSampler
 
 

@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from lmray.metrics.events import read_events
+from lmray.store.metrics.events import read_events
 
 
 def main() -> None:

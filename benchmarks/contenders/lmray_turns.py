@@ -9,7 +9,7 @@ from turns import TurnClock, read_settings
 
 from lmray.config import Document, decode
 from lmray.context import LocalContext
-from lmray.engines.base import SampledCompletion, TokenLogprob
+from lmray.inference.engines.base import SampledCompletion, TokenLogprob
 from lmray.job import TrainJob
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
 from lmray.train.policy import Policy

@@ -20,9 +20,9 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file, save_file
 from transformers import ContinuousBatchingConfig, GenerationConfig
 
-from lmray.engines._native.paged_core import PagedCore
-from lmray.engines.base import Request, SamplingParams
-from lmray.engines.native import Native
+from lmray.inference.engines._native.paged_core import PagedCore
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.engines.native import Native
 from lmray.models.loading.adapter_folder import WEIGHTS, read_adapter_folder
 from lmray.models.loading.load import load_model
 

@@ -34,13 +34,13 @@ import torch
 import yaml
 from peft import LoraConfig, get_peft_model
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.models.exporting.gguf_adapter import write_gguf_adapter
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.exporting.llama_cpp import SERVER, find_program
 from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 

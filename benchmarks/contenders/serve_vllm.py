@@ -35,10 +35,10 @@ from contenders.serve_http import (
     run_server,
 )
 
-from lmray.engines._vllm.installation import find_installation
-from lmray.engines._vllm.launch import list_arguments, make_environment
-from lmray.engines.base import Placement
-from lmray.engines.vllm import Vllm
+from lmray.inference.engines._vllm.installation import find_installation
+from lmray.inference.engines._vllm.launch import list_arguments, make_environment
+from lmray.inference.engines.base import Placement
+from lmray.inference.engines.vllm import Vllm
 from lmray.models.loading.load import load_empty_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.testing.listening import free_port

@@ -21,8 +21,7 @@ import psutil
 import uvloop
 import yaml
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.engines.base import Request, TokenEvent
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
 from lmray.serve.http.quotas import DAY_S, RateLimiters
@@ -30,7 +29,8 @@ from lmray.serve.keys import ApiKey
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.shared import flush_documents
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.teams.app import build_gateway_app
 
 NUM_REQUESTS = 100_000

@@ -22,7 +22,7 @@ from gateway.startup import run_endpoint
 
 import lmray
 from lmray.cli.new import DEFAULT_EMBEDDER
-from lmray.engines._remote.process import ServerProcess
+from lmray.inference.engines._remote.process import ServerProcess
 from lmray.models.loading.source import find_model
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.testing.listening import free_port

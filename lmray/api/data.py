@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, cast
 from uuid import UUID
 
 from lmray.errors import DataError
-from lmray.storage.snapshots import JSON_FILE, PARQUET_FILE, store_snapshot
-from lmray.storage.store import open_store
+from lmray.store.storage.snapshots import JSON_FILE, PARQUET_FILE, store_snapshot
+from lmray.store.storage.store import open_store
 
 if TYPE_CHECKING:
     import datasets

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from lmray.api.data import convert_row, write_rows
+from lmray.common.logs import get_logger
 from lmray.config import Document, decode
 from lmray.data.base import DataRow, Prompt
 from lmray.data.base import Mapping as RowMapping
@@ -29,19 +30,18 @@ from lmray.data.question import PosedQuestion
 from lmray.data.responses import read_response
 from lmray.data.spec import PromptSource, PromptSpec
 from lmray.data.tokenization.decisions import DecisionPrompt
-from lmray.engines.base import SamplingParams
-from lmray.engines.native import sample
 from lmray.errors import ContextLengthError, DataError
 from lmray.evaluate.decisions import read_next_logprobs
 from lmray.generate.worker import tokenize_prompt
-from lmray.logs import get_logger
-from lmray.metrics.display import display_progress
+from lmray.inference.engines.base import SamplingParams
+from lmray.inference.engines.native import sample
+from lmray.inference.protocol.decisions import ChoiceAnswer, ChoiceQuestion, make_answer
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import get_max_positions
-from lmray.protocol.decisions import ChoiceAnswer, ChoiceQuestion, make_answer
-from lmray.storage.files import sha256_json
+from lmray.store.metrics.display import display_progress
+from lmray.store.storage.files import sha256_json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -13,6 +13,7 @@ from lmray.api.data import Rows, dataset, is_table
 from lmray.api.event_loop import suspend_event_loop
 from lmray.api.location import Location, log_line, make_absolute
 from lmray.api.results import JobResult, Plan
+from lmray.api.runner.scaffold import scaffold_training
 from lmray.config import Document
 from lmray.config.installation import require_full_install
 from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
@@ -23,9 +24,8 @@ from lmray.launcher.input_files import is_local_path
 from lmray.launcher.job_files import JOB_FILE
 from lmray.on_ray.jobs.data_upload import pack_job, pack_sources
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES
-from lmray.runner.scaffold import scaffold_training
-from lmray.storage.snapshots import find_snapshots
-from lmray.storage.target import find_target, is_in_job
+from lmray.store.storage.snapshots import find_snapshots
+from lmray.store.storage.target import find_target, is_in_job
 
 if TYPE_CHECKING:
     from lmray.api.submitted import SubmittedJob
@@ -110,8 +110,8 @@ def check(
         return Plan(tuple(details.pop("lines")), details)
 
     require_full_install("lmray.check on this machine", instead=USE_A_CLUSTER)
+    from lmray.api.runner.checks import check_job
     from lmray.on_ray.environment import joins_existing_cluster
-    from lmray.runner.checks import check_job
 
     with suspend_event_loop():
         report = check_job(job, cluster=joins_existing_cluster(), examples=examples, full=full)
@@ -137,7 +137,7 @@ def run(
     with a bucket as the store, fetch the weights of a training, so that the folder that its result's `details` name is
     whole on this machine."""
     require_full_install("lmray.run", instead="`lmray.submit(job).result()` runs it on a cluster")
-    from lmray.runner.run import run as run_job
+    from lmray.api.runner.run import run as run_job
 
     job = read_job(job)
     location = Location.here(job.storage)

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
 from lmray.config.places import store_place
 from lmray.errors import ConfigError, RemoteError
-from lmray.logs import get_logger
-from lmray.redaction import redact_urls
-from lmray.storage.target import find_target
+from lmray.store.storage.target import find_target
 
 logger = get_logger(__name__)
 

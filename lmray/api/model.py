@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from lmray.api.data import Rows, iterate_rows
 from lmray.api.location import Location
 from lmray.api.results import JobResult
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts, check_stage, describe_newest
-from lmray.audit.owners import is_colleague
+from lmray.common.logs import get_logger
 from lmray.config.installation import require_full_install
 from lmray.context import Result
 from lmray.data.question import format_choice
 from lmray.errors import ArtifactError, ConfigError, DataError
-from lmray.logs import get_logger
 from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, check_stage, describe_newest
+from lmray.store.audit.owners import is_colleague
+from lmray.store.storage.store import open_store
 
 if TYPE_CHECKING:
     from lmray.api.inference import LocalModel
-    from lmray.protocol.decisions import ChoiceAnswer
+    from lmray.inference.protocol.decisions import ChoiceAnswer
 
 Prompts: TypeAlias = "Iterable[str] | Iterable[Sequence[Mapping[str, Any]]] | Rows"
 OTHER_TASKS = {
@@ -128,7 +128,7 @@ class Model:
         if self._saved.task == "decide":
             return [format_choice(answer.choice) for answer in self.decide(items, batch_size=batch_size)]
 
-        from lmray.engines.base import SamplingParams
+        from lmray.inference.engines.base import SamplingParams
 
         sampling = SamplingParams(max_tokens=max_tokens, temperature=temperature, seed=seed)
         return self._loaded.generate(items, sampling, batch_size=batch_size) if items else []
@@ -155,13 +155,13 @@ class Model:
         target = Path(folder).expanduser()
         if self.location.address is None:
             require_full_install("an export from this machine's store", instead="")
-            from lmray.runner.export import ExportOptions, export_to_folder
+            from lmray.api.runner.export import ExportOptions, export_to_folder
 
             options = ExportOptions(format, dtype, quantize=quantize, trust_remote_code=self.trust_remote_code)
             export_to_folder(self._open_registry(), version, target, options)
             return target
 
-        from lmray.runner.downloads import download_artifact
+        from lmray.api.runner.downloads import download_artifact
 
         flags = [f"--dtype={dtype}"]
         if quantize is not None:

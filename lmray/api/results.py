@@ -14,13 +14,13 @@ from typing import Any
 from urllib.parse import quote
 
 from lmray.api.location import Location
+from lmray.common.redaction import redact_urls
+from lmray.common.units import human_bytes, human_seconds
 from lmray.context import Result
 from lmray.errors import LmrayError
-from lmray.metrics.events import read_events
-from lmray.redaction import redact_urls
-from lmray.runs.event_segments import EVENTS, read_event_log
-from lmray.storage.store import open_store
-from lmray.units import human_bytes, human_seconds
+from lmray.store.metrics.events import read_events
+from lmray.store.runs.event_segments import EVENTS, read_event_log
+from lmray.store.storage.store import open_store
 
 CURVE_COLORS = {"train.loss": "#1f4e8c", "eval.loss": "#c8502d"}
 MAX_POINTS = 300
@@ -99,7 +99,7 @@ class JobResult(Result):
                 Path(scratch, EVENTS).write_bytes(log)
                 return read_events(Path(scratch, EVENTS))
 
-            from lmray.runner.downloads import download_run_files
+            from lmray.api.runner.downloads import download_run_files
 
             name = (trial / EVENTS).as_posix()
             download_run_files(run, [name], Path(scratch), address=self.location.address, store=self.location.store)

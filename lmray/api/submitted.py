@@ -10,11 +10,11 @@ from typing import cast
 from lmray.api.event_loop import suspend_event_loop
 from lmray.api.location import Location
 from lmray.api.results import JobResult
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
-from lmray.logs import get_logger
-from lmray.metrics.display import display_polled, is_in_notebook
-from lmray.metrics.progress_state import ProgressState
 from lmray.on_ray.jobs.submission import Run
+from lmray.store.metrics.display import display_polled, is_in_notebook
+from lmray.store.metrics.progress_state import ProgressState
 
 logger = get_logger(__name__)
 

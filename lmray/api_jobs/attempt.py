@@ -19,11 +19,11 @@ from typing import Any
 
 from lmray.cli.output import configure_streams, exit_on_error
 from lmray.cli.run import EXIT_CODES, raise_if_died, run_job_file, supervise_command
+from lmray.common.logs import get_logger
 from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import LmrayError
 from lmray.launcher.state import JobRecord
 from lmray.launcher.tracker import describe_job, report_error
-from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import get_current_submission, publish_record, wait_in_queue
 from lmray.on_ray.jobs.requeue import supervise_with_requeues
 from lmray.on_ray.preflight import find_cluster_machines

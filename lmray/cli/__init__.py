@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lmray.libraries import set_default_variables
+from lmray.common.libraries import set_default_variables
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -22,11 +22,11 @@ from lmray.cli.output import (
 )
 from lmray.cli.owners import confirm_promotion
 from lmray.cli.targets import print_store
+from lmray.common.units import human_bytes
 from lmray.errors import ConfigError
-from lmray.units import human_bytes
 
 if TYPE_CHECKING:
-    from lmray.artifacts.artifact import Artifact, Artifacts
+    from lmray.store.artifacts.artifact import Artifact, Artifacts
 
 COLUMNS = ("artifact", "kind", "stages", "base", "size", "created", "owner", "score", "rows", "endpoints")
 app = typer.Typer(help="Model registry: list, promote, export and import models and adapters.", no_args_is_help=True)
@@ -39,8 +39,8 @@ StoreOption = Annotated[
 
 
 def _open_registry(store: str | None) -> Artifacts:
-    from lmray.artifacts.artifact import Artifacts
-    from lmray.storage.store import open_store
+    from lmray.store.artifacts.artifact import Artifacts
+    from lmray.store.storage.store import open_store
 
     return Artifacts(open_store(store))
 
@@ -48,8 +48,8 @@ def _open_registry(store: str | None) -> Artifacts:
 @app.command("list")
 def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
     """List every version of every artifact, oldest first, with its owner, main score and endpoints."""
-    from lmray.artifacts.overview import find_endpoints, find_main_scores
-    from lmray.audit.owners import format_owner
+    from lmray.store.artifacts.overview import find_endpoints, find_main_scores
+    from lmray.store.audit.owners import format_owner
 
     registry = _open_registry(store)
     endpoints = find_endpoints(registry.store)
@@ -79,8 +79,8 @@ def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
 @app.command()
 def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Show a version with its metrics and stage history."""
-    from lmray.artifacts.evaluations import Evaluations
-    from lmray.artifacts.overview import find_endpoints
+    from lmray.store.artifacts.evaluations import Evaluations
+    from lmray.store.artifacts.overview import find_endpoints
 
     registry = _open_registry(store)
     version = registry.find(artifact)
@@ -114,11 +114,11 @@ def add(
     as_json: AsJson = False,
 ) -> None:
     """Import an external model or adapter. An adapter is first checked against its base model."""
-    from lmray.artifacts.artifact import check_stage
     from lmray.models.importing.add import import_artifact
     from lmray.models.importing.folder import ImportRequest
     from lmray.models.loading.adapter_folder import read_adapter_folder
     from lmray.models.pooling.spec import LABELS
+    from lmray.store.artifacts.artifact import check_stage
 
     if stage is not None:
         check_stage(stage)
@@ -198,8 +198,8 @@ def remove(
     as_json: AsJson = False,
 ) -> None:
     """Remove versions that no stage, endpoint, job, run or other artifact needs. Shows their size and asks first."""
-    from lmray.removal.artifacts import plan_removal
-    from lmray.removal.artifacts import remove as apply_removal
+    from lmray.launcher.removal.artifacts import plan_removal
+    from lmray.launcher.removal.artifacts import remove as apply_removal
 
     registry = _open_registry(store)
     removal = plan_removal(registry, artifacts or ())
@@ -268,8 +268,8 @@ def export(
         raise ConfigError("lmray artifacts export", problem, allowed="FOLDER, or --push hf:OWNER/NAME")
     if private and push is None:
         raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
-    from lmray.runner.downloads import DOWNLOAD
-    from lmray.runner.export import ExportOptions, export_for_download, export_to_folder, export_to_hub
+    from lmray.api.runner.downloads import DOWNLOAD
+    from lmray.api.runner.export import ExportOptions, export_for_download, export_to_folder, export_to_hub
 
     options = ExportOptions(
         format=format,

@@ -49,9 +49,9 @@ def list_(
             hint = f"lmray audit {context.invoked_subcommand} OPTIONS"
             raise ConfigError("lmray audit", f"has options before `{context.invoked_subcommand}`", hint=hint)
         return
-    from lmray.audit.log import AuditLog
-    from lmray.audit.usage import USAGE_ACTION
-    from lmray.storage.store import open_store
+    from lmray.store.audit.log import AuditLog
+    from lmray.store.audit.usage import USAGE_ACTION
+    from lmray.store.storage.store import open_store
 
     _check_one_format(as_csv, as_json)
     start, end = _parse_period(since, until)
@@ -82,8 +82,8 @@ def usage(
     as_json: AsJson = False,
 ) -> None:
     """Show requests and tokens per key and model, by whole days in UTC."""
-    from lmray.audit.usage import read_usage
-    from lmray.storage.store import open_store
+    from lmray.store.audit.usage import read_usage
+    from lmray.store.storage.store import open_store
 
     _check_one_format(as_csv, as_json)
     first_day, last_day = (time[:10] for time in _parse_period(since, until))
@@ -110,8 +110,8 @@ def verify(
     as_json: AsJson = False,
 ) -> None:
     """Verify the hash chain, and print its head: an anchor to keep outside the store."""
-    from lmray.audit.log import LOG, Anchor, AuditLog
-    from lmray.storage.store import open_store
+    from lmray.store.audit.log import LOG, Anchor, AuditLog
+    from lmray.store.storage.store import open_store
 
     anchors = [Anchor.parse(text) for text in anchor or ()]
     opened = open_store(store)
@@ -140,7 +140,7 @@ def _parse_period(since: str | None, until: str | None) -> tuple[str, str]:
 
 def _parse_time(option: str, text: str, time_of_day: timedelta) -> str:
     """A date alone stands for its `time_of_day`."""
-    from lmray.audit.log import format_time
+    from lmray.store.audit.log import format_time
 
     try:
         if age := re.fullmatch(r"(\d+)([mhd])", text):
@@ -159,7 +159,7 @@ def _check_one_format(as_csv: bool, as_json: bool) -> None:
 
 
 def _print_rows(name: str, head: Sequence[str], rows: list[dict[str, Any]], *, as_csv: bool, as_json: bool) -> None:
-    from lmray.storage.sheets import format_csv
+    from lmray.store.storage.sheets import format_csv
 
     cells = [[_to_cell(row[column]) for column in head] for row in rows]
     if as_csv:

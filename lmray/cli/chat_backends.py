@@ -17,9 +17,9 @@ from lmray.errors import CapacityError, ConfigError, RemoteError
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-    from lmray.engines.base import Engine
+    from lmray.inference.engines.base import Engine
+    from lmray.inference.protocol.images import ImageReader
     from lmray.models.loading.opened import OpenedModel
-    from lmray.protocol.images import ImageReader
     from lmray.serve.client import ChatDelta
 
 Messages = Sequence[Mapping[str, Any]]
@@ -73,13 +73,13 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
     """Backend that runs `MODEL[:ADAPTER]` on the native engine, on a GPU if there is one."""
     import torch
 
-    from lmray.engines.native import Native
+    from lmray.inference.engines.native import Native
+    from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
     from lmray.models.loading.load import get_stop_token_ids
     from lmray.models.precision import resolve_dtype
     from lmray.models.rope import get_max_positions
-    from lmray.protocol.sampling_defaults import read_sampling_defaults
-    from lmray.resources.cuda import check_cuda
-    from lmray.resources.hardware import count_usable_cores
+    from lmray.scheduling.resources.cuda import check_cuda
+    from lmray.scheduling.resources.hardware import count_usable_cores
 
     source, ref = _split_target(target)
     model = _open_target(source, ref, trust_remote_code=trust_remote_code)
@@ -115,8 +115,8 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
 def _make_image_reader() -> ImageReader:
     """An image reader with the limits for image files, and as many images as fit into the context."""
     from lmray.config.endpoint import HttpLimits
+    from lmray.inference.protocol.images import ImageReader
     from lmray.models.vision.image import DEFAULT_LIMITS
-    from lmray.protocol.images import ImageReader
 
     max_bytes = DEFAULT_LIMITS.max_bytes * MAX_LENGTH
     max_pixels = DEFAULT_LIMITS.max_pixels
@@ -151,9 +151,9 @@ class _LocalBackend:
         return stream
 
     async def _stream(self, name: str, messages: Messages) -> AsyncGenerator[ChatDelta, None]:
+        from lmray.inference.protocol.formats import ChatFormat, make_engine_requests
+        from lmray.inference.protocol.openai import ChatRequest, parse_request
         from lmray.models.vision.processor import get_image_processor
-        from lmray.protocol.formats import ChatFormat, make_engine_requests
-        from lmray.protocol.openai import ChatRequest, parse_request
         from lmray.serve.client import ChatDelta
 
         body = {"model": name, "messages": [dict(message) for message in messages], **self.sampling}
@@ -186,10 +186,10 @@ def _split_target(target: str) -> tuple[str, str]:
 
 def _open_target(source: str, ref: str, *, trust_remote_code: bool) -> OpenedModel:
     """The model `source`, with the adapter `ref` if that is given. Raises ArtifactError if they do not match."""
-    from lmray.artifacts.artifact import Artifacts
     from lmray.models.loading.source import find_model, open_saved_model
     from lmray.models.saved import SavedModel
-    from lmray.storage.store import open_store
+    from lmray.store.artifacts.artifact import Artifacts
+    from lmray.store.storage.store import open_store
 
     model = find_model(source, trust_remote_code=trust_remote_code, weights=False)
     if not ref:

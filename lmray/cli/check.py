@@ -14,7 +14,7 @@ import typer
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, format_yaml
 from lmray.cli.retraining import make_checked_command, suggest_retraining
 from lmray.cli.run import ConfigArgument
-from lmray.components import COMPONENT_TYPES, PLUGIN_TYPES
+from lmray.config.components import COMPONENT_TYPES, PLUGIN_TYPES
 
 if TYPE_CHECKING:
     from lmray.train.planning.data_facts import PreviewSpan
@@ -43,8 +43,8 @@ def check(
     with_lines: Annotated[bool, typer.Option("--with-lines", hidden=True)] = False,
 ) -> None:
     """Validate a job and print its plan. Trains nothing and writes no run."""
+    from lmray.api.runner.checks import check_job
     from lmray.job import load
-    from lmray.runner.checks import check_job
 
     with clean_stdout(as_json):
         job = load(config, *(overrides or ()))

@@ -14,9 +14,9 @@ import typer
 from lmray import __version__
 from lmray.cli.output import AsJson, emit, print_stderr
 from lmray.cli.remote import RuntimeEnvFile, call_on_cluster
+from lmray.common.redaction import redact_urls
 from lmray.errors import ConfigError
-from lmray.redaction import redact_urls
-from lmray.storage.target import (
+from lmray.store.storage.target import (
     ADDRESS_VARIABLES,
     STORE_VARIABLE,
     TOKEN_VARIABLES,
@@ -73,7 +73,7 @@ def describe_cluster() -> None:
     from lmray.launcher.records import list_record_keys
     from lmray.on_ray.compatibility import get_installed_version
     from lmray.on_ray.jobs.command import count_gpus, has_gpus
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     store = open_store(retry=None)
     store.folders("artifacts")  # fails if the head cannot read the store

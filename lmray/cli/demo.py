@@ -13,22 +13,22 @@ import time
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.run import run
 from lmray.cli.output import format_table, print_stderr
 from lmray.cli.run import run_supervised
+from lmray.common.units import human_seconds
 from lmray.config import read_document
 from lmray.config.shipped import shipped_jobs
 from lmray.context import Result
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, ServeJob, TrainJob, load
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.metrics.display import display_progress
-from lmray.metrics.events import read_events
-from lmray.runner.run import run
 from lmray.serve.client import stream_chat
-from lmray.storage.store import open_store, run_folder
-from lmray.storage.target import format_local_option
-from lmray.units import human_seconds
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.display import display_progress
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.store import open_store, run_folder
+from lmray.store.storage.target import format_local_option
 
 COLUMNS = (("json_match", "JSON match"), ("json_name_match", "name match"))
 RUN_NAME = "function-calls-demo"

@@ -13,8 +13,8 @@ from pathlib import Path
 import typer
 
 from lmray.cli.output import AsJson, clean_stdout, emit
+from lmray.common.redaction import redact_urls
 from lmray.errors import LmrayError
-from lmray.redaction import redact_urls
 
 CheckOutcome = tuple[str, bool, str]
 """Name of the check, whether it passed, and details."""
@@ -35,7 +35,7 @@ def doctor(as_json: AsJson = False) -> None:
 def run_checks() -> Iterator[CheckOutcome]:
     from lmray.config.installation import is_client_only
     from lmray.config.places import cache_root, store_place, store_root
-    from lmray.resources.hardware import count_usable_cores
+    from lmray.scheduling.resources.hardware import count_usable_cores
 
     yield "python", sys.version_info >= (3, 11), platform.python_version()
     if is_client_only():
@@ -81,7 +81,7 @@ def _check_package(package: str) -> tuple[bool, str]:
 def _check_memory() -> tuple[bool, str]:
     import psutil
 
-    from lmray.units import human_bytes
+    from lmray.common.units import human_bytes
 
     memory = psutil.virtual_memory()
     return True, f"{human_bytes(memory.available)} free of {human_bytes(memory.total)}"
@@ -90,7 +90,7 @@ def _check_memory() -> tuple[bool, str]:
 def _probe_gpus() -> str:
     import torch
 
-    from lmray.resources.cuda import check_cuda
+    from lmray.scheduling.resources.cuda import check_cuda
 
     check_cuda()
     names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
@@ -117,7 +117,7 @@ def _probe_cluster() -> str:
 
 
 def _probe_dashboard() -> str:
-    from lmray.storage.target import find_target, get_named_cluster
+    from lmray.store.storage.target import find_target, get_named_cluster
 
     address = find_target("cluster").address or get_named_cluster(os.environ)
     if address is None:
@@ -128,7 +128,7 @@ def _probe_dashboard() -> str:
 
 
 def _probe_bucket() -> str:
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     store = open_store(retry=None)
     store.check_writable()

@@ -12,7 +12,7 @@ from lmray.cli.output import CLIENT, AsJson, TrustRemoteCode, clean_stdout, emit
 from lmray.errors import ArtifactError, ConfigError, did_you_mean
 
 if TYPE_CHECKING:
-    from lmray.runs.storage import RunStorage
+    from lmray.store.runs.storage import RunStorage
 
 Targets = Annotated[
     list[str] | None,
@@ -148,8 +148,8 @@ def _add_votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
 
 def _find_run(run: str) -> RunStorage:
     """Storage of a run, given as a folder or by name."""
-    from lmray.runs.storage import FolderRunStorage, pull_named_run
-    from lmray.storage.store import open_store
+    from lmray.store.runs.storage import FolderRunStorage, pull_named_run
+    from lmray.store.storage.store import open_store
 
     folder = Path(run).expanduser()
     if (storage := FolderRunStorage(folder) if folder.is_dir() else pull_named_run(run)) is not None:

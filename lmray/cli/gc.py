@@ -16,11 +16,11 @@ import typer
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, Yes, confirm_removal, emit, format_table, print_stderr
 from lmray.cli.remote import StoreAddress, call_on_cluster, check_cluster_path
+from lmray.common.units import human_bytes
 from lmray.errors import ConfigError
-from lmray.units import human_bytes
 
 if TYPE_CHECKING:
-    from lmray.runner.gc import GarbageCollection
+    from lmray.api.runner.gc import GarbageCollection
 
 DEFAULT_DAYS = 30.0
 LABELS = {
@@ -70,8 +70,8 @@ def gc(
 def _plan(location: str | None, before: float) -> Iterator[GarbageCollection]:
     """With the cluster that RAY_ADDRESS names, as it does in a submission. An address of a dashboard may be that of a
     cluster with another store, so it does not count."""
-    from lmray.runner.gc import GarbageCollection
-    from lmray.storage.store import open_store
+    from lmray.api.runner.gc import GarbageCollection
+    from lmray.store.storage.store import open_store
 
     store = open_store(location)
     ray_address = os.environ.get("RAY_ADDRESS", "")

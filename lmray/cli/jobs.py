@@ -19,14 +19,14 @@ from lmray.cli.remote import run_on_cluster
 from lmray.cli.run import print_result_and_exit
 from lmray.cli.submit import print_logs, print_submitted
 from lmray.cli.targets import print_store
+from lmray.common.units import human_seconds
 from lmray.errors import CapacityError, ConfigError, RemoteError
-from lmray.storage.target import STORE_VARIABLE, get_named_cluster
-from lmray.units import human_seconds
+from lmray.store.storage.target import STORE_VARIABLE, get_named_cluster
 
 if TYPE_CHECKING:
     from lmray.launcher.state import JobRecord
     from lmray.on_ray.jobs.submission import Run
-    from lmray.storage.store import Store
+    from lmray.store.storage.store import Store
 
 COLUMNS = ("id", "state", "kind", "name", "started", "seconds", "loss", "left", "owner", "lmray", "doing")
 MAX_RECORDS = 200
@@ -374,7 +374,7 @@ def _make_elsewhere_error(record: JobRecord) -> ConfigError:
 
 
 def _open_store(location: str | None) -> Store:
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     return open_store(location, retry=None)
 
@@ -397,7 +397,7 @@ def _find_stored(store: str | None, id: str, *, since: float | None = None) -> J
 
 
 def _format_row(row: dict[str, Any]) -> list[object]:
-    from lmray.audit.owners import format_owner
+    from lmray.store.audit.owners import format_owner
 
     left = "-" if row["left_s"] is None else human_seconds(row["left_s"])
     doing = "-"

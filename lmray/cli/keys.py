@@ -17,7 +17,7 @@ from lmray.errors import ConfigError, did_you_mean
 
 if TYPE_CHECKING:
     from lmray.serve.key_store import KeyStore, StoredKey
-    from lmray.storage.store import Store
+    from lmray.store.storage.store import Store
 
 app = typer.Typer(help="API keys of endpoints: create, list and revoke them.", no_args_is_help=True)
 EXPIRY_FORMATS = "a duration like 30m, 12h, 90d; 2027-01-31, the end of that day; 2027-01-31T14:00. UTC by default"
@@ -117,7 +117,7 @@ def list_(
 ) -> None:
     """List the keys with their limits, also the revoked and expired ones. Keys in files are not among them."""
     from lmray.serve.key_store import KeyStore, list_key_stores
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     opened = open_store(store)
     key_stores = list_key_stores(opened) if endpoint is None else [KeyStore(opened, _parse_endpoint(endpoint))]
@@ -141,7 +141,7 @@ def revoke(
 ) -> None:
     """Revoke a key. Gateways refuse it within ten seconds; its running requests and jobs go on."""
     from lmray.serve.key_store import KeyStore
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     opened = open_store(store)
     key_store = _find_key_store(opened, name) if endpoint is None else KeyStore(opened, _parse_endpoint(endpoint))
@@ -157,7 +157,7 @@ def revoke(
 def _add_key(key: StoredKey, endpoint: str, location: str | None) -> dict[str, Any]:
     """Adds `key` to the store, says what that means for the endpoint, and returns the key's description."""
     from lmray.serve.key_store import KeyStore, list_key_stores
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     store = open_store(location)
     key_store = KeyStore(store, endpoint)

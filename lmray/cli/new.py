@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lmray.cli.output import CLIENT, clean_stdout, print_stderr
-from lmray.cli.remote import JOB_PATH_VARIABLE, Paths, add_address, find_path_from_stdout
-from lmray.cli.stdout_file import find_stdout_path
-from lmray.errors import ConfigError
-from lmray.runner.scaffold import (
+from lmray.api.runner.scaffold import (
     DEFAULT_EMBEDDER,
     DEFAULT_MODEL,
     DEFAULT_TEACHER,
     DEFAULT_VISION_MODEL,
     scaffold_training,
 )
-from lmray.storage.target import format_local_option
+from lmray.cli.output import CLIENT, clean_stdout, print_stderr
+from lmray.cli.remote import JOB_PATH_VARIABLE, Paths, add_address, find_path_from_stdout
+from lmray.cli.stdout_file import find_stdout_path
+from lmray.errors import ConfigError
+from lmray.store.storage.target import format_local_option
 
 if TYPE_CHECKING:
     from lmray.config.writer import Scaffold
@@ -144,10 +144,10 @@ def sweep(
     Example: lmray new sweep job.yaml > sweep.yaml
     """
     with clean_stdout(True):
+        from lmray.api.runner.checks import check_train
         from lmray.job import TrainJob, load
         from lmray.on_ray.auto_gpus import resolve_auto_gpus
         from lmray.on_ray.preflight import find_cluster_nodes
-        from lmray.runner.checks import check_train
         from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
 
         on_cluster = CLIENT.get() is not None
@@ -206,7 +206,7 @@ def from_config(
     Example: lmray new from llama3_lora_sft.yaml > job.yaml
     """
     with clean_stdout(True):
-        from lmray.convert.program import convert_file
+        from lmray.cli.convert.program import convert_file
 
         scaffold = convert_file(file, name=name, workers=workers, method=method, force=force)
     _print_scaffold(scaffold, "job.yaml")

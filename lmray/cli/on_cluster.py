@@ -41,8 +41,8 @@ def answer(arguments: Sequence[str], send: Callable[[Reply], None] = lambda repl
 
 def _answer_with_parcel(arguments: Sequence[str], send: Callable[[Reply], None]) -> Reply:
     """After `send`, it keeps the command's files until the client stops it; see `lmray.on_ray.jobs.download`."""
+    from lmray.api.runner.downloads import DOWNLOAD, Download
     from lmray.on_ray.jobs.download import open_outbox
-    from lmray.runner.downloads import DOWNLOAD, Download
 
     with open_outbox() as outbox:
         token = DOWNLOAD.set(Download(outbox.files, os.environ[DESTINATION_VARIABLE]))

@@ -18,8 +18,8 @@ from typing import Annotated, Any
 
 import typer
 
+from lmray.common.redaction import redact_urls
 from lmray.errors import ConfigError, LmrayError
-from lmray.redaction import redact_urls
 
 TrustRemoteCode = Annotated[
     bool,

@@ -12,7 +12,7 @@ from lmray.cli.output import CLIENT, can_ask, confirm, print_stderr
 from lmray.cli.remote import call_on_cluster
 
 if TYPE_CHECKING:
-    from lmray.artifacts.artifact import Artifacts
+    from lmray.store.artifacts.artifact import Artifacts
 
 CONFIRM_RESTART = "confirm-restart"
 """The hidden command of `lmray runs` by which `lmray submit` has the cluster look at its store."""
@@ -21,8 +21,8 @@ CONFIRM_RESTART = "confirm-restart"
 def confirm_promotion(registry: Artifacts, artifact: str, stage: str, *, yes: bool) -> str:
     """The reference to promote. A name alone becomes that of its newest version, so that no version that is registered
     during the question takes the place of the confirmed one."""
-    from lmray.artifacts.artifact import ArtifactRef, check_stage, describe_newest
-    from lmray.audit.owners import is_colleague
+    from lmray.store.artifacts.artifact import ArtifactRef, check_stage, describe_newest
+    from lmray.store.audit.owners import is_colleague
 
     check_stage(stage)
     if ArtifactRef.parse(artifact).at is not None or yes or not can_ask():
@@ -64,9 +64,9 @@ def confirm_restart_on_cluster(job: Mapping[str, Any], address: str | None, *, r
 
 def confirm_archiving(names: Sequence[str], storage: str | None, *, restart: bool) -> None:
     """Asks if one of the runs `names` is a colleague's. Without `restart`, they are a pipeline's steps."""
-    from lmray.audit.owners import format_owner, is_colleague
-    from lmray.runs.owner import read_owners
-    from lmray.storage.store import open_store
+    from lmray.store.audit.owners import format_owner, is_colleague
+    from lmray.store.runs.owner import read_owners
+    from lmray.store.storage.store import open_store
 
     owners = read_owners(open_store(storage), names)
     facts = [f"Run `{name}` belongs to {format_owner(owner)}." for name, owner in owners.items() if is_colleague(owner)]
@@ -82,7 +82,7 @@ def confirm_archiving(names: Sequence[str], storage: str | None, *, restart: boo
 
 def _list_runs_at_risk(job: Mapping[str, Any], *, restart: bool) -> list[str]:
     """The runs that the job may archive. The tree may be invalid, which its driver reports."""
-    from lmray.runs.listing import is_run_name
+    from lmray.store.runs.listing import is_run_name
 
     name = job.get("name")
     if name is None or job.get("kind") == "serve" or not isinstance(job.get("storage"), str | None):

@@ -24,10 +24,10 @@ import typer
 from lmray.cli.output import Address, can_ask, clean_stdout, confirm, print_stderr
 from lmray.cli.retraining import RUNTIME_ENV_FILE, make_submit_command
 from lmray.cli.stdout_file import find_stdout_path
+from lmray.common.units import human_bytes
 from lmray.errors import ConfigError
 from lmray.launcher.command_line import COMMAND_VARIABLE, DESTINATION_VARIABLE
-from lmray.storage.target import find_target
-from lmray.units import human_bytes
+from lmray.store.storage.target import find_target
 
 CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
 """The question that the client's user has answered with yes."""
@@ -94,7 +94,7 @@ class Transfer:
     local_names: dict[str, str] = field(default_factory=dict)
     """What the command's stdout should call an input, by its name on the cluster."""
     folder: Path | None = None
-    """Where the files go that the command prepares as its `lmray.runner.downloads.Download`."""
+    """Where the files go that the command prepares as its `lmray.api.runner.downloads.Download`."""
     overwrites: bool = False
 
 
@@ -196,7 +196,7 @@ def call_on_cluster(arguments: Sequence[str], address: str | None, transfer: Tra
     transfer = transfer or Transfer()
     execute = functools.partial(_execute_confirmed, arguments, address, transfer)
     if transfer.folder is not None:
-        from lmray.runner.downloads import run_download
+        from lmray.api.runner.downloads import run_download
 
         reply = run_download(execute, address, transfer.folder, overwrite=transfer.overwrites)
     elif transfer.outputs:
@@ -231,7 +231,7 @@ def _execute_confirmed(
 
 def _write_outputs(reply: Mapping[str, Any], address: str | None, outputs: Mapping[str, Path]) -> None:
     from lmray.on_ray.jobs.download import receive_files
-    from lmray.storage.files import write_atomic
+    from lmray.store.storage.files import write_atomic
 
     with tempfile.TemporaryDirectory() as folder:
         if "parcel" in reply:
@@ -324,7 +324,7 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
 
 def _choose_export_folder(folder: Path) -> Path | None:
     """`folder` if it is this machine's. Raises an LmrayError if it cannot take an export."""
-    from lmray.runner.downloads import check_empty
+    from lmray.api.runner.downloads import check_empty
 
     if str(folder).startswith(("/", "~", "hf:")):
         print_stderr(f"note: {folder} is a folder of the cluster; a relative path downloads to this machine")

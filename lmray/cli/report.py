@@ -12,7 +12,7 @@ from lmray.cli.output import CLIENT, AsJson, clean_stdout, emit, format_table, p
 from lmray.errors import ArtifactError, ConfigError
 
 if TYPE_CHECKING:
-    from lmray.storage.store import Store
+    from lmray.store.storage.store import Store
     from lmray.train.reporting.compare import RunComparison
 
 Runs = Annotated[list[str], typer.Argument(metavar="RUN ...", help="A run, or several trainings, by name or folder.")]
@@ -49,7 +49,7 @@ def report(runs: Runs, out: Out = None, store: StoreOption = None, as_json: AsJs
 
 def _report_trainings(runs: list[str], store: str | None, out: Path | None) -> tuple[dict[str, Any], str, Path | None]:
     """What the command prints as JSON and as text, and the page that was written."""
-    from lmray.storage.files import write_atomic
+    from lmray.store.storage.files import write_atomic
     from lmray.train.record import read_record
     from lmray.train.reporting.compare import RunComparison, write_comparison
     from lmray.train.reporting.report import write_report
@@ -70,8 +70,8 @@ def _report_trainings(runs: list[str], store: str | None, out: Path | None) -> t
 def _report_other_kind(store: Store, prefix: str, out: Path | None) -> tuple[dict[str, Any], str, Path]:
     """Like `_report_trainings`, for the run at `prefix`."""
     from lmray.cli.run_report import SUMMARY_PAGE, read_report
-    from lmray.storage.file_store import FileStore
-    from lmray.storage.files import write_atomic
+    from lmray.store.storage.file_store import FileStore
+    from lmray.store.storage.files import write_atomic
 
     found = read_report(store, prefix)
     if out is None and found.page_key is not None and isinstance(store, FileStore):
@@ -86,8 +86,8 @@ def _report_other_kind(store: Store, prefix: str, out: Path | None) -> tuple[dic
 def _locate(run: str, store: str | None) -> tuple[Store, str]:
     """The store that has `run`, a folder or a name, and the run's prefix in it. Raises ArtifactError for an unknown
     name."""
-    from lmray.runs.listing import find_run, is_run_name
-    from lmray.storage.store import open_store
+    from lmray.store.runs.listing import find_run, is_run_name
+    from lmray.store.storage.store import open_store
 
     if Path(run).is_dir():
         folder = Path(run).resolve()
@@ -101,8 +101,8 @@ def _locate(run: str, store: str | None) -> tuple[Store, str]:
 
 def _find_folder(run: str, store: str | None) -> Path:
     """`run` if it is an existing folder, otherwise the folder of the run with that name."""
-    from lmray.runs.storage import pull_named_run
-    from lmray.storage.store import open_store
+    from lmray.store.runs.storage import pull_named_run
+    from lmray.store.storage.store import open_store
 
     if Path(run).is_dir():
         return Path(run)

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lmray.cli.output import CLIENT
+from lmray.common.redaction import REDACTED, redact_urls
 from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.launcher.command_line import COMMAND_KEY, COMMAND_VARIABLE, CommandLine
-from lmray.redaction import REDACTED, redact_urls
-from lmray.storage.target import needs_local_option
+from lmray.store.storage.target import needs_local_option
 
 if TYPE_CHECKING:
     from lmray.data.spec import DataSpec
@@ -83,7 +83,7 @@ def _name_program() -> list[str]:
 @contextmanager
 def suggest_retraining(job: Job, command: CommandLine | None) -> Iterator[None]:
     """Adds the command to an error of the block that a new run, or more choices, would avoid."""
-    from lmray.runs.archive import is_run_conflict
+    from lmray.store.runs.archive import is_run_conflict
 
     try:
         yield
@@ -100,7 +100,7 @@ def explain_new_labels(job: Job, command: CommandLine | None, failure: str) -> D
     """An error that names all new labels of the job's data, if `failure` is the message about rows that have one."""
     from lmray.data.mappings.decision import UNKNOWN_LABEL
     from lmray.data.new_labels import find_new_labels
-    from lmray.runs.changes import join_some
+    from lmray.store.runs.changes import join_some
 
     first = re.search(rf"^(?:\s*\d+\. )?(.+): `.*` {UNKNOWN_LABEL}$", failure, re.MULTILINE)
     if first is None or job.kind not in (*RETRAINED_KINDS, "pipeline"):
@@ -148,8 +148,8 @@ def _list_data_sections(job: Job, prefix: str = "") -> Iterator[tuple[str, DataS
 
 def _describe_commands(job: Job, command: CommandLine | None, changes: Mapping[str, str]) -> str:
     """Each command has a line to itself, to be copied."""
-    from lmray.runs.listing import list_run_names
-    from lmray.storage.store import open_store
+    from lmray.store.runs.listing import list_run_names
+    from lmray.store.storage.store import open_store
 
     purpose = "to train"
     taken = list_run_names(open_store(job.storage))

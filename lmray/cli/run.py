@@ -27,7 +27,7 @@ from lmray.cli.output import (
 from lmray.cli.owners import confirm_restart
 from lmray.cli.retraining import describe_finished_federation, explain_new_labels, make_run_command, suggest_retraining
 from lmray.cli.targets import note_local_work
-from lmray.hosted.usage import describe_usage
+from lmray.evaluate.hosted.usage import describe_usage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -138,9 +138,9 @@ def run_supervised(
 ) -> None:
     """Calls `work`, which runs the job file `content` and prints its result; in a supervised driver if the job is
     local. If it runs several jobs, each keeps its own record."""
+    from lmray.api.runner.select import can_run_in_driver
     from lmray.config.installation import require_full_install
     from lmray.launcher.tracker import JobTracker
-    from lmray.runner.select import can_run_in_driver
 
     require_full_install("running a job on this machine")
     if not (_can_supervise() and can_run_in_driver(content)):
@@ -163,8 +163,8 @@ def supervise_command(
     has_queue: bool = False,
 ) -> ExitInfo:
     """Supervises a driver that calls `work`, and prints its result or its error itself."""
+    from lmray.common.logs import is_routed
     from lmray.launcher.supervisor import Call, supervise
-    from lmray.logs import is_routed
 
     has_handlers = is_routed() or bool(logging.getLogger().handlers)
     call = Call(
@@ -223,7 +223,7 @@ def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool
 
 def run_to_completion(job: Any, *, reload_job: Callable[[], Any] | None = None, restart: bool = False) -> Result:
     """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result."""
-    from lmray.runner.run import run as launch
+    from lmray.api.runner.run import run as launch
 
     options: dict[str, Any] = {"restart": True} if restart else {}
     try:
@@ -240,7 +240,7 @@ def make_stopped_result(job: Any) -> Result:
     from lmray.context import Result
     from lmray.launcher.state import Returned
     from lmray.launcher.tracker import get_reporter
-    from lmray.storage.store import run_folder
+    from lmray.store.storage.store import run_folder
 
     folder = run_folder(job)
     result = Result("stopped", run=str(folder) if folder.is_dir() else "")
@@ -254,7 +254,7 @@ def print_result_and_exit(result: Result, *, as_json: bool) -> NoReturn:
 
 
 def format_result(result: Result) -> list[str]:
-    from lmray.units import human_seconds
+    from lmray.common.units import human_seconds
 
     lines = [f"{result.status} in {human_seconds(result.seconds)}"]
     lines += [f"run       {result.run}"] if result.run else []
@@ -298,7 +298,7 @@ def _format_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Any
 
 def _format_steps(steps: Mapping[str, Any]) -> str:
     """Table of a pipeline's steps with their evaluation metrics."""
-    from lmray.units import human_seconds
+    from lmray.common.units import human_seconds
 
     rows = []
     for name, step in steps.items():

@@ -9,14 +9,14 @@ from typing import Any
 
 from lmray.cli.output import format_table, format_yaml, print_stderr
 from lmray.cli.run import format_result
+from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError
-from lmray.metrics import page
-from lmray.redaction import redact_urls
-from lmray.runs.event_segments import read_event_log
-from lmray.runs.listing import parse_file, parse_last_event
-from lmray.storage.file_store import FileStore
-from lmray.storage.store import Store
+from lmray.store.metrics import page
+from lmray.store.runs.event_segments import read_event_log
+from lmray.store.runs.listing import parse_file, parse_last_event
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.store import Store
 
 PAGES = ("report.html", "comparison.html")
 SUMMARY_PAGE = "summary.html"

@@ -15,11 +15,11 @@ from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, Yes, confirm_removal, emit, format_table, format_yaml, print_stderr
 from lmray.cli.owners import CONFIRM_RESTART, confirm_archiving
 from lmray.cli.targets import print_store
+from lmray.common.units import human_bytes
 from lmray.errors import CapacityError
-from lmray.units import human_bytes
 
 if TYPE_CHECKING:
-    from lmray.runs.listing import RunSummary
+    from lmray.store.runs.listing import RunSummary
 
 app = typer.Typer(help="List, show, download and remove the runs of a store.", no_args_is_help=True)
 MAX_LISTED = 5
@@ -29,8 +29,8 @@ COLUMNS = ("name", "kind", "state", "step", "loss", "size", "when", "owner")
 @app.command("list")
 def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
     """List all runs, most recently updated last."""
-    from lmray.runs.listing import list_runs
-    from lmray.storage.store import open_store
+    from lmray.store.runs.listing import list_runs
+    from lmray.store.storage.store import open_store
 
     runs = list_runs(open_store(store))
     rows = [[_format_cells(run)[key] for key in COLUMNS] for run in runs]
@@ -47,8 +47,8 @@ def show(
     as_json: AsJson = False,
 ) -> None:
     """Show a run's progress, metrics and registered artifact."""
-    from lmray.runs.listing import find_run
-    from lmray.storage.store import open_store
+    from lmray.store.runs.listing import find_run
+    from lmray.store.storage.store import open_store
 
     opened = open_store(store)
     info = find_run(opened, run)
@@ -78,11 +78,11 @@ def download(
     """Copy files of a run to this machine; from a cluster, up to 8 GiB at once.
 
     best.yaml or job.yaml comes with its uploaded data and plug-ins, so that it runs again."""
+    from lmray.api.runner.downloads import DOWNLOAD, suggest_direct_access
     from lmray.launcher import run_download
-    from lmray.metrics.display import display_progress
-    from lmray.runner.downloads import DOWNLOAD, suggest_direct_access
-    from lmray.storage.parcel import stage_files
-    from lmray.storage.store import open_store
+    from lmray.store.metrics.display import display_progress
+    from lmray.store.storage.parcel import stage_files
+    from lmray.store.storage.store import open_store
 
     opened = open_store(store)
     available = run_download.list_run_files(opened, run)
@@ -128,13 +128,13 @@ def remove(
     as_json: AsJson = False,
 ) -> None:
     """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
-    from lmray.audit.log import record
-    from lmray.audit.owners import is_colleague
-    from lmray.removal.reader import StoreReader, explain_read_errors
-    from lmray.removal.run_files import list_kept_files, remove_own_files
-    from lmray.removal.runs import check_runs_unneeded
-    from lmray.runs.listing import find_run
-    from lmray.storage.store import open_store
+    from lmray.launcher.removal.reader import StoreReader, explain_read_errors
+    from lmray.launcher.removal.run_files import list_kept_files, remove_own_files
+    from lmray.launcher.removal.runs import check_runs_unneeded
+    from lmray.store.audit.log import record
+    from lmray.store.audit.owners import is_colleague
+    from lmray.store.runs.listing import find_run
+    from lmray.store.storage.store import open_store
 
     opened = open_store(store)
     with explain_read_errors(opened):
@@ -183,7 +183,7 @@ def _to_json(run: RunSummary) -> dict[str, Any]:
 
 
 def _format_cells(run: RunSummary) -> dict[str, str]:
-    from lmray.audit.owners import format_owner
+    from lmray.store.audit.owners import format_owner
 
     return {
         "name": run.name,

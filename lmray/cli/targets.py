@@ -1,4 +1,5 @@
-"""Applies the rule of `lmray.storage.target` to every command that has `--address`, and says where it has worked."""
+"""Applies the rule of `lmray.store.storage.target` to every command that has `--address`, and says where it has
+worked."""
 
 from __future__ import annotations
 
@@ -13,9 +14,9 @@ import typer
 
 from lmray.cli.output import CLIENT, Address, can_ask, print_stderr
 from lmray.cli.remote import set_parameters
+from lmray.common.redaction import redact_urls
 from lmray.errors import ArtifactError, ConfigError
-from lmray.redaction import redact_urls
-from lmray.storage.target import (
+from lmray.store.storage.target import (
     LOCAL_DASHBOARD,
     Need,
     Target,
@@ -134,7 +135,7 @@ def _warn_of_tunnel() -> None:
 
 def print_store(location: str | None) -> None:
     """Names the store that the command has changed, or has found nothing in. `location`: the command's `--store`."""
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     line = f"store: {open_store(location, retry=None).location}"
     if CLIENT.get() is not None:

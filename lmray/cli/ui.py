@@ -21,7 +21,7 @@ from lmray.cli.new import DEFAULT_MODEL
 from lmray.cli.output import Overrides, print_stderr
 from lmray.cli.run import run_to_completion
 from lmray.errors import CapacityError, ConfigError, RemoteError
-from lmray.storage.target import format_local_option
+from lmray.store.storage.target import format_local_option
 
 if TYPE_CHECKING:
     from lmray.job import ServeJob
@@ -76,7 +76,7 @@ def ui(
 
 def _has_only_runs(location: str) -> bool:
     """Whether the store has runs, and nothing of a console's."""
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     store = open_store(location)
     return bool(store.folders("runs")) and NAME not in store.folders("endpoints")
@@ -96,7 +96,7 @@ def _serve_views(location: str | None, address: str | None, port: int, *, opens_
 
     from lmray.on_ray.console import make_views_app
     from lmray.serve.access import check_port
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     check_port(HOST, port)
     store = open_store(location, retry=None)
@@ -214,8 +214,8 @@ def announce_when_ready(url: str, stopped: threading.Event, opens_browser: bool,
 
 def _lock_store(job: ServeJob, stack: ExitStack) -> None:
     """Raises CapacityError if this console is already running: two would both start its unfinished jobs."""
-    from lmray.storage.files import write_lock
-    from lmray.storage.store import open_store
+    from lmray.store.storage.files import write_lock
+    from lmray.store.storage.store import open_store
 
     store = open_store(job.storage)
     try:
@@ -233,7 +233,7 @@ def _derive_name(source: str) -> str:
 
 def _count_gpus() -> int:
     """The number of visible NVIDIA GPUs, counted without torch, which the endpoint's driver does not import."""
-    from lmray.runner.select import DEVICES
+    from lmray.api.runner.select import DEVICES
 
     present = len(list(DEVICES.glob("nvidia[0-9]*")))
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")

@@ -21,7 +21,7 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
-from lmray.components import ComponentType
+from lmray.config.components import ComponentType
 from lmray.config.field_docs import read_field_docs
 from lmray.config.plugins import (
     DIGEST_KEY,

@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from lmray.common.redaction import redact_urls
 from lmray.config.base import ClassSelector, ComponentConfig, Config
 from lmray.config.plugins import allow_loaded_plugins
 from lmray.config.reader import parse_value
 from lmray.config.tree import STORED_KEYS, Document, Path_, get_value, set_value
 from lmray.errors import ConfigError, Problem, did_you_mean
-from lmray.redaction import redact_urls
 
 T = TypeVar("T", bound=Config)
 BOUNDS = {

@@ -20,12 +20,12 @@ from importlib.machinery import PathFinder
 from importlib.metadata import EntryPoint, EntryPoints, entry_points
 from typing import Any, Literal
 
-from lmray.components import PLUGIN_TYPES, ComponentType
+from lmray.common.logs import get_logger
+from lmray.config.components import PLUGIN_TYPES, ComponentType
 from lmray.config.installation import describe_full_install, is_client_only
 from lmray.config.places import list_job_folders
 from lmray.config.plugin_source import find_source, follow_imports, get_root, hash_sources, imports_plugin_api
 from lmray.errors import ConfigError, did_you_mean
-from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 

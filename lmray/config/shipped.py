@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from lmray.common.logs import get_logger
 from lmray.errors import ConfigError, did_you_mean
-from lmray.logs import get_logger
 
 FOLDER = "configs"
 logger = get_logger(__name__)

@@ -33,7 +33,7 @@ class Example:
     columns: Mapping_[str, Any] = field(default_factory=dict)
     """The row's columns, which a split can group by."""
     accepted: Any = None
-    """The answers a task accepts, if there is more than one; see `lmray.tasks.json_match`."""
+    """The answers a task accepts, if there is more than one; see `lmray.components.tasks.json_match`."""
     tools: tuple[dict[str, Any], ...] | None = None
     """The chat template's `tools` argument: `{"type": "function", "function": {...}}`."""
     text: str | None = None

@@ -44,8 +44,8 @@ from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.data.split import apply_weight, find_relatives, select_fraction, select_real_validation
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
-from lmray.metrics.counter import ProgressCounter
-from lmray.storage.files import sha256_file, sha256_json
+from lmray.store.metrics.counter import ProgressCounter
+from lmray.store.storage.files import sha256_file, sha256_json
 
 SPLITS_FILE = "parts.safetensors"
 

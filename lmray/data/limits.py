@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
+from lmray.common.units import human_bytes
 from lmray.errors import DataError
-from lmray.units import human_bytes
 
 MAX_ROW_BYTES = 16 * 2**20
 """Maximum size of a line, cell or row after decompression."""

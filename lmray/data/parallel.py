@@ -21,8 +21,8 @@ from typing import Any, TypeVar
 import numpy as np
 import safetensors.numpy
 
+from lmray.common.logs import get_logger
 from lmray.errors import LmrayError
-from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 

@@ -37,8 +37,8 @@ from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import READER_FIELDS, PromptSource, PromptSpec
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
-from lmray.metrics.counter import ProgressCounter
-from lmray.storage.files import sha256_json
+from lmray.store.metrics.counter import ProgressCounter
+from lmray.store.storage.files import sha256_json
 
 ROWS_FILE = "prompts.jsonl"
 OFFSETS_FILE = "starts.safetensors"

@@ -12,7 +12,7 @@ from typing import Any
 
 from lmray.errors import ArtifactError
 from lmray.models.chat import DECISION_FILE
-from lmray.storage.files import sha256_json, write_json
+from lmray.store.storage.files import sha256_json, write_json
 
 Choice = str | bool
 """A string and a boolean with the same text are different choices."""

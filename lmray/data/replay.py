@@ -19,7 +19,7 @@ from lmray.data.tokenization.cache import tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import TokenizedExample, TokenTable
 from lmray.errors import DataError
-from lmray.storage.files import sha256_json
+from lmray.store.storage.files import sha256_json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -8,12 +8,12 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Literal, NamedTuple, NoReturn, TypeVar
 
+from lmray.common.logs import get_logger
 from lmray.data import parallel
 from lmray.data.base import DataRow
 from lmray.data.detect import HEAD_ROWS
 from lmray.data.readers.blocks import Piece, ReadFailure, measure_piece, parse_pieces
 from lmray.errors import DataError
-from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 

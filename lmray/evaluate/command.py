@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from lmray.artifacts.artifact import KINDS, Artifacts
+from lmray.common.logs import get_logger
 from lmray.config import Document, decode, dump, set_value
 from lmray.config.plugins import allow_plugins
 from lmray.config.reader import parse_value
@@ -26,11 +26,11 @@ from lmray.data.question import format_choice
 from lmray.data.spec import DataSource
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob
-from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
 from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
-from lmray.storage.files import read_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import KINDS, Artifacts
+from lmray.store.storage.files import read_json
+from lmray.store.storage.store import open_store
 
 BASE = "base"
 """The target name of the base model."""

@@ -6,16 +6,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from lmray.common.units import human_seconds
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, list_compared_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
-from lmray.hosted.usage import describe_usage
-from lmray.metrics.names import get_metric
-from lmray.metrics.page import Cell, number_cell, render_heading, render_page, render_paragraph, render_table
-from lmray.storage.files import write_atomic
-from lmray.units import human_seconds
+from lmray.store.metrics.names import get_metric
+from lmray.store.metrics.page import Cell, number_cell, render_heading, render_page, render_paragraph, render_table
+from lmray.store.storage.files import write_atomic
 
 MAX_PROMPTS_SHOWN = 50
 """Maximum prompts shown, starting with those on which the targets' scores differ most."""

@@ -13,11 +13,11 @@ from lmray.data.base import Example
 from lmray.data.chat.contents import IMAGE_MARK, list_images
 from lmray.data.responses import read_response
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines.native import generate
+from lmray.inference.engines.native import generate
 from lmray.job import EvaluateArgs
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import mixed_precision
-from lmray.storage.files import write_atomic, write_json
+from lmray.store.storage.files import write_atomic, write_json
 
 if TYPE_CHECKING:
     import torch
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 EngineFn = Callable[..., list[list[int]]]
-"""A function like `lmray.engines.native.generate`."""
+"""A function like `lmray.inference.engines.native.generate`."""
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from lmray.tasks.base import ScoredExample, Task
+from lmray.components.tasks.base import ScoredExample, Task
 
 NUM_RESAMPLES = 1000
 CONFIDENCE_LEVEL = 0.95

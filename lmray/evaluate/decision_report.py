@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
+from lmray.components.tasks.decision import compute_calibration_error
 from lmray.data.label_counts import describe_unmet
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.confidence import wilson_interval
-from lmray.metrics.page import Cell, number_cell, render_heading, render_image, render_paragraph, render_table
-from lmray.metrics.plots import plot_confusion_matrix, plot_coverage
-from lmray.tasks.decision import compute_calibration_error
+from lmray.store.metrics.page import Cell, number_cell, render_heading, render_image, render_paragraph, render_table
+from lmray.store.metrics.plots import plot_confusion_matrix, plot_coverage
 
 THRESHOLDS = (0.0, 0.5, 0.7, 0.8, 0.9, 0.95, 0.99)
 HEADLINE_THRESHOLD = 0.9

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from lmray.common.logs import get_logger
 from lmray.data.base import Example
 from lmray.data.question import NUM_FOLDS, Calibration, PosedQuestion, Question, format_choice, get_fold
 from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.table import IGNORED, TokenizedExample
 from lmray.errors import DataError, LmrayError
 from lmray.evaluate.loss import held_out_batches
-from lmray.logs import get_logger
 from lmray.models.kernels.lm_loss import supervised_logits
 from lmray.models.precision import mixed_precision
 

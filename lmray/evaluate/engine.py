@@ -13,9 +13,9 @@ import numpy as np
 
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.tokenization.table import IGNORED, TokenizedExample
-from lmray.engines._gather import Workload, complete_on, gather_or_cancel
-from lmray.engines.base import Engine, EngineConfig, Request, SamplingParams, TokenEvent
 from lmray.errors import ConfigError, RemoteError
+from lmray.inference.engines._gather import Workload, complete_on, gather_or_cancel
+from lmray.inference.engines.base import Engine, EngineConfig, Request, SamplingParams, TokenEvent
 from lmray.models.vision.image import Image
 
 T = TypeVar("T")

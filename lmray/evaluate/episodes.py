@@ -8,26 +8,26 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
+from lmray.common.logs import get_logger
+from lmray.components.rewards._episodes import check_environment_rewards, list_environment_scorers, score_episodes
+from lmray.components.rewards.base import Reward
+from lmray.components.tasks.base import Task
+from lmray.components.tasks.episodes import Episodes
 from lmray.data.base import Example
-from lmray.engines.base import EngineConfig, SamplingParams
-from lmray.engines.native import run_workload
-from lmray.episodes.check import FirstTurn, check_row_tools, try_reset
-from lmray.episodes.episode import check_broken
-from lmray.episodes.loop import EpisodeRequest, EpisodeRunner
-from lmray.episodes.monitor import ToolMonitor
 from lmray.errors import ConfigError
-from lmray.logs import get_logger
+from lmray.inference.engines.base import EngineConfig, SamplingParams
+from lmray.inference.engines.native import run_workload
+from lmray.inference.episodes.check import FirstTurn, check_row_tools, try_reset
+from lmray.inference.episodes.episode import check_broken
+from lmray.inference.episodes.loop import EpisodeRequest, EpisodeRunner
+from lmray.inference.episodes.monitor import ToolMonitor
+from lmray.inference.protocol.tool_formats import get_tool_format
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import mixed_precision
-from lmray.protocol.tool_formats import get_tool_format
-from lmray.rewards._episodes import check_environment_rewards, list_environment_scorers, score_episodes
-from lmray.rewards.base import Reward
-from lmray.storage.files import sha256_json
-from lmray.tasks.base import Task
-from lmray.tasks.episodes import Episodes
+from lmray.store.storage.files import sha256_json
 
 WorkloadFn = Callable[..., Any]
-"""Like `lmray.engines.native.run_workload`, without its model."""
+"""Like `lmray.inference.engines.native.run_workload`, without its model."""
 logger = get_logger(__name__)
 
 

@@ -13,6 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lmray.common.logs import get_logger
+from lmray.components.tasks._labels import LabelTask
+from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.decision import Decision
+from lmray.components.tasks.episodes import Episodes
+from lmray.components.tasks.refusals import Refusals
+from lmray.components.tasks.retention import Retention
+from lmray.components.tasks.retrieval import Retrieval
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.chat.contents import list_images
@@ -35,25 +43,17 @@ from lmray.evaluate.decisions import (
     read_next_logprobs,
 )
 from lmray.evaluate.episodes import EpisodeTarget, find_episode_task, run_episodes
+from lmray.evaluate.hosted.usage import ServerUsage
 from lmray.evaluate.loss import example_losses
 from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
 from lmray.evaluate.retrieval import RetrievalScores, score_retrieval
-from lmray.hosted.usage import ServerUsage
 from lmray.job import EvaluateArgs
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.load import get_pad_token_id, get_stop_token_ids
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.rope import get_max_positions
-from lmray.storage.files import sha256_json
-from lmray.tasks._labels import LabelTask
-from lmray.tasks.base import ScoredExample, Task
-from lmray.tasks.decision import Decision
-from lmray.tasks.episodes import Episodes
-from lmray.tasks.refusals import Refusals
-from lmray.tasks.retention import Retention
-from lmray.tasks.retrieval import Retrieval
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.store.storage.files import sha256_json
 
 if TYPE_CHECKING:
     import torch

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 
-from lmray.artifacts.evaluations import Scores
-from lmray.artifacts.overview import choose_main_score
 from lmray.evaluate.metric_table import format_name
-from lmray.metrics.names import METRIC_PATTERNS, METRICS, get_metric
-from lmray.metrics.page import render_cards, render_paragraph
+from lmray.store.artifacts.evaluations import Scores
+from lmray.store.artifacts.overview import choose_main_score
+from lmray.store.metrics.names import METRIC_PATTERNS, METRICS, get_metric
+from lmray.store.metrics.page import render_cards, render_paragraph
 
 
 def choose_headline_metric(metrics: Mapping[str, float], preferred: str | None = None) -> str | None:

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from lmray.metrics.page import number_cell, render_heading, render_paragraph, render_table
-from lmray.storage.files import read_json
+from lmray.store.metrics.page import number_cell, render_heading, render_paragraph, render_table
+from lmray.store.storage.files import read_json
 
 SUMMARY = "judge.json"
 MAX_UNPARSED_SHOWN = 20

@@ -10,6 +10,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
+from lmray.components.tasks._judge.plan import hash_judge, name_judge
+from lmray.components.tasks._judge.prompts import JudgeItem
+from lmray.components.tasks._judge.session import REPLIES, JudgeSession, Judgment, check_failures, describe_failures
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.judge import Judge
 from lmray.data.base import Example
 from lmray.data.reasoning import split_reasoning
 from lmray.evaluate.completions import CompletionRecord, completions_path, sample_evenly, save_completions
@@ -17,15 +24,8 @@ from lmray.evaluate.confidence import reference_label, wilson_interval
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.judge_report import SUMMARY, describe_target
 from lmray.job import EvaluateArgs
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
-from lmray.redaction import redact_urls
-from lmray.storage.files import write_json
-from lmray.tasks._judge.plan import hash_judge, name_judge
-from lmray.tasks._judge.prompts import JudgeItem
-from lmray.tasks._judge.session import REPLIES, JudgeSession, Judgment, check_failures, describe_failures
-from lmray.tasks.base import ScoredExample
-from lmray.tasks.judge import Judge
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.store.storage.files import write_json
 
 logger = get_logger(__name__)
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.data.batching.batch import Batch, PackedDataset, PackedSequence, collate, flatten_sequences
-from lmray.heartbeat import HEARTBEAT
 from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import Inputs, Labels, supervised_losses
 from lmray.models.kernels.packing_support import is_padding_free

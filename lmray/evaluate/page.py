@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape
 from pathlib import Path
 
+from lmray.components.tasks.accuracy import Accuracy
 from lmray.data.reasoning import split_reasoning
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.decision_report import render_decisions
 from lmray.evaluate.metric_table import format_name
 from lmray.evaluate.thumbnails import render_thumbnails
-from lmray.metrics.names import get_metric
-from lmray.metrics.page import number_cell, render_heading, render_preformatted, render_table
-from lmray.tasks.accuracy import Accuracy
+from lmray.store.metrics.names import get_metric
+from lmray.store.metrics.page import number_cell, render_heading, render_preformatted, render_table
 
 INTERVALS = "95 % confidence interval from a paired bootstrap over the examples"
 MAX_CONFUSIONS = 5

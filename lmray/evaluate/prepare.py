@@ -9,6 +9,10 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from lmray.common.logs import get_logger
+from lmray.components.tasks._judge.chat import read_server_key
+from lmray.components.tasks._judge.plan import check_judge, find_judges
+from lmray.components.tasks.retention import Retention
 from lmray.config import dump
 from lmray.data.base import Example
 from lmray.data.batching.batch import make_unpacked, pack
@@ -23,8 +27,6 @@ from lmray.data.spec import DataSpec
 from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines.base import EngineConfig
-from lmray.episodes.chat import FEATURES
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.engine import EngineRunner, check_engine_length
@@ -39,8 +41,9 @@ from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
 from lmray.evaluate.recheck import resolve_versions
 from lmray.evaluate.retention import check_retention, tokenize_retention
 from lmray.evaluate.retrieval import check_queries
+from lmray.inference.engines.base import EngineConfig
+from lmray.inference.episodes.chat import FEATURES
 from lmray.job import EvaluateJob, Target
-from lmray.logs import get_logger
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
@@ -55,9 +58,6 @@ from lmray.models.loading.source import ResolvedModel, find_job_model, find_mode
 from lmray.models.pooling.spec import check_no_prompts, read_pooling_spec, require_pooling_task
 from lmray.models.rope import check_positions, get_max_positions
 from lmray.models.vision.processor import ImageProcessor
-from lmray.tasks._judge.chat import read_server_key
-from lmray.tasks._judge.plan import check_judge, find_judges
-from lmray.tasks.retention import Retention
 
 logger = get_logger(__name__)
 

@@ -15,13 +15,13 @@ from typing import Any
 import torch
 import yaml
 
-from lmray.artifacts.artifact import Artifact
-from lmray.artifacts.evaluations import Scores
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
+from lmray.components.tasks._judge.plan import find_judges, plan_judge
 from lmray.config import dump, dump_for_run_key
 from lmray.context import Result, RunContext
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer
-from lmray.engines._native.loading import load_opened_model
 from lmray.evaluate.comparison import write_comparison
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import deltas_json, reference_label
@@ -51,9 +51,8 @@ from lmray.evaluate.score_digests import hash_scores
 from lmray.evaluate.servers import list_server_targets
 from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.evaluate.versions import make_version_job
+from lmray.inference.engines._native.loading import load_opened_model
 from lmray.job import EvaluateJob, Target
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import with_label
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import ResolvedAdapter
 from lmray.models.loading.load import get_stop_token_ids, read_stop_token_ids
@@ -63,11 +62,12 @@ from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
 from lmray.models.precision import resolve_dtype
-from lmray.redaction import redact_urls
-from lmray.resources.hardware import limit_onednn_cache
-from lmray.runs.owner import take_over_evaluation
-from lmray.storage.files import folder_digests, read_json, sha256_json, write_atomic, write_json
-from lmray.tasks._judge.plan import find_judges, plan_judge
+from lmray.scheduling.resources.hardware import limit_onednn_cache
+from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.evaluations import Scores
+from lmray.store.metrics.progress_state import with_label
+from lmray.store.runs.owner import take_over_evaluation
+from lmray.store.storage.files import folder_digests, read_json, sha256_json, write_atomic, write_json
 
 RESULT = "result.json"
 Adapters = Sequence[ResolvedAdapter | None]

@@ -10,18 +10,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.evaluations import Evaluation, Evaluations, Scores
+from lmray.common.logs import get_logger
+from lmray.components.tasks._judge.config import JudgeConfig
 from lmray.config import dump_for_run_key
 from lmray.errors import ConfigError, LmrayError, did_you_mean
 from lmray.evaluate.versions import get_artifact_ref
 from lmray.job import EvaluateJob, Target
-from lmray.logs import get_logger
-from lmray.metrics.names import get_metric
 from lmray.models.loading.source import ARTIFACT_PREFIX
-from lmray.storage.files import sha256_json
-from lmray.storage.store import open_store
-from lmray.tasks._judge.config import JudgeConfig
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores
+from lmray.store.metrics.names import get_metric
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import open_store
 
 MAX_CLOCK_SKEW_S = 3600.0
 """Tolerated clock skew within a cluster."""
@@ -146,7 +146,9 @@ def _settings_digest(job: EvaluateJob, target: Target) -> str:
     if target.model is not None:
         extra.append("model")
     for judge in (task for task in job.evaluate.tasks if isinstance(task, JudgeConfig)):
-        from lmray.tasks._judge.plan import hash_judge  # imports torch, unlike an endpoint's driver and gateway
+        from lmray.components.tasks._judge.plan import (
+            hash_judge,  # imports torch, unlike an endpoint's driver and gateway
+        )
 
         extra.append(hash_judge(judge, job.storage))
     return sha256_json([*(fields[name] for name in ("model", "data", "evaluate")), *extra])

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from lmray.components.tasks._judge.session import REPLIES
 from lmray.models.vision.processor import get_image_processor
-from lmray.storage.files import sha256_json, write_json
-from lmray.tasks._judge.session import REPLIES
+from lmray.store.storage.files import sha256_json, write_json
 
 FILES = "measured-*.json"
 

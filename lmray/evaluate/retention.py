@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from lmray.components.tasks.base import Task
+from lmray.components.tasks.retention import Retention
 from lmray.data.base import Example
 from lmray.data.caching.examples import deduplicate
 from lmray.data.tokenization.tokenize import TokenizedExample, tokenize_all
 from lmray.errors import DataError
 from lmray.evaluate.completions import sample_evenly
-from lmray.tasks.base import Task
-from lmray.tasks.retention import Retention
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -9,16 +9,16 @@ from typing import Any, NamedTuple
 
 import torch
 
+from lmray.common.logs import get_logger
+from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.retrieval import Retrieval
 from lmray.data.base import Example
 from lmray.data.examples import DatasetSplits
 from lmray.data.retrieval import Query, get_query
 from lmray.evaluate.completions import sample_evenly
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback
 from lmray.models.pooling.encoder import EncodedInput
 from lmray.models.pooling.pooler import Pooler
-from lmray.tasks.base import ScoredExample, Task
-from lmray.tasks.retrieval import Retrieval
+from lmray.store.metrics.progress_state import ProgressCallback
 
 QUERIES_AT_ONCE = 1024
 logger = get_logger(__name__)

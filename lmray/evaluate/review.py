@@ -20,8 +20,8 @@ from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
 from lmray.evaluate.confidence import reference_label, wilson_interval
 from lmray.evaluate.thumbnails import render_thumbnails
-from lmray.metrics.page import render_page
-from lmray.storage.files import sha256_json, write_atomic, write_json
+from lmray.store.metrics.page import render_page
+from lmray.store.storage.files import sha256_json, write_atomic, write_json
 
 KEY = "review-key.json"
 RESULT = "result.json"

@@ -11,7 +11,10 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from lmray.artifacts.evaluations import make_digest
+from lmray.components.tasks._judge.config import JudgeConfig
+from lmray.components.tasks._judge.plan import hash_judge
+from lmray.components.tasks.base import Task
+from lmray.components.tasks.retention import Retention
 from lmray.config import dump_for_run_key
 from lmray.data.base import Example
 from lmray.data.caching.digests import hash_splits
@@ -20,11 +23,8 @@ from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.evaluate.evaluator import EvalData
 from lmray.evaluate.retention import tokenize_retention
 from lmray.job import EvaluateArgs
-from lmray.storage.files import sha256_json
-from lmray.tasks._judge.config import JudgeConfig
-from lmray.tasks._judge.plan import hash_judge
-from lmray.tasks.base import Task
-from lmray.tasks.retention import Retention
+from lmray.store.artifacts.evaluations import make_digest
+from lmray.store.storage.files import sha256_json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

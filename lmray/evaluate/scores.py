@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import asdict
 from pathlib import Path
 
+from lmray.common.redaction import redact_urls
+from lmray.components.tasks.base import ScoredExample
 from lmray.config import Document, decode, dump
 from lmray.evaluate.confidence import TaskScores
 from lmray.job import EvaluateArgs
-from lmray.redaction import redact_urls
-from lmray.runs.archive import RESTART_HINT
-from lmray.storage.files import read_json, write_json
-from lmray.tasks.base import ScoredExample
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.storage.files import read_json, write_json
 
 SCORES_FILE = "scores.json"
 

@@ -12,25 +12,25 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
+from lmray.components.recipes.base import find_user_text, replace_user_text
+from lmray.components.tasks._judge.chat import ChatReply
+from lmray.components.tasks._judge.session import MAX_LISTED, UNANSWERED
+from lmray.components.tasks._labels import LabelTask, ask_for_label, find_label, read_asked_label
+from lmray.components.tasks._words import split_words
+from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.decision import Decision
 from lmray.data.base import Example, Prompt
 from lmray.data.chat.tool_calls import read_calls
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError, RemoteError
 from lmray.evaluate.completions import CompletionRecord, sample_evenly
 from lmray.evaluate.evaluator import TargetResult
+from lmray.evaluate.hosted.requests import ChatRequest
+from lmray.evaluate.hosted.session import HINTS, ChatSession, Outcome, count_usage, describe_requests
+from lmray.evaluate.hosted.usage import ServerUsage, describe_counts
 from lmray.evaluate.prepare import PreparedEvaluation, select_shortest
-from lmray.hosted.requests import ChatRequest
-from lmray.hosted.session import HINTS, ChatSession, Outcome, count_usage, describe_requests
-from lmray.hosted.usage import ServerUsage, describe_counts
 from lmray.job import EvaluateJob, Target
-from lmray.metrics.progress_state import ProgressCallback
-from lmray.recipes.base import find_user_text, replace_user_text
-from lmray.tasks._judge.chat import ChatReply
-from lmray.tasks._judge.session import MAX_LISTED, UNANSWERED
-from lmray.tasks._labels import LabelTask, ask_for_label, find_label, read_asked_label
-from lmray.tasks._words import split_words
-from lmray.tasks.base import ScoredExample, Task
-from lmray.tasks.decision import Decision
+from lmray.store.metrics.progress_state import ProgressCallback
 
 MAX_WITHOUT_ANSWER = 0.2
 """Above this fraction of refused, empty and unlabeled replies, a score measures the prompt and not the model."""

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from itertools import permutations
 from typing import Any
 
+from lmray.components.tasks._labels import MAX_LABELS
+from lmray.components.tasks._words import split_words
 from lmray.data.base import Example
 from lmray.evaluate.completions import sample_evenly
-from lmray.tasks._labels import MAX_LABELS
-from lmray.tasks._words import split_words
 
 SAMPLE_SIZE = 1000
 MAX_SHORT_WORDS = 8

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Sequence
 from io import BytesIO
 from pathlib import Path
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.data.base import Example
 from lmray.data.chat.contents import list_images
-from lmray.heartbeat import HEARTBEAT
-from lmray.metrics.page import render_image, render_paragraph
 from lmray.models.vision.image import Image
-from lmray.storage.files import write_atomic
+from lmray.store.metrics.page import render_image, render_paragraph
+from lmray.store.storage.files import write_atomic
 
 THUMBNAILS = "thumbnails"
 """Subfolder of a run, with a file `DIGEST.png` or `DIGEST.jpeg` per image."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, Target
@@ -12,7 +11,8 @@ from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.storage.store import open_store
 
 BASE_SETTINGS: tuple[str, ...] = ("rope_scaling", *RECORDED_FIELDS)
 """The fields of `model` that an adapter runs with as it was trained. A full model has them in its own files."""

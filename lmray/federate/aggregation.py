@@ -22,7 +22,7 @@ from typing import Any
 import torch
 from safetensors.torch import load, load_file, save
 
-from lmray.aggregators.base import Aggregator, SiteUpdate
+from lmray.components.aggregators.base import Aggregator, SiteUpdate
 from lmray.federate.jobs import get_aggregator
 from lmray.federate.messages import TrainRequest
 from lmray.federate.privacy import compute_noisy_mean
@@ -38,8 +38,8 @@ from lmray.models.lora_delta import (
     serialize_deltas,
     write_deltas,
 )
-from lmray.ops.low_rank_mean import LowRank, stack_low_rank
-from lmray.storage.files import write_atomic, write_json
+from lmray.models.ops.low_rank_mean import LowRank, stack_low_rank
+from lmray.store.storage.files import write_atomic, write_json
 
 
 @dataclass(frozen=True)

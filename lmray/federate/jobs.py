@@ -8,14 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from lmray.aggregators.base import Aggregator
-from lmray.components import AGGREGATORS, TASKS
+from lmray.components.aggregators.base import Aggregator
 from lmray.config import dump
+from lmray.config.components import AGGREGATORS, TASKS
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
 from lmray.job.stored import check_same, load_stored_job
-from lmray.resources.spec import ONE_WORKER
-from lmray.runs.storage import open_run_storage
+from lmray.scheduling.resources.spec import ONE_WORKER
+from lmray.store.runs.storage import open_run_storage
 
 JOB_FILE = "job.yaml"
 MUTABLE_FIELDS = ("name", "storage", "rounds", "protect", "job.name", "job.storage", "job.output", "job.evaluate")

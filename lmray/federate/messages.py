@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from lmray.artifacts.evaluations import make_digest
+from lmray.store.artifacts.evaluations import make_digest
 
 PLANNED_KEYS = frozenset(
     {"model.dtype", "model.quantization", "adapter.r", "adapter.rank_pattern", "adapter.target_modules"}

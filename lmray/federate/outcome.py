@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump_for_run_key
 from lmray.context import Result
 from lmray.errors import LmrayError
@@ -22,8 +21,9 @@ from lmray.job import FederateJob
 from lmray.models.loading.load import save_tokenizer
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model, verify_model
-from lmray.storage.files import replace_folder, sha256_json, write_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import replace_folder, sha256_json, write_json
+from lmray.store.storage.store import open_store
 
 RESULT_FILE = "result.json"
 

@@ -14,7 +14,7 @@ from lmray.errors import DataError
 from lmray.federate.jobs import get_partition_file
 from lmray.job import FederateJob
 from lmray.models.loading.source import find_job_model
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 
 
 def partition_dataset(job: FederateJob) -> None:

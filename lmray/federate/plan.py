@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from lmray.common.units import human_bytes, human_seconds
 from lmray.errors import CapacityError
 from lmray.federate.record import SiteState
 from lmray.job import FederateJob, Site
@@ -22,7 +23,6 @@ from lmray.models.lora_delta import LoraDeltas
 from lmray.train.planning.duration import EFFICIENCY
 from lmray.train.planning.memory import find_max_micro_batch
 from lmray.train.planning.plan import TrainPlan
-from lmray.units import human_bytes, human_seconds
 
 MAX_TRANSFER_FRACTION = 0.5
 """Maximum transfer time as a fraction of the training time, above which a site gets a lower rank."""

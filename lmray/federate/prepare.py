@@ -19,7 +19,7 @@ from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.source import ResolvedModel, find_job_model
 from lmray.models.lora_delta import PREFIX
 from lmray.models.precision import choose_common_dtype
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.shape import read_job_shape, resolve_adapter

@@ -19,9 +19,9 @@ import torch
 from scipy.optimize import brentq
 from scipy.stats import norm
 
-from lmray.aggregators.base import SiteUpdate
+from lmray.components.aggregators.base import SiteUpdate
 from lmray.job.federate import Privacy
-from lmray.ops.low_rank_mean import LowRank
+from lmray.models.ops.low_rank_mean import LowRank
 
 MAX_EPSILON = 1e4
 """Upper end of the search; a larger epsilon is reported as infinite."""

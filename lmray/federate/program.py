@@ -20,7 +20,10 @@ from typing import Any, Protocol
 
 import yaml
 
-from lmray.aggregators.base import SiteUpdate
+from lmray.common.redaction import redact_urls
+from lmray.common.units import human_seconds
+from lmray.components.aggregators.base import SiteUpdate
+from lmray.components.schedules.base import compute_learning_rate
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError
@@ -61,12 +64,9 @@ from lmray.federate.weights import (
     weight_products,
 )
 from lmray.job import FederateJob, Site
-from lmray.redaction import redact_urls
-from lmray.runs.owner import write_owner_if_new
-from lmray.runs.storage import open_run_storage
-from lmray.schedules.base import compute_learning_rate
-from lmray.storage.files import read_json, write_atomic, write_json
-from lmray.units import human_seconds
+from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import read_json, write_atomic, write_json
 
 PLAN_FILE = "plan.json"
 POLL_S = 0.2

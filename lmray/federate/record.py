@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 
 ROUNDS_FOLDER = "rounds"
 ROUND_FILE = "round.json"

@@ -8,17 +8,17 @@ from pathlib import Path
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from lmray.common.units import human_bytes, human_seconds
 from lmray.context import Result
 from lmray.evaluate.headline import choose_headline_metric, render_headline
 from lmray.federate.plan import get_plans
 from lmray.federate.privacy import compute_epsilon
 from lmray.federate.record import RoundRecord, SiteOutcome
 from lmray.job import FederateJob
-from lmray.metrics import page
-from lmray.metrics.page import Cell, number_cell
-from lmray.metrics.plots import render_png, set_fonts
-from lmray.storage.files import write_atomic
-from lmray.units import human_bytes, human_seconds
+from lmray.store.metrics import page
+from lmray.store.metrics.page import Cell, number_cell
+from lmray.store.metrics.plots import render_png, set_fonts
+from lmray.store.storage.files import write_atomic
 
 STATUS_LABELS = {"counted": "", "refused": "rejected", "failed": "failed", "late": "late"}
 

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.federate.messages import SecureMean, TrainRequest
 from lmray.federate.plan import SiteCapacity
-from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 

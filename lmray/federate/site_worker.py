@@ -19,14 +19,14 @@ from lmray.federate.aggregation import AggregationMode
 from lmray.federate.jobs import without_experts
 from lmray.federate.messages import EvalRequest, SiteMetrics, TrainRequest, TrainResult
 from lmray.job import EvaluateJob, Target, TrainJob
-from lmray.metrics.events import read_events
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import ResolvedModel
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.programs import open_local_context, run_program
-from lmray.resources.hardware import Machine, freeze_gc
-from lmray.runs.storage import open_run_storage
-from lmray.storage.files import read_json, sha256_json, write_atomic, write_json
+from lmray.scheduling.resources.hardware import Machine, freeze_gc
+from lmray.store.metrics.events import read_events
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import read_json, sha256_json, write_atomic, write_json
 from lmray.train.local_round import LocalRound
 from lmray.train.model import free_memory
 from lmray.train.planning.identity import load_stored_plan

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from lmray.config.endpoint import HttpLimits
 from lmray.errors import DataError
-from lmray.protocol.failures import HttpError
-from lmray.protocol.json_text import MAX_DEPTH, parse_strict_json
-from lmray.protocol.openai import MAX_NAME
+from lmray.inference.protocol.failures import HttpError
+from lmray.inference.protocol.json_text import MAX_DEPTH, parse_strict_json
+from lmray.inference.protocol.openai import MAX_NAME
 from lmray.serve.http.body import check_text_length
 
 FIELDS = ("custom_id", "method", "url", "body")

@@ -10,14 +10,14 @@ from typing import Any
 
 import numpy as np
 
+from lmray.common.redaction import redact_urls
+from lmray.components.recipes.base import find_user_text
+from lmray.components.rewards.base import RewardInput
+from lmray.components.tasks._judge.plan import find_judges, name_judge
+from lmray.components.tasks._words import split_words, tokenize_answer
 from lmray.data.base import Example
 from lmray.job import SynthesizeJob
-from lmray.recipes.base import find_user_text
-from lmray.redaction import redact_urls
-from lmray.rewards.base import RewardInput
-from lmray.storage.store import run_folder
-from lmray.tasks._judge.plan import find_judges, name_judge
-from lmray.tasks._words import split_words, tokenize_answer
+from lmray.store.storage.store import run_folder
 
 TOLERANCE = 1e-9
 """Keeps rounding from deciding about a similarity that equals the threshold."""

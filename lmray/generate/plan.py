@@ -8,17 +8,27 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeGuard
 
+from lmray.components.recipes._pairs import SCHEMA as PAIR_SCHEMA
+from lmray.components.recipes._pairs import PairRecipe
+from lmray.components.tasks._judge.chat import read_server_key
 from lmray.config import dump_for_run_key
 from lmray.data.chat.template import add_template_shims
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import PromptDataset, read_prompts
 from lmray.data.responses import check_responses
-from lmray.engines._native.grammar import find_grammar_error, json_grammar
-from lmray.engines.base import EngineConfig, SamplingParams
 from lmray.errors import ArtifactError, ConfigError
 from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts, describe_synthesis
 from lmray.generate.tool_calls import check_tool_format
+from lmray.inference.engines._native.grammar import find_grammar_error, json_grammar
+from lmray.inference.engines.base import EngineConfig, SamplingParams
+from lmray.inference.protocol.pooling import ROUTES
+from lmray.inference.protocol.sampling_defaults import (
+    SamplingDefaults,
+    describe_sampling_defaults,
+    read_sampling_defaults,
+    select_sampling_defaults,
+)
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.job.synthesize import has_server_teacher
 from lmray.models.kinds import get_image_inputs
@@ -29,20 +39,10 @@ from lmray.models.loading.source import ResolvedModel, find_job_model, find_mode
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, read_pooling_spec
 from lmray.models.vision.processor import require_image_processor
-from lmray.protocol.pooling import ROUTES
-from lmray.protocol.sampling_defaults import (
-    SamplingDefaults,
-    describe_sampling_defaults,
-    read_sampling_defaults,
-    select_sampling_defaults,
-)
-from lmray.recipes._pairs import SCHEMA as PAIR_SCHEMA
-from lmray.recipes._pairs import PairRecipe
-from lmray.runs.archive import RESTART_HINT
-from lmray.runs.resume_check import check_same_plan, is_same_plan
-from lmray.storage.files import check_writable, read_json, sha256_json
-from lmray.storage.store import open_store, run_folder
-from lmray.tasks._judge.chat import read_server_key
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.resume_check import check_same_plan, is_same_plan
+from lmray.store.storage.files import check_writable, read_json, sha256_json
+from lmray.store.storage.store import open_store, run_folder
 
 PLAN = "plan.json"
 OWNER = "run.json"

@@ -30,13 +30,13 @@ from lmray.generate.shards import ShardRecord, busy_seconds
 from lmray.generate.synthesis import has_current_rows, write_rows
 from lmray.generate.worker import open_shard_store, start_worker
 from lmray.job import BatchJob, SynthesizeJob
-from lmray.metrics.display import ProgressDisplay
-from lmray.metrics.events import EventLog
-from lmray.metrics.progress_state import EtaEstimator
-from lmray.resources.cuda import select_device
-from lmray.runs.owner import write_owner_if_new
-from lmray.storage.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.cuda import select_device
+from lmray.store.metrics.display import ProgressDisplay
+from lmray.store.metrics.events import EventLog
+from lmray.store.metrics.progress_state import EtaEstimator
+from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.storage.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
+from lmray.store.storage.store import run_folder
 
 RESULT = "result.json"
 ShardRunner = Callable[[BatchJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]

@@ -9,8 +9,8 @@ from pathlib import Path
 from lmray.errors import DataError
 from lmray.generate.batch_lines import RawLine, RequestLine, find_model_name, parse_line, read_lines
 from lmray.job.generate import BatchRequests
-from lmray.storage.files import make_temporary_path, sha256_file
-from lmray.storage.store import Store
+from lmray.store.storage.files import make_temporary_path, sha256_file
+from lmray.store.storage.store import Store
 
 WHERE = "requests.source"
 

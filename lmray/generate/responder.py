@@ -15,17 +15,17 @@ from typing import Any
 
 import httpx
 
-from lmray.engines._gather import gather_or_cancel
-from lmray.engines.base import Engine, Request, TokenEvent
 from lmray.errors import CapacityError, DataError, LmrayError
 from lmray.generate.batch_lines import RequestLine, make_output_line
 from lmray.generate.requests import RequestFile
 from lmray.generate.shards import OutputRow
+from lmray.inference.engines._gather import gather_or_cancel
+from lmray.inference.engines.base import Engine, Request, TokenEvent
+from lmray.inference.protocol.fields import IGNORED_HEADER
+from lmray.inference.protocol.sampling_defaults import SamplingDefaults
 from lmray.job import GenerateJob
 from lmray.models.loading.adapters import ResolvedAdapter
 from lmray.models.pooling.spec import PoolingSpec
-from lmray.protocol.fields import IGNORED_HEADER
-from lmray.protocol.sampling_defaults import SamplingDefaults
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.tokenizers import TEMPLATE
 

@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from lmray.errors import CheckpointError, LmrayError
-from lmray.storage.files import remove_abandoned, sha256_file, write_atomic, write_json
+from lmray.store.storage.files import remove_abandoned, sha256_file, write_atomic, write_json
 
 _CHOICE = pa.struct([("index", pa.int64()), ("text", pa.string()), ("finish_reason", pa.string())])
 SCHEMA = pa.schema(

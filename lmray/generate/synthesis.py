@@ -9,10 +9,13 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from lmray.common.redaction import redact_urls
+from lmray.components.recipes.base import TeacherRequest, TeacherSample, find_user_text
 from lmray.data.base import Example
 from lmray.data.provenance import COLUMN, make_provenance
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
+from lmray.evaluate.hosted.usage import ServerUsage, describe_usage
 from lmray.generate.filters import NewRow, apply_filters
 from lmray.generate.plan import (
     GeneratePlan,
@@ -26,9 +29,8 @@ from lmray.generate.plan import (
 from lmray.generate.shards import OutputRow
 from lmray.generate.teacher import TeacherPrompts
 from lmray.generate.tool_calls import INVALID_CALL, Tools, read_valid_calls, split_calls
-from lmray.hosted.usage import ServerUsage, describe_usage
 from lmray.job import SynthesizeJob
-from lmray.metrics.page import (
+from lmray.store.metrics.page import (
     number_cell,
     render_cards,
     render_heading,
@@ -37,10 +39,8 @@ from lmray.metrics.page import (
     render_preformatted,
     render_table,
 )
-from lmray.recipes.base import TeacherRequest, TeacherSample, find_user_text
-from lmray.redaction import redact_urls
-from lmray.storage.files import sha256_file, write_atomic
-from lmray.storage.store import run_folder
+from lmray.store.storage.files import sha256_file, write_atomic
+from lmray.store.storage.store import run_folder
 
 ROWS = "train.jsonl"
 DROPPED = "dropped.jsonl"

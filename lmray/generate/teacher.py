@@ -7,6 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from lmray.common.redaction import redact_urls
+from lmray.components.recipes._pairs import PairRecipe
+from lmray.components.recipes.base import RecipeInput
+from lmray.components.tasks._judge.plan import find_judges, hash_judge, hide_credentials, plan_judge
 from lmray.config import dump
 from lmray.config.paths import list_paths
 from lmray.data.base import Example
@@ -21,11 +25,7 @@ from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
 from lmray.job import SynthesizeJob
 from lmray.models.precision import resolve_dtype
-from lmray.recipes._pairs import PairRecipe
-from lmray.recipes.base import RecipeInput
-from lmray.redaction import redact_urls
-from lmray.storage.files import sha256_file, sha256_json
-from lmray.tasks._judge.plan import find_judges, hash_judge, hide_credentials, plan_judge
+from lmray.store.storage.files import sha256_file, sha256_json
 
 MAX_LISTED = 3
 

@@ -7,12 +7,12 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from lmray.components.recipes.base import TeacherSample
 from lmray.data.chat.tool_calls import read_calls
 from lmray.errors import ArtifactError, DataError
-from lmray.protocol.messages import Function
-from lmray.protocol.tool_formats import get_tool_format
-from lmray.protocol.tools import ToolCallParser
-from lmray.recipes.base import TeacherSample
+from lmray.inference.protocol.messages import Function
+from lmray.inference.protocol.tool_formats import get_tool_format
+from lmray.inference.protocol.tools import ToolCallParser
 
 INVALID_CALL = "invalid tool call"
 Tools = Sequence[dict[str, Any]]

@@ -18,9 +18,6 @@ from lmray.data.prompts import PromptRow
 from lmray.data.response_template import ResponseFormat, ResponseStream
 from lmray.data.responses import encode_answer_opening, get_response_format, join_reasoning
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines._gather import gather_or_cancel
-from lmray.engines._native.loading import load_opened_model
-from lmray.engines.base import Engine, Placement, Request
 from lmray.errors import CapacityError, DataError, LmrayError
 from lmray.generate.plan import (
     GeneratePlan,
@@ -38,14 +35,17 @@ from lmray.generate.responder import BACKOFF_S, Responder, is_row_error
 from lmray.generate.server_worker import ServerWorker
 from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
 from lmray.generate.tool_calls import Tools, make_call_parser
+from lmray.inference.engines._gather import gather_or_cancel
+from lmray.inference.engines._native.loading import load_opened_model
+from lmray.inference.engines.base import Engine, Placement, Request
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.job.synthesize import has_server_teacher
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.source import format_version
 from lmray.models.precision import resolve_dtype
-from lmray.resources.hardware import limit_onednn_cache
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.hardware import limit_onednn_cache
+from lmray.store.storage.store import run_folder
 
 
 class GenerateWorker:

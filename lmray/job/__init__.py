@@ -9,8 +9,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from lmray.adapters.base import Adapter
-from lmray.artifacts.served import AdapterCache, ServedAdapter
+from lmray.components.adapters.base import Adapter
+from lmray.components.methods.base import Method
+from lmray.components.optim.base import OptimizerConfig
+from lmray.components.recipes.base import Recipe
+from lmray.components.schedules.base import Schedule
+from lmray.components.sharding.base import Sharding
+from lmray.components.tasks.base import Task
+from lmray.components.trackers.base import Tracker
 from lmray.config import Document, decode, read_document, with_overrides
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.generation import OutputFiles, SamplingArgs
@@ -19,8 +25,8 @@ from lmray.config.paths import decoding_file_in, resolve_beside_job
 from lmray.config.search import SchedulerConfig, SearchConfig, Seed, Space
 from lmray.data.filters.base import TextFilter
 from lmray.data.spec import DataSpec, PromptSpec
-from lmray.engines.base import EngineConfig
 from lmray.errors import ConfigError, did_you_mean
+from lmray.inference.engines.base import EngineConfig
 from lmray.job.base import EvaluateArgs, Job, Output
 from lmray.job.evaluate import EvaluateJob, Target
 from lmray.job.federate import FederateJob, Planning, Privacy, Protection, Site, Superlink
@@ -30,15 +36,9 @@ from lmray.job.serve import EndpointMonitor, ScheduledEvaluation, ServeJob
 from lmray.job.sweep import SweepJob
 from lmray.job.synthesize import BatchJob, RealData, RowFilters, SynthesisOutput, SynthesizeJob, TeacherSampling
 from lmray.job.train import Fraction, TrainArgs, TrainJob
-from lmray.methods.base import Method
 from lmray.models.spec import ModelSpec
-from lmray.optim.base import OptimizerConfig
-from lmray.recipes.base import Recipe
-from lmray.resources.spec import Resources
-from lmray.schedules.base import Schedule
-from lmray.sharding.base import Sharding
-from lmray.tasks.base import Task
-from lmray.trackers.base import Tracker
+from lmray.scheduling.resources.spec import Resources
+from lmray.store.artifacts.served import AdapterCache, ServedAdapter
 
 __all__ = [
     "KINDS",

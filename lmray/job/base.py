@@ -14,15 +14,15 @@ from typing import Annotated, Any, Literal, Self, TypeVar, cast
 
 from pydantic import Field, ValidationError, field_validator, model_serializer, model_validator
 
-from lmray.components import ENGINES, TASKS
+from lmray.components.tasks.base import Task
 from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefaultFromRunKey, decode, dump, set_value
 from lmray.config.annotations import OmitFromRunKey
+from lmray.config.components import ENGINES, TASKS
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
-from lmray.engines.base import EngineConfig
+from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
-from lmray.resources.spec import Resources
 from lmray.scheduling.queue import Cluster, ResourceRequest, to_request
-from lmray.tasks.base import Task
+from lmray.scheduling.resources.spec import Resources
 
 GgufType = Literal["q8_0", "q4_k_m", "f32", "f16", "bf16"]
 Quantization = Literal["fp8", "w8a8", "w4a16", "merged", GgufType]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from typing import Protocol
 
+from lmray.components.methods.base import Method, list_validation_metrics
+from lmray.components.sharding.base import Sharding
+from lmray.components.tasks.base import Task
+from lmray.components.tasks.retrieval import Retrieval
 from lmray.job.base import EvaluateArgs
-from lmray.methods.base import Method, list_validation_metrics
-from lmray.metrics.names import get_metric
-from lmray.sharding.base import Sharding
-from lmray.tasks.base import Task
-from lmray.tasks.retrieval import Retrieval
+from lmray.store.metrics.names import get_metric
 
 FIELD = "train.metric_for_best_model"
 TASK_OBSTACLES = {

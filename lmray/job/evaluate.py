@@ -6,14 +6,14 @@ from typing import Annotated, Literal
 
 from pydantic import Field, field_validator, model_serializer, model_validator
 
+from lmray.components.tasks._judge.config import ChatServer
 from lmray.config import Config, HoldsPath, Name, OmitDefaultFromRunKey
 from lmray.data.spec import DataSpec
-from lmray.engines.base import EngineConfig
+from lmray.inference.engines.base import EngineConfig
 from lmray.job.base import EvaluateArgs, Job
-from lmray.metrics.names import get_metric
 from lmray.models.spec import MODEL_PATH, ModelSpec
-from lmray.resources.spec import Resources
-from lmray.tasks._judge.config import ChatServer
+from lmray.scheduling.resources.spec import Resources
+from lmray.store.metrics.names import get_metric
 
 
 class Target(Config):

@@ -6,16 +6,16 @@ from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field, model_validator
 
-from lmray.components import ENGINES, FILTERS
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
+from lmray.config.components import ENGINES, FILTERS
 from lmray.config.endpoint import GenerationConfigUse, HttpLimits
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.filters.base import TextFilter
 from lmray.data.spec import PromptSpec
-from lmray.engines.base import EngineConfig
+from lmray.inference.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.models.spec import ModelSpec
-from lmray.resources.spec import Resources
+from lmray.scheduling.resources.spec import Resources
 
 BatchEndpoint = Literal["/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/embeddings", "/v1/rerank"]
 

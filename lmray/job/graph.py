@@ -12,15 +12,15 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
 
-from lmray.components import METHODS, TASKS
+from lmray.components.methods.base import list_validation_metrics
 from lmray.config import Component
+from lmray.config.components import METHODS, TASKS
 from lmray.config.plugins import find_component
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.best_metric import normalize_metric
 from lmray.job.gate import Gate
 from lmray.job.train import DEFAULT_METHOD
-from lmray.methods.base import list_validation_metrics
-from lmray.metrics.names import is_metric
+from lmray.store.metrics.names import is_metric
 
 REFERENCE = re.compile(r"\$\{([^{}]*)\}")
 ACTIONS = ("promote", "export")

@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 from pydantic import Field, SerializationInfo, field_validator, model_serializer, model_validator
 
-from lmray.artifacts.served import AdapterCache, ServedAdapter
-from lmray.components import ENGINES, FILTERS
 from lmray.config import Component, Config, OmitDefaultFromRunKey
+from lmray.config.components import ENGINES, FILTERS
 from lmray.config.decode import WITH_ALL_DEFAULTS
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
 from lmray.data.filters.base import TextFilter
-from lmray.engines._vllm.defaults import list_open_fields
-from lmray.engines.auto import Auto
-from lmray.engines.base import EngineConfig
+from lmray.inference.engines._vllm.defaults import list_open_fields
+from lmray.inference.engines.auto import Auto
+from lmray.inference.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
 from lmray.job.fine_tuning import FineTuning
 from lmray.models.spec import ModelSpec
-from lmray.resources.spec import Resources
 from lmray.scheduling.queue import ResourceRequest
+from lmray.scheduling.resources.spec import Resources
+from lmray.store.artifacts.served import AdapterCache, ServedAdapter
 
 
 class ScheduledEvaluation(Config):

@@ -12,7 +12,7 @@ from lmray.config import Document, decode, dump_for_run_key
 from lmray.config.plugins import DIGEST_KEY, find_plugins
 from lmray.errors import ConfigError
 from lmray.job.base import Job
-from lmray.runs.archive import RESTART_HINT
+from lmray.store.runs.archive import RESTART_HINT
 
 AnyJob = TypeVar("AnyJob", bound=Job)
 

@@ -18,8 +18,9 @@ from pydantic import (
     model_validator,
 )
 
-from lmray.components import TASKS
+from lmray.components.methods.base import get_data_kind, list_validation_metrics
 from lmray.config import OmitDefaultFromRunKey, dump
+from lmray.config.components import TASKS
 from lmray.config.search import MAX_ENUMERATED, Pick, SchedulerConfig, SearchConfig, Space
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.base import Job
@@ -27,9 +28,8 @@ from lmray.job.gate import Gate
 from lmray.job.graph import list_metrics
 from lmray.job.space import list_combinations, with_values
 from lmray.job.train import TrainJob
-from lmray.methods.base import get_data_kind, list_validation_metrics
-from lmray.metrics.names import METRICS, get_metric, is_metric
 from lmray.scheduling.queue import ResourceRequest
+from lmray.store.metrics.names import METRICS, get_metric, is_metric
 
 EARLY_STOPPING_METRIC = "eval.loss"
 """The validation metric of supervised methods, and the `rung_metric` of all sweeps that earlier releases stored."""

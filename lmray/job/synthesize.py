@@ -6,19 +6,19 @@ from typing import Annotated, Any, Literal, TypeGuard, cast
 
 from pydantic import Field, model_validator
 
-from lmray.components import ENGINES, RECIPES, REWARDS
+from lmray.components.recipes.base import Recipe
+from lmray.components.rewards.base import Reward
+from lmray.components.tasks._judge.config import ChatServer
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
+from lmray.config.components import ENGINES, RECIPES, REWARDS
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.bad_rows import BadRows
 from lmray.data.spec import DataSource, EvalData
-from lmray.engines.base import EngineConfig
+from lmray.inference.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.job.generate import GenerateJob, check_engine
 from lmray.models.spec import ModelSpec
-from lmray.recipes.base import Recipe
-from lmray.resources.spec import Resources
-from lmray.rewards.base import Reward
-from lmray.tasks._judge.config import ChatServer
+from lmray.scheduling.resources.spec import Resources
 
 
 class RealData(Config):

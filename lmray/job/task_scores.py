@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from lmray.components.tasks.base import Task
+from lmray.components.tasks.judge import Judge
 from lmray.job.train import TrainJob
-from lmray.metrics.names import get_metric
-from lmray.tasks.base import Task
-from lmray.tasks.judge import Judge
+from lmray.store.metrics.names import get_metric
 
 OWN_DATA_OUTPUTS = ("answers", "choices", "decisions", "episodes", "pooling")
 """What the tasks need that score the job's validation rows. The others measure a loss, a speed or a benchmark."""

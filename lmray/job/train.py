@@ -8,24 +8,24 @@ from typing import Annotated, Any, Literal, cast, get_args
 
 from pydantic import BeforeValidator, Field, SerializationInfo, field_validator, model_serializer, model_validator
 
-from lmray.adapters.base import Adapter
-from lmray.components import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
+from lmray.components.adapters.base import Adapter
+from lmray.components.methods._online import OnlineMethod
+from lmray.components.methods.base import Method
+from lmray.components.optim.base import OptimizerConfig
+from lmray.components.schedules.base import Schedule
+from lmray.components.sharding.base import Sharding
+from lmray.components.tasks.base import Task
+from lmray.components.trackers.base import Tracker
 from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey, OmitFromRunKey
+from lmray.config.components import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
 from lmray.config.decode import WITH_ALL_DEFAULTS
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
-from lmray.episodes.args import EpisodeArgs
+from lmray.inference.episodes.args import EpisodeArgs
 from lmray.job.base import EvaluateArgs, GgufType, Job, Output
 from lmray.job.best_metric import FIELD, find_obstacle, find_task, list_allowed_metrics, normalize_metric
-from lmray.methods._online import OnlineMethod
-from lmray.methods.base import Method
 from lmray.models.spec import ModelSpec
-from lmray.optim.base import OptimizerConfig
-from lmray.resources.spec import Resources
-from lmray.schedules.base import Schedule
-from lmray.sharding.base import Sharding
-from lmray.tasks.base import Task
-from lmray.trackers.base import Tracker
+from lmray.scheduling.resources.spec import Resources
 
 Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
 DEFAULT_METHOD = "sft"

@@ -1,1 +1,1 @@
-"""The launcher: `lmray.run`, the table of job kinds, and the process supervisor."""
+"""The life of a job: its record, its supervisor, resuming it, and the removal of what no job needs."""

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass
 
-from lmray.redaction import REDACTED, redact
+from lmray.common.redaction import REDACTED, redact
 
 COMMAND_KEY = "lmray.command"
 """Holds the encoded command in a submission's metadata."""

@@ -12,7 +12,7 @@ from lmray.launcher import job_files, records
 from lmray.launcher.records import get_record_key, get_record_name, read_records
 from lmray.launcher.resumption import SUBMITTED_ID, find_successor, get_work
 from lmray.launcher.state import JobRecord
-from lmray.storage.store import Store, read_all
+from lmray.store.storage.store import Store, read_all
 
 KEYS_PER_REMOVAL = 500
 _DIGEST = re.compile(r"[0-9a-f]{64}")

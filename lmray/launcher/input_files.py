@@ -22,7 +22,7 @@ from lmray.config.plugins import REFERENCE, Plugin, check_source
 from lmray.config.uploaded import find_uploaded_root
 from lmray.job import Job
 from lmray.launcher.state import JobFiles
-from lmray.storage.files import raise_unless_missing
+from lmray.store.storage.files import raise_unless_missing
 
 SECRET_FIELDS = ("api_key_file", "api_keys_file", "admin_keys_file", "private_key")
 """Fields that name a file with a secret, which is never copied."""

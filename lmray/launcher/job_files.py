@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 from lmray.errors import ArtifactError
 from lmray.launcher.records import get_record_name
 from lmray.launcher.state import JobFiles, JobRecord
-from lmray.storage.files import sha256_file, to_json, write_atomic
+from lmray.store.storage.files import sha256_file, to_json, write_atomic
 
 if TYPE_CHECKING:
     from lmray.job import Job
-    from lmray.storage.store import Store
+    from lmray.store.storage.store import Store
 
 FOLDER = "job-files"
 INPUTS_FOLDER = "job-inputs"

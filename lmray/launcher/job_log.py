@@ -9,8 +9,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from lmray.metrics.progress_state import ProgressState
-from lmray.redaction import SECRET_VARIABLE, names_file, redact
+from lmray.common.redaction import SECRET_VARIABLE, names_file, redact
+from lmray.store.metrics.progress_state import ProgressState
 
 HEAD_BYTES = 64 * 2**10
 """What is kept of a long log's beginning, which has the plan."""

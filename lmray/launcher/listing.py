@@ -10,13 +10,13 @@ from dataclasses import asdict, replace
 from operator import itemgetter
 from typing import Any, TypeVar
 
-from lmray.audit.log import ACTOR_VARIABLE
 from lmray.errors import ConfigError
 from lmray.launcher.records import list_record_keys, mark_lost, read_records, select_record_keys
 from lmray.launcher.resumption import select_lost
 from lmray.launcher.state import JobRecord, explain
 from lmray.scheduling.queue import parse_request
-from lmray.storage.store import Store
+from lmray.store.audit.log import ACTOR_VARIABLE
+from lmray.store.storage.store import Store
 
 T = TypeVar("T")
 CLOCK_SKEW_S = 60.0

@@ -10,17 +10,17 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.job import BatchJob, EvaluateJob, TrainJob
 from lmray.launcher.state import Resumed
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import get_reporter
-from lmray.logs import get_logger
-from lmray.metrics.display import POLL_S
-from lmray.metrics.events import Attempt, read_attempts
-from lmray.metrics.polling import polling
-from lmray.metrics.progress import display_run_progress
-from lmray.runs.storage import RunStorage, open_run_storage
-from lmray.storage.files import check_writable
+from lmray.store.metrics.display import POLL_S
+from lmray.store.metrics.events import Attempt, read_attempts
+from lmray.store.metrics.polling import polling
+from lmray.store.metrics.progress import display_run_progress
+from lmray.store.runs.storage import RunStorage, open_run_storage
+from lmray.store.storage.files import check_writable
 
 logger = get_logger(__name__)
 

@@ -11,7 +11,7 @@ import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 
 INBOX_VARIABLE = "LMRAY_PREEMPTION_INBOX"
 

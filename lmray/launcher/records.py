@@ -13,12 +13,12 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from lmray import __version__
+from lmray.common.logs import get_logger
 from lmray.launcher.state import DriverAttempt, Ended, JobRecord, transition
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressState
+from lmray.store.metrics.progress_state import ProgressState
 
 if TYPE_CHECKING:
-    from lmray.storage.store import Store
+    from lmray.store.storage.store import Store
 
 T = TypeVar("T")
 FOLDER = "jobs"
@@ -79,7 +79,7 @@ def save_record(record: JobRecord, location: str, *, creates_store: bool) -> boo
 
 def open_record_store(location: str, *, creates_store: bool) -> Store | None:
     """Without `creates_store`, returns None until a store's folder exists: refused jobs leave none."""
-    from lmray.storage.store import open_store
+    from lmray.store.storage.store import open_store
 
     store = open_store(location, retry=None)
     if not creates_store and "://" not in store.location and not store.root.is_dir():
@@ -110,7 +110,7 @@ def select_record_keys(keys: Sequence[str], id_prefix: str, *, is_exact: bool = 
 
 def read_records(store: Store, keys: Sequence[str]) -> list[JobRecord]:
     """The records at `keys`, in that order, `lost` if their process is gone. Warns of a corrupt one."""
-    from lmray.storage.store import read_all
+    from lmray.store.storage.store import read_all
 
     records = []
     for key, content in read_all(store, keys).items():

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from lmray.job import Resources
-from lmray.resources.capacity import NodeCapacity, check_worker_capacity, choose_cpus_per_worker
-from lmray.resources.hardware import count_usable_cores
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.capacity import NodeCapacity, check_worker_capacity, choose_cpus_per_worker
+from lmray.scheduling.resources.hardware import count_usable_cores
+from lmray.store.storage.store import open_store
 
 CPU_QUOTA_FILE = Path("/sys/fs/cgroup/cpu.max")
 """The container's CPU limit: `QUOTA PERIOD`, or `max PERIOD`."""
@@ -23,7 +23,7 @@ def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
     Raises CapacityError if the workers do not fit on `machines`, by default this one."""
     resources: Resources = job.resources
     if not machines:
-        from lmray.resources.hardware import get_local_machine  # imports torch, unlike an endpoint's driver
+        from lmray.scheduling.resources.hardware import get_local_machine  # imports torch, unlike an endpoint's driver
 
         local = get_local_machine()
         machines = [replace(local, cpus=min(local.cpus, _read_cpu_quota(CPU_QUOTA_FILE)))]

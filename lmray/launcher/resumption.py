@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from lmray.launcher.records import FOLDER, get_record_name, list_record_keys, mark_lost, read_records, replace_record
 from lmray.launcher.state import JobRecord
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 
 SUBMITTED_ID = re.compile(r"(?P<stem>.*-[0-9a-f]{10})(-(?P<number>\d+))?")
 """The id that `lmray submit` gives a job."""

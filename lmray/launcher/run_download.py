@@ -10,18 +10,18 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.launcher.job_files import MAX_CONCURRENT_COPIES, find_inputs
 from lmray.launcher.records import list_record_keys, read_records
 from lmray.launcher.state import JobRecord
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback
-from lmray.runs.event_segments import EVENTS, get_file_name, read_event_log
-from lmray.runs.layout import UPLOAD_FOLDER
-from lmray.runs.listing import RUNS_FOLDER, find_run
-from lmray.storage.files import sha256_file, write_atomic
-from lmray.storage.parcel import join_inside
-from lmray.storage.store import Store
+from lmray.store.metrics.progress_state import ProgressCallback
+from lmray.store.runs.event_segments import EVENTS, get_file_name, read_event_log
+from lmray.store.runs.layout import UPLOAD_FOLDER
+from lmray.store.runs.listing import RUNS_FOLDER, find_run
+from lmray.store.storage.files import sha256_file, write_atomic
+from lmray.store.storage.parcel import join_inside
+from lmray.store.storage.store import Store
 
 JOB_FILES = ("best.yaml", "job.yaml")
 CLOCK_SKEW_S = 60.0

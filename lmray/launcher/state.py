@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.metrics.progress_state import ProgressState
+from lmray.store.metrics.progress_state import ProgressState
 
 State = Literal["waiting", "running", "stopping", "succeeded", "failed", "stopped", "lost"]
 FINAL_STATES = ("succeeded", "failed", "stopped", "lost")

@@ -22,12 +22,12 @@ from pathlib import Path
 from types import FrameType
 from typing import ClassVar
 
+from lmray.common.logs import ROOT, get_logger
 from lmray.errors import LmrayError
 from lmray.launcher.failures import is_retryable
 from lmray.launcher.state import Event, Started
 from lmray.launcher.supervisor import EXIT_RETRY, ChildOutcome, LogLine, RetryableError
 from lmray.launcher.tracker import format_message, observing_messages, reporting_to
-from lmray.logs import ROOT, get_logger
 
 logger = get_logger(__name__)
 _PR_SET_PDEATHSIG = 1  # from Linux's prctl.h

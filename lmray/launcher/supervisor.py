@@ -23,13 +23,13 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from lmray.common.libraries import DEFAULT_VARIABLES
+from lmray.common.logs import get_logger
 from lmray.errors import LmrayError, RemoteError
 from lmray.launcher.preemption import Notice, NoticeInbox
 from lmray.launcher.signals import collect_signals
 from lmray.launcher.state import Exited, JobRecord, Launched, Preempted, Started, StopRequested
 from lmray.launcher.tracker import JobTracker
-from lmray.libraries import DEFAULT_VARIABLES
-from lmray.logs import get_logger
 from lmray.scheduling.queue import parse_request
 from lmray.train.watchdog import make_hang_error
 

@@ -13,6 +13,8 @@ from contextvars import ContextVar
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from lmray.common.logs import ROOT, get_logger
+from lmray.common.redaction import redact, redact_urls
 from lmray.errors import LmrayError
 from lmray.launcher.failures import describe_failure
 from lmray.launcher.job_files import save_job_files, save_log
@@ -33,15 +35,13 @@ from lmray.launcher.state import (
     Waiting,
     transition,
 )
-from lmray.logs import ROOT, get_logger
-from lmray.metrics.polling import polling
-from lmray.metrics.progress_state import PROGRESS_LISTENER, ProgressState
-from lmray.redaction import redact, redact_urls
-from lmray.storage.retry import StoreUnavailableError
+from lmray.store.metrics.polling import polling
+from lmray.store.metrics.progress_state import PROGRESS_LISTENER, ProgressState
+from lmray.store.storage.retry import StoreUnavailableError
 
 if TYPE_CHECKING:
     from lmray.job import Job
-    from lmray.storage.store import Store
+    from lmray.store.storage.store import Store
 
 POLL_S = 0.25
 RETRY_S = 2.0
@@ -295,8 +295,8 @@ def get_tracker() -> JobTracker | None:
 
 def describe_job(kind: str, name: str, request: Any, storage: str | None) -> Described:
     """The event that tells a record what its job is. `request` is the job's `ResourceRequest`."""
-    from lmray.audit.log import get_default_actor
     from lmray.config.places import store_place
+    from lmray.store.audit.log import get_default_actor
 
     return Described(kind, name, get_default_actor(), request.to_metadata(), storage or store_place())
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from lmray.common.logs import get_logger
 from lmray.job import FederateJob, Job, PipelineJob, ServeJob, SweepJob
 from lmray.job.synthesize import has_server_teacher
-from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 

@@ -67,7 +67,8 @@ class Architecture:
     vllm_float16: bool = True
     """False if vLLM 0.36 refuses to run it in float16."""
     vllm_since: Release | None = None
-    """The first vLLM that loads it, if 0.32 does not. `lmray.engines._vllm.support` has the limits of its adapters."""
+    """The first vLLM that loads it, if 0.32 does not. `lmray.inference.engines._vllm.support` has the limits of its
+    adapters."""
     vllm_head_dim_since: Release | None = None
     """The first vLLM that reads its `head_dim`, if earlier ones take the hidden size over the heads instead. These
     cannot load it once it has lost heads."""

@@ -13,9 +13,9 @@ from torch.nn.functional import linear, pad
 
 from lmray.errors import ArtifactError
 from lmray.models.lora_format import CONFIG, FACTOR, PREFIX, WEIGHTS, get_scale
+from lmray.models.ops.low_rank_mean import LowRank
 from lmray.models.tensors import save_tensors
-from lmray.ops.low_rank_mean import LowRank
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 
 LoraDeltas = Mapping[str, LowRank]
 

@@ -13,8 +13,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lmray.logs import get_logger
-from lmray.storage.files import read_json, write_json
+from lmray.common.logs import get_logger
+from lmray.store.storage.files import read_json, write_json
 
 if TYPE_CHECKING:
     import torch

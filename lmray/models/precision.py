@@ -12,7 +12,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from lmray.models.patches import Patches
-from lmray.resources.hardware import Machine, get_local_machine, measure_flops
+from lmray.scheduling.resources.hardware import Machine, get_local_machine, measure_flops
 
 
 def resolve_dtype(dtype: str, device: str) -> tuple[str, str]:

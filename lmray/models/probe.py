@@ -18,10 +18,10 @@ import torch
 from lmray.errors import ArtifactError
 from lmray.models.kernels.lm_loss import IGNORE_INDEX, supervised_logits
 from lmray.models.loading.classifier import get_classifier_pad_id, score_sequences
+from lmray.models.ops.cross_entropy import cross_entropy_per_token
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.vision.image import Image, read_image
-from lmray.ops.cross_entropy import cross_entropy_per_token
-from lmray.storage.files import read_json, write_atomic
+from lmray.store.storage.files import read_json, write_atomic
 
 ProbeTask = Literal["generate", "reward", "embed", "rerank"]
 CHUNK_TOKENS = 8

@@ -17,9 +17,8 @@ from typing import Any
 import torch
 from transformers import Conv1D
 
+from lmray.common.libraries import import_bitsandbytes
 from lmray.errors import ArtifactError
-from lmray.libraries import import_bitsandbytes
-from lmray.metrics.progress_state import ProgressCallback
 from lmray.models.kinds import ImageTextToText
 from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.gguf import load_lazy_gguf
@@ -34,7 +33,8 @@ from lmray.models.pooling.spec import PoolingTask, read_pooling_spec
 from lmray.models.precision import get_stored_dtype
 from lmray.models.probe import Probe, compute_outputs, describe_rope
 from lmray.models.saved import SavedModel
-from lmray.resources.hardware import read_total_memory
+from lmray.scheduling.resources.hardware import read_total_memory
+from lmray.store.metrics.progress_state import ProgressCallback
 
 
 @dataclass(frozen=True)

@@ -13,13 +13,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.artifact import Artifact, Artifacts, BucketFolder
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, CapacityError, ConfigError
-from lmray.logs import get_logger
-from lmray.metrics.names import QUANTIZED_PREFIX, rename_scores
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.saved import SavedBase, SavedModel
-from lmray.resources.hardware import is_out_of_memory
+from lmray.scheduling.resources.hardware import is_out_of_memory
+from lmray.store.artifacts.artifact import Artifact, Artifacts, BucketFolder
+from lmray.store.metrics.names import QUANTIZED_PREFIX, rename_scores
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 
 PROBE_FILE = "probe.json"
 """In a run folder, the trained model's outputs on a few rows; see `lmray.models.probe`."""

@@ -22,7 +22,7 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from lmray.config import Config
 from lmray.errors import ArtifactError, ConfigError
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 
 # The RoPE types whose frequencies depend on the length of a sequence.
 DYNAMIC = "dynamic"

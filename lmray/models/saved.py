@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.config import dump
 from lmray.errors import ArtifactError
 from lmray.models.chat import DECISION_FILE, DEFAULT_CHAT, ChatSettings
 from lmray.models.pooling.layout import MODULES
 from lmray.models.pooling.spec import TOKENIZER, PoolingTask, infer_pooling_task
 from lmray.models.rope import RopeScaling
-from lmray.storage.files import read_json
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.storage.files import read_json
 
 ModelTask = Literal["generate", "decide", "reward", "embed", "rerank"]
 WeightForm = Literal["adapter", "full", "compressed", "gguf"]

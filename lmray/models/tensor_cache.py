@@ -15,10 +15,10 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
+from lmray.common.units import human_bytes
 from lmray.models.tensors import save_tensors
-from lmray.storage.cache_use import mark_in_use
-from lmray.units import human_bytes
+from lmray.store.storage.cache_use import mark_in_use
 
 MIN_FREE_BYTES = 2 * 2**30
 """Disk space that a cache leaves to checkpoints."""

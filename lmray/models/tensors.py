@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from lmray.errors import CheckpointError
-from lmray.storage.files import fsync, make_temporary_path, write_json
+from lmray.store.storage.files import fsync, make_temporary_path, write_json
 from lmray.torch_internals import is_persistent_buffer
 
 

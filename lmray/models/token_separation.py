@@ -17,7 +17,7 @@ from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.loading.hub_models import SINGLE, read_weight_map
 from lmray.models.loading.weight_rows import StoredMatrix, list_matrices
-from lmray.storage.files import read_json, sha256_json, write_json
+from lmray.store.storage.files import read_json, sha256_json, write_json
 
 VERSION = "separation-1"
 """Part of the name of cached results; bump the number when the measure changes."""

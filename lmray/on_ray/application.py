@@ -16,9 +16,9 @@ from typing import Any
 
 from ray.serve import Application
 
+from lmray.common.logs import get_logger
 from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
-from lmray.logs import get_logger
 from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.serve.capacity import resolve_gpus, share_cores

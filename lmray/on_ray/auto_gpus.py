@@ -12,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
+from lmray.common.logs import get_logger
 from lmray.job import Job
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes

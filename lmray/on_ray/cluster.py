@@ -27,11 +27,11 @@ import ray
 from ray.exceptions import AuthenticationError
 from ray.job_config import JobConfig
 
+from lmray.common.logs import get_logger
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Job, Resources
 from lmray.launcher.resources import check_workers_fit
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
-from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.compatibility import check_installed_ray
@@ -40,8 +40,8 @@ from lmray.on_ray.gpus import HIDE_GPUS_VARIABLE
 from lmray.on_ray.metrics import export_job_metrics
 from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.uploads import make_job_environment
-from lmray.resources.capacity import count_fitting_workers
 from lmray.scheduling.queue import Cluster, NodeSpec, to_request
+from lmray.scheduling.resources.capacity import count_fitting_workers
 
 PROBE_TIMEOUT_S = 5.0
 OBJECT_STORE_BYTES = 256 * 2**20

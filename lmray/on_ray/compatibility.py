@@ -15,8 +15,8 @@ from importlib import metadata
 from pkgutil import resolve_name
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
-from lmray.logs import get_logger
 
 OLDEST_RAY = "2.58"
 OLDEST_RAY_BY_KIND = {"serve": "2.60"}

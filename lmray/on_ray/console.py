@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from fastapi import FastAPI
 
+from lmray.common.redaction import redact
 from lmray.errors import DataError, LmrayError
 from lmray.launcher import job_files
 from lmray.launcher.listing import is_control_job, is_same_job
@@ -23,9 +24,8 @@ from lmray.launcher.state import JobRecord
 from lmray.on_ray.cluster_state import NODES_PATH, get_rows, parse_nodes
 from lmray.on_ray.private import HEAD_NODE_RESOURCE
 from lmray.on_ray.serve_state import SERVE_PATH, list_endpoints
-from lmray.redaction import redact
 from lmray.serve.http.audit import add_audit
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 from lmray.teams.console.job_rows import RecordFollower, make_rows
 from lmray.teams.console.routes import STANDALONE_ENDPOINT, make_store_app
 

@@ -20,8 +20,8 @@ import ray.data
 from ray.data import DataContext, ExecutionResources, TaskPoolStrategy
 from ray.exceptions import RaySystemError
 
+from lmray.common.logs import get_logger
 from lmray.data.parallel import Pool
-from lmray.logs import get_logger
 from lmray.on_ray.cluster import connect_ray, read_cluster
 from lmray.on_ray.environment import restore_variables
 from lmray.on_ray.reservation import reserve

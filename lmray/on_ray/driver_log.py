@@ -7,9 +7,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from lmray.metrics.polling import polling
 from lmray.on_ray.private import WORKER_NOTICES, pop_messages, put_message
-from lmray.storage.retry import log_line
+from lmray.store.metrics.polling import polling
+from lmray.store.storage.retry import log_line
 
 POLL_S = 1.0
 NAMESPACE = b"lmray"

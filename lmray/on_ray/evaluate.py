@@ -19,16 +19,16 @@ from lmray.errors import RemoteError
 from lmray.job import EvaluateJob
 from lmray.launcher.preamble import EvaluatePreamble, lock_run
 from lmray.launcher.preemption import find_inbox
-from lmray.metrics.progress_state import count_done_items
 from lmray.on_ray.cluster import connect_ray, read_cluster
 from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import list_live_nodes, to_bundle, to_options
 from lmray.on_ray.reservation import has_nodes, reserve_workers, resolve_on_cluster
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import run_on_one_rank
-from lmray.runs.marker import StoreMarker, mark_store
-from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import ResourceRequest, to_request
+from lmray.store.metrics.progress_state import count_done_items
+from lmray.store.runs.marker import StoreMarker, mark_store
+from lmray.store.runs.storage import open_run_storage
 
 POLL_S = 1.0
 STOP_TIMEOUT_S = 10.0

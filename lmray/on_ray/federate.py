@@ -30,12 +30,12 @@ from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.site_actor import SiteActor
-from lmray.resources.hardware import get_local_machine
-from lmray.runs.marker import StoreMarker, mark_store
-from lmray.runs.storage import RunStorage, make_run_storage, open_run_storage
-from lmray.storage.files import check_writable
-from lmray.storage.retry import Retry
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.hardware import get_local_machine
+from lmray.store.runs.marker import StoreMarker, mark_store
+from lmray.store.runs.storage import RunStorage, make_run_storage, open_run_storage
+from lmray.store.storage.files import check_writable
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import open_store
 
 
 def federate(job: FederateJob, *, progress: bool = True) -> Result:

@@ -12,14 +12,14 @@ from ray.exceptions import RayError
 from ray.job_submission import JobDetails, JobType
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
-from lmray.logs import get_logger
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, LOG_FILE, RECORD_FILE, get_log_folder
 from lmray.on_ray.jobs.client import connect, convert_api_errors
 from lmray.on_ray.jobs.command import KIND as COMMAND_KIND
 from lmray.on_ray.queue_state import PREEMPTED_FILE, STARTED_FILE
-from lmray.storage.cache_gc import CacheEntry, CacheSurvey, remove_entries, survey_cache
+from lmray.store.storage.cache_gc import CacheEntry, CacheSurvey, remove_entries, survey_cache
 
 T = TypeVar("T")
 NODE_TIMEOUT_S = 900.0

@@ -28,18 +28,18 @@ from lmray.generate.shards import ShardRecord
 from lmray.generate.worker import GenerateWorker, start_worker
 from lmray.job import BatchJob
 from lmray.launcher.preamble import GeneratePreamble, lock_run
-from lmray.metrics.display import make_display
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.data_pool import make_data_context
 from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
 from lmray.on_ray.workdir import call_in_workdir
-from lmray.resources.cuda import select_device
-from lmray.runs.marker import StoreMarker, mark_store
-from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import to_request
-from lmray.storage.retry import Retry
+from lmray.scheduling.resources.cuda import select_device
+from lmray.store.metrics.display import make_display
+from lmray.store.runs.marker import StoreMarker, mark_store
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.retry import Retry
 
 
 def generate(job: BatchJob, *, progress: bool = True) -> Result:

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from lmray.on_ray.cluster_state import Fetch, get_rows
 from lmray.on_ray.queue_state import GROUPS_PATH, READ_ERRORS, SERVE_PATH, parse_endpoints
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 
 GPU_USE_FILE = "lmray-gpu-use.json"
 MAX_AGE_S = 60.0

@@ -14,13 +14,13 @@ from typing import Literal
 
 import ray
 
+from lmray.common.logs import get_logger
 from lmray.launcher.preemption import Notice, find_inbox
-from lmray.logs import get_logger
-from lmray.metrics.polling import polling
 from lmray.on_ray import lease_board, private
 from lmray.on_ray.lease_board import JobPost
 from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.preemption import Lease
+from lmray.store.metrics.polling import polling
 
 POLL_S = 0.5
 logger = get_logger(__name__)

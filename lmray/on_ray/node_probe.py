@@ -16,12 +16,12 @@ from pathlib import Path
 import ray
 
 import lmray
-from lmray.libraries import list_installed
+from lmray.common.libraries import list_installed
 from lmray.on_ray import private
 from lmray.on_ray.runtime_env import PACKAGE_KEYS
-from lmray.resources import hardware
-from lmray.resources.hardware import Machine, get_local_machine, read_total_memory
-from lmray.storage.files import sha256_file, sha256_json
+from lmray.scheduling.resources import hardware
+from lmray.scheduling.resources.hardware import Machine, get_local_machine, read_total_memory
+from lmray.store.storage.files import sha256_file, sha256_json
 
 NAMESPACE = b"lmray-nodes"
 DEVICE_VARIABLES = ("CUDA_", "NVIDIA_", "HIP_", "ROCR_", "ATEN_", "ONEDNN_", "LD_LIBRARY_PATH")

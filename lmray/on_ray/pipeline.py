@@ -24,9 +24,9 @@ from lmray.pipeline.graph import format_graph
 from lmray.pipeline.program import StepExecutor
 from lmray.pipeline.program import pipeline as pipeline_program
 from lmray.programs import open_local_context
-from lmray.runs.storage import open_run_storage
-from lmray.storage.files import check_writable
-from lmray.storage.retry import Retry, log_line
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import check_writable
+from lmray.store.storage.retry import Retry, log_line
 
 
 def pipeline(job: PipelineJob, *, run: Callable[..., Result], progress: bool = True) -> Result:

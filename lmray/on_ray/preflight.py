@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from lmray.job import Resources, ServeJob
-    from lmray.resources.hardware import Machine
     from lmray.scheduling.queue import NodeSpec
+    from lmray.scheduling.resources.hardware import Machine
     from lmray.serve.plan import ServePlan
 
 

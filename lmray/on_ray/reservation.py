@@ -14,21 +14,21 @@ from typing import Any
 
 from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 
+from lmray.common.logs import get_logger
 from lmray.errors import CapacityError, RemoteError
 from lmray.launcher.resources import resolve_resources
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.logs import get_logger
-from lmray.metrics.polling import polling
 from lmray.on_ray import private
 from lmray.on_ray.cluster import get_job_api, read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.queue import WaitLog, check_fits, check_node_timeout
 from lmray.on_ray.lease_board import is_replica_waiting
 from lmray.on_ray.placement import count_workers, to_bundle
 from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch
-from lmray.runs.storage import RunStorage
 from lmray.scheduling.admission import list_endpoints
 from lmray.scheduling.endpoints import Blockage, Capacity
 from lmray.scheduling.queue import PLACED_MESSAGE, WAIT_PREFIX, Cluster, ResourceRequest, to_request, to_rollout_request
+from lmray.store.metrics.polling import polling
+from lmray.store.runs.storage import RunStorage
 
 POLL_S = 1
 QUIET_S = 3.0

@@ -15,9 +15,9 @@ import torch
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from lmray.common.logs import get_logger
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import Resources
-from lmray.logs import get_logger
 from lmray.on_ray.cluster import check_resources, read_cluster
 from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.node_probe import inspect_machine, probe_node
@@ -25,10 +25,10 @@ from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
 from lmray.on_ray.reservation import has_nodes, reserve
 from lmray.on_ray.runtime_env import get_setup_timeout_s, read_own_runtime_env
-from lmray.resources.capacity import count_fitting_workers
-from lmray.resources.cuda import format_cuda_install_command
-from lmray.resources.hardware import Machine
 from lmray.scheduling.queue import ResourceRequest, to_request
+from lmray.scheduling.resources.capacity import count_fitting_workers
+from lmray.scheduling.resources.cuda import format_cuda_install_command
+from lmray.scheduling.resources.hardware import Machine
 
 logger = get_logger(__name__)
 PROBE_TIMEOUT_S = 60.0

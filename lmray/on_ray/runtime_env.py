@@ -20,11 +20,11 @@ from typing import Any
 
 import yaml
 
+from lmray.common.redaction import redact
+from lmray.common.units import human_bytes
 from lmray.errors import ConfigError, did_you_mean
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.redaction import redact
-from lmray.storage.target import find_saved_cluster
-from lmray.units import human_bytes
+from lmray.store.storage.target import find_saved_cluster
 
 RuntimeEnv = dict[str, Any]
 """In Ray's format."""

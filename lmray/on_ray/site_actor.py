@@ -14,9 +14,9 @@ from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.site_worker import SiteWorker
 from lmray.job import EvaluateJob, FederateJob, Site, TrainJob
 from lmray.on_ray.workdir import call_in_workdir
-from lmray.resources.hardware import get_local_machine
-from lmray.runs.marker import StoreMarker
-from lmray.runs.storage import open_run_storage
+from lmray.scheduling.resources.hardware import get_local_machine
+from lmray.store.runs.marker import StoreMarker
+from lmray.store.runs.storage import open_run_storage
 
 
 @ray.remote(max_restarts=0)

@@ -7,13 +7,13 @@ from functools import partial
 from pathlib import Path, PurePath
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.config.plugins import Plugin
 from lmray.job import Job
 from lmray.launcher.input_files import list_plugin_files, make_plugin_metadata
-from lmray.logs import get_logger
 from lmray.on_ray.environment import make_package_environment
-from lmray.storage.files import build_once, sha256_file, sha256_json
+from lmray.store.storage.files import build_once, sha256_file, sha256_json
 
 logger = get_logger(__name__)
 

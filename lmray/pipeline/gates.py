@@ -9,8 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.evaluations import Scores, is_score
+from lmray.common.redaction import redact_urls
 from lmray.errors import ConfigError, LmrayError
 from lmray.evaluate.recheck import add_evaluation, list_evaluations
 from lmray.evaluate.versions import get_artifact_ref, make_version_job
@@ -20,8 +19,9 @@ from lmray.job.graph import artifact_of
 from lmray.pipeline.record import GateResult
 from lmray.pipeline.rescoring import can_score_again, make_evaluation, quantize_as_trained, score_version
 from lmray.programs import JobRunner
-from lmray.redaction import redact_urls
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.evaluations import Scores, is_score
+from lmray.store.storage.store import open_store
 from lmray.train.method_scores import read_registered_scores
 
 PRODUCTION_STAGE = "production"

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from html import escape
 from typing import Any
 
+from lmray.common.units import human_seconds
 from lmray.config import dump
 from lmray.job import PipelineJob
 from lmray.job.graph import find_dependencies, kind_of, sort_into_levels
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, WAITING, StepRecord
-from lmray.units import human_seconds
 
 WIDTH = 78
 COLORS = {

@@ -16,13 +16,21 @@ from urllib.parse import quote
 
 import yaml
 
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
+from lmray.common.units import human_seconds
 from lmray.config import Config, dump
 from lmray.context import Result, RunContext
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import find_dependencies, sort_into_levels
-from lmray.logs import get_logger
-from lmray.metrics.names import METRICS
-from lmray.metrics.page import (
+from lmray.pipeline.gates import check_gates
+from lmray.pipeline.graph import format_graph, render_graph
+from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord, read_steps, write_step
+from lmray.pipeline.resolve import compute_step_key, download_named_folders, resolve_references, step_job
+from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
+from lmray.programs import JobRunner
+from lmray.store.metrics.names import METRICS
+from lmray.store.metrics.page import (
     Cell,
     number_cell,
     render_heading,
@@ -31,16 +39,8 @@ from lmray.metrics.page import (
     render_preformatted,
     render_table,
 )
-from lmray.pipeline.gates import check_gates
-from lmray.pipeline.graph import format_graph, render_graph
-from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord, read_steps, write_step
-from lmray.pipeline.resolve import compute_step_key, download_named_folders, resolve_references, step_job
-from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
-from lmray.programs import JobRunner
-from lmray.redaction import redact_urls
-from lmray.runs.owner import write_owner_if_new
-from lmray.storage.files import write_atomic, write_json
-from lmray.units import human_seconds
+from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.storage.files import write_atomic, write_json
 
 logger = get_logger(__name__)
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ArtifactError
-from lmray.runs.archive import RESTART_HINT
-from lmray.storage.files import read_json, write_json
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.storage.files import read_json, write_json
 
 STEPS = "steps"
 WAITING = "waiting"

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.evaluations import Scores
-from lmray.components import TASKS
+from lmray.config.components import TASKS
 from lmray.context import Result
 from lmray.evaluate.recheck import add_evaluation
 from lmray.evaluate.versions import make_version_job
@@ -12,9 +10,11 @@ from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, Target, TrainJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.programs import JobRunner
-from lmray.resources.spec import ONE_WORKER
-from lmray.storage.files import sha256_json
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.spec import ONE_WORKER
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.evaluations import Scores
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import open_store
 
 MAX_PREFIX_CHARS = 53
 """What the 64 characters of a run's name leave before `.production`."""

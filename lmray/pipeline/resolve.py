@@ -13,10 +13,10 @@ from lmray.config.uploaded import find_uploaded_root
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import REFERENCE, find_references
-from lmray.runs.mirror import is_synced
-from lmray.runs.storage import open_run_storage
-from lmray.storage.files import sha256_file, sha256_json
-from lmray.storage.store import run_folder
+from lmray.store.runs.mirror import is_synced
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import sha256_file, sha256_json
+from lmray.store.storage.store import run_folder
 
 C = TypeVar("C", bound=Config)
 PLACEMENT = ("name", "storage", "resources", "sharding", "report_to", "max_concurrent_trials")

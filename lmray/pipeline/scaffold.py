@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from lmray.components.recipes.base import RecipeInput
+from lmray.components.recipes.document_qa import DocumentQa
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template
@@ -24,8 +26,6 @@ from lmray.models.loading.load import has_template, load_config
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.pooling.spec import require_pooling_task
 from lmray.models.rope import get_max_positions
-from lmray.recipes.base import RecipeInput
-from lmray.recipes.document_qa import DocumentQa
 from lmray.train.planning.untrained_tokens import choose_chat
 from lmray.train.scaffold import (
     SAMPLE_SIZE,

@@ -7,19 +7,19 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.log import record as record_in_audit_log
+from lmray.common.logs import get_logger
+from lmray.common.units import human_seconds
 from lmray.config import Config
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError
+from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.metric_table import format_delta
 from lmray.evaluate.recheck import pin_versions
 from lmray.evaluate.versions import get_artifact_ref
-from lmray.hosted.usage import describe_usage
 from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of, find_references
-from lmray.logs import get_logger
+from lmray.launcher.removal.runs import check_export_archivable
 from lmray.models.exporting.export import export
 from lmray.pipeline.gates import (
     PRODUCTION_STAGE,
@@ -32,12 +32,12 @@ from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecor
 from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
 from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
-from lmray.removal.runs import check_export_archivable
-from lmray.runs.archive import archive_runs, is_run_conflict
 from lmray.serve.promotion_warnings import list_promotion_warnings
-from lmray.storage.bucket_store import is_bucket_url
-from lmray.storage.store import open_store
-from lmray.units import human_seconds
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.audit.log import record as record_in_audit_log
+from lmray.store.runs.archive import archive_runs, is_run_conflict
+from lmray.store.storage.bucket_store import is_bucket_url
+from lmray.store.storage.store import open_store
 
 logger = get_logger(__name__)
 

@@ -192,7 +192,8 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
 def to_request(resources: Any) -> ResourceRequest:
     """The request for a job's `resources` section. A rollout worker counts as the training workers of its size.
 
-    The section's type is in `lmray.resources.spec`, which this module does not import: a waiting job loads no pydantic.
+    The section's type is in `lmray.scheduling.resources.spec`, which this module does not import: a waiting job loads
+    no pydantic.
     """
     return ResourceRequest(
         workers=resources.workers.min + resources.rollout_slots,
@@ -422,7 +423,8 @@ class FreeResources:
 
 
 def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
-    """Cores per worker. If the request names none, they are shared out as `lmray.resources.capacity` does."""
+    """Cores per worker. If the request names none, they are shared out as `lmray.scheduling.resources.capacity`
+    does."""
     if request.cpus is not None:
         return request.cpus
 

@@ -9,10 +9,10 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from lmray.common.logs import get_logger
 from lmray.config.uploaded import find_uploaded_root
 from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
-from lmray.logs import get_logger
 from lmray.serve.key_store import KeyStore, list_key_stores
 from lmray.serve.keys import (
     ADMIN_FIELD,
@@ -29,7 +29,7 @@ from lmray.serve.keys import (
     read_keys,
     requires_key,
 )
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 
 logger = get_logger(__name__)
 

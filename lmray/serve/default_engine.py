@@ -5,8 +5,8 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 
-from lmray.engines._vllm.installation import REQUIREMENT, find_installation
 from lmray.errors import LmrayError
+from lmray.inference.engines._vllm.installation import REQUIREMENT, find_installation
 
 INSTALL_HINT = (
     f"run `pip install {REQUIREMENT} && vllm download-kernels` in an environment of its own, and put `vllm` on PATH"

@@ -8,14 +8,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lmray.components import ENGINES
 from lmray.config import Document, decode
-from lmray.engines._vllm.installation import MIN_TESTED_VERSION, REQUIREMENT, Installation, find_installation
-from lmray.engines.base import EngineConfig, get_context_length
-from lmray.engines.best_available import BestAvailable
-from lmray.engines.llama_cpp import LlamaCpp
-from lmray.engines.vllm import Vllm
+from lmray.config.components import ENGINES
 from lmray.errors import ArtifactError, CapacityError, ConfigError
+from lmray.inference.engines._vllm.installation import MIN_TESTED_VERSION, REQUIREMENT, Installation, find_installation
+from lmray.inference.engines.base import EngineConfig, get_context_length
+from lmray.inference.engines.best_available import BestAvailable
+from lmray.inference.engines.llama_cpp import LlamaCpp
+from lmray.inference.engines.vllm import Vllm
 from lmray.job.serve import SingleModelJob
 from lmray.models.architectures import ARCHITECTURES, FUTURE_VLLM, format_release
 from lmray.models.pooling.spec import get_pooling_task

@@ -13,18 +13,18 @@ from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
-from lmray.artifacts.artifact import ArtifactRef, Artifacts
-from lmray.artifacts.served import ServedAdapter
-from lmray.artifacts.stages import STAGES
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
 from lmray.errors import ArtifactError, CheckpointError, LmrayError
 from lmray.job.serve import ServeJob, SingleModelJob, find_own_adapter
-from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX
-from lmray.redaction import redact_urls
 from lmray.serve.last_served import LastServed, list_predecessors, read_last_adapters, read_last_served
 from lmray.serve.plan import ServePlan
-from lmray.storage.retry import TRANSIENT_ERRNOS, StoreUnavailableError
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.store.artifacts.served import ServedAdapter
+from lmray.store.artifacts.stages import STAGES
+from lmray.store.storage.retry import TRANSIENT_ERRNOS, StoreUnavailableError
+from lmray.store.storage.store import open_store
 
 MAX_PREDECESSORS = 10
 """Earlier versions of a stage that are tried; each may need a download or a merge."""

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from functools import partial
 
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
-from lmray.artifacts.stages import STAGES
-from lmray.audit.log import AuditLog
-from lmray.audit.owners import is_colleague
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.job.serve import ServeJob, SingleModelJob
-from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
+from lmray.store.artifacts.stages import STAGES
+from lmray.store.audit.log import AuditLog
+from lmray.store.audit.owners import is_colleague
+from lmray.store.storage.store import open_store
 
 logger = get_logger(__name__)
 

@@ -10,16 +10,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.stages import STAGES
-from lmray.engines._vllm.defaults import GIB, Gpu, GpuDefaults, choose_lora_rank, list_open_fields
+from lmray.common.units import human_bytes
 from lmray.errors import ArtifactError
+from lmray.inference.engines._vllm.defaults import GIB, Gpu, GpuDefaults, choose_lora_rank, list_open_fields
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.engine_choice import EngineChoice, get_preferred_engine
 from lmray.serve.plan import ServePlan
-from lmray.storage.store import Store
-from lmray.units import human_bytes
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.stages import STAGES
+from lmray.store.storage.store import Store
 
 GPU_MEMORY_GIB = {
     "T4": (14.5,),
@@ -106,7 +106,7 @@ def _find_own_gpu(job: SingleModelJob, nodes: Sequence[NodeSpec] | None) -> Gpu 
 def _find_local_gpu() -> Gpu | None:
     import torch
 
-    from lmray.resources.hardware import get_local_machine
+    from lmray.scheduling.resources.hardware import get_local_machine
 
     machine = get_local_machine()
     if not machine.gpu_memory_bytes:

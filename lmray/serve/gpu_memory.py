@@ -11,16 +11,16 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lmray.engines._vllm.arguments import get_option_name, has_option, read_number
-from lmray.engines._vllm.defaults import Gpu, GpuDefaults
-from lmray.engines.base import MAX_GPU_UTILIZATION
-from lmray.engines.native import Native
-from lmray.engines.pooling import Pooling
-from lmray.engines.vllm import Vllm
+from lmray.common.units import human_bytes
 from lmray.errors import CapacityError
+from lmray.inference.engines._vllm.arguments import get_option_name, has_option, read_number
+from lmray.inference.engines._vllm.defaults import Gpu, GpuDefaults
+from lmray.inference.engines.base import MAX_GPU_UTILIZATION
+from lmray.inference.engines.native import Native
+from lmray.inference.engines.pooling import Pooling
+from lmray.inference.engines.vllm import Vllm
 from lmray.job.serve import SingleModelJob
 from lmray.models.pooling.spec import get_pooling_task
-from lmray.units import human_bytes
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -40,8 +40,8 @@ _UTILIZATION = "--gpu-memory-utilization"
 def fit_to_gpu(job: SingleModelJob, model: PreTrainedModel, gpu: Gpu | None) -> GpuDefaults | None:
     """The sizes with which the KV cache of `native` fits on `gpu`; None if it fits as it is, and for other engines.
     `model` has no weights. Raises CapacityError if the weights do not fit, or leave no room for a sequence."""
-    from lmray.engines._footprint import count_cache_bytes
-    from lmray.engines._native.memory import count_sequences
+    from lmray.inference.engines._footprint import count_cache_bytes
+    from lmray.inference.engines._native.memory import count_sequences
 
     engine = job.engine.fit_to(model)
     if gpu is None or not isinstance(engine, Native | Pooling | Vllm):
@@ -104,7 +104,7 @@ def _find_utilization(engine: Vllm, gpu_fraction: float) -> float:
 
 
 def _count_weights_bytes(job: SingleModelJob, model: PreTrainedModel, item_bytes: int) -> int:
-    from lmray.engines._footprint import count_stored_bytes
+    from lmray.inference.engines._footprint import count_stored_bytes
     from lmray.models.shape import read_shape
 
     folder = Path(str(model.name_or_path))

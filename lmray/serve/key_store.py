@@ -15,12 +15,12 @@ from typing import Literal
 
 from pydantic import AwareDatetime
 
-from lmray.audit.log import record
 from lmray.config import Config, dump
 from lmray.errors import ArtifactError, ConfigError, did_you_mean
 from lmray.serve.keys import ApiKey, hash_key
-from lmray.storage.file_store import FileStore
-from lmray.storage.store import Store
+from lmray.store.audit.log import record
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.store import Store
 
 FOLDER = "keys"
 SECRET_PREFIX = "lmray_"

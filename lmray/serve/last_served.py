@@ -11,11 +11,11 @@ from dataclasses import asdict, dataclass
 
 from pydantic import TypeAdapter, ValidationError
 
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.stages import STAGES, encode_document, list_earlier_versions
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, LmrayError
-from lmray.logs import get_logger
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.stages import STAGES, encode_document, list_earlier_versions
+from lmray.store.storage.store import Store
 
 _KEY = "endpoints/{}/last-served.json"
 _ADAPTERS_KEY = "endpoints/{}/last-served-adapters.json"

@@ -12,16 +12,16 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job.serve import SingleModelJob
-from lmray.logs import get_logger
 from lmray.serve.fine_tuning_plan import ServedBase, decode_templates
 from lmray.serve.gpu_defaults import takes_fine_tuned_models
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import ServePlan
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.storage.store import Store
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -7,12 +7,12 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from lmray.protocol.decisions import DecisionReply, DecisionRequest
-from lmray.protocol.fields import IGNORED_HEADER, NO_EFFECT, VERSION_HEADER
-from lmray.protocol.messages import RequestModel
-from lmray.protocol.openai import ChatRequest, CompletionRequest
-from lmray.protocol.pooling import EmbeddingReply, EmbeddingRequest, RerankReply, RerankRequest
-from lmray.protocol.replies import (
+from lmray.inference.protocol.decisions import DecisionReply, DecisionRequest
+from lmray.inference.protocol.fields import IGNORED_HEADER, NO_EFFECT, VERSION_HEADER
+from lmray.inference.protocol.messages import RequestModel
+from lmray.inference.protocol.openai import ChatRequest, CompletionRequest
+from lmray.inference.protocol.pooling import EmbeddingReply, EmbeddingRequest, RerankReply, RerankRequest
+from lmray.inference.protocol.replies import (
     Alive,
     ChatReply,
     CompletionReply,
@@ -22,7 +22,7 @@ from lmray.protocol.replies import (
     Ready,
     ResponsesReply,
 )
-from lmray.protocol.tokenization import (
+from lmray.inference.protocol.tokenization import (
     DetokenizeReply,
     DetokenizeRequest,
     TokenizeChatRequest,

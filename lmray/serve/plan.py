@@ -11,22 +11,22 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.config.endpoint import GenerationConfigUse, HttpLimits
 from lmray.data.filters.base import TextFilter
-from lmray.engines._vllm.defaults import Gpu, GpuDefaults
-from lmray.engines.base import EngineConfig
 from lmray.errors import ArtifactError
+from lmray.inference.engines._vllm.defaults import Gpu, GpuDefaults
+from lmray.inference.engines.base import EngineConfig
+from lmray.inference.protocol.sampling_defaults import SamplingDefaults, select_sampling_defaults
 from lmray.job import EndpointMonitor
 from lmray.models.chat import DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_model, format_version
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.models.rope import RopeScaling
-from lmray.protocol.sampling_defaults import SamplingDefaults, select_sampling_defaults
 from lmray.serve.engine_choice import Availability, EngineChoice
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.keys import ApiKey
 from lmray.serve.models.compatibility import AdapterRequirements
+from lmray.store.artifacts.served import AdapterCache, ServedAdapter
 
 
 @dataclass(frozen=True)

@@ -12,21 +12,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.served import ServedAdapter
-from lmray.artifacts.stages import STAGES
-from lmray.engines._vllm.defaults import Gpu, GpuDefaults, choose_defaults, list_open_fields
-from lmray.engines.base import EngineConfig
-from lmray.engines.best_available import BestAvailable
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
+from lmray.inference.engines._vllm.defaults import Gpu, GpuDefaults, choose_defaults, list_open_fields
+from lmray.inference.engines.base import EngineConfig
+from lmray.inference.engines.best_available import BestAvailable
+from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob, find_own_adapter
-from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
 from lmray.models.saved import SavedBase
-from lmray.protocol.sampling_defaults import read_sampling_defaults
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.engine_choice import Availability, EngineChoice, choose_engine, find_availability, get_preferred_engine
@@ -54,7 +51,10 @@ from lmray.serve.later_adapters import list_template_targets, sample_later_adapt
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan
 from lmray.serve.unmerged import plan_unmerged, swap_adapter
-from lmray.storage.store import Store, open_store
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.served import ServedAdapter
+from lmray.store.artifacts.stages import STAGES
+from lmray.store.storage.store import Store, open_store
 
 logger = get_logger(__name__)
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.leases import list_driverless_endpoints, list_leases
-from lmray.artifacts.stages import STAGES
 from lmray.errors import ArtifactError
 from lmray.models.pooling.spec import LABELS
 from lmray.models.saved import SavedBase, SavedModel
 from lmray.serve.stage_followers import Follower, list_followers
-from lmray.storage.files import sha256_json
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.leases import list_driverless_endpoints, list_leases
+from lmray.store.artifacts.stages import STAGES
+from lmray.store.storage.files import sha256_json
 
 DRIVER_HINT = "`lmray endpoints update CONFIG` starts one; a Serve config must be deployed again"
 

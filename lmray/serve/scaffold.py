@@ -6,9 +6,6 @@ import unicodedata
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.stages import STAGES
-from lmray.audit.owners import format_owner, is_colleague
 from lmray.config import Document
 from lmray.config.writer import Scaffold, fill_template
 from lmray.errors import ArtifactError, CapacityError
@@ -23,7 +20,10 @@ from lmray.serve.key_store import list_key_stores
 from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.serve.unmerged import find_reason_to_merge
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.stages import STAGES
+from lmray.store.audit.owners import format_owner, is_colleague
+from lmray.store.storage.store import open_store
 
 HEAD = """\
 # Serves a model and its adapters through the OpenAI API. `lmray run` starts it, Ctrl-C stops it.

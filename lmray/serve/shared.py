@@ -23,9 +23,9 @@ from typing import Generic, TypeVar
 
 from pydantic import TypeAdapter
 
-from lmray.logs import get_logger
-from lmray.storage.retry import StoreThrottledError, StoreUnavailableError
-from lmray.storage.store import Store
+from lmray.common.logs import get_logger
+from lmray.store.storage.retry import StoreThrottledError, StoreUnavailableError
+from lmray.store.storage.store import Store
 
 State = TypeVar("State")
 T = TypeVar("T")

@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Literal
 
-from lmray.artifacts import leases
-from lmray.artifacts.artifact import ArtifactRef
-from lmray.artifacts.stages import make_corrupt_error
+from lmray.common.redaction import redact_urls
 from lmray.models.chat import ChatSettings
 from lmray.models.rope import RopeScaling
-from lmray.redaction import redact_urls
 from lmray.serve.models.compatibility import AdapterRequirements
 from lmray.serve.models.team_models import is_team_artifact
-from lmray.storage.store import Store, read_all
+from lmray.store.artifacts import leases
+from lmray.store.artifacts.artifact import ArtifactRef
+from lmray.store.artifacts.stages import make_corrupt_error
+from lmray.store.storage.store import Store, read_all
 
 if TYPE_CHECKING:
     from lmray.serve.plan import ServePlan

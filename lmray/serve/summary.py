@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from lmray.common.units import human_bytes
 from lmray.data.responses import HINT, find_response_problem, find_response_warning
+from lmray.inference.protocol.sampling_defaults import describe_sampling_defaults
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.models.loading.tokenizer import load_tokenizer
-from lmray.protocol.sampling_defaults import describe_sampling_defaults
 from lmray.serve.engine_choice import describe_engine
 from lmray.serve.gpu_defaults import describe_defaults, get_engine_name
 from lmray.serve.keys import count_keys, requires_key
 from lmray.serve.plan import ServePlan, check_out
-from lmray.units import human_bytes
 
 
 def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any], list[str]]:

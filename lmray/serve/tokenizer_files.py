@@ -7,7 +7,6 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS
@@ -17,10 +16,11 @@ from lmray.models.loading.source import open_saved_model
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.saved import SavedModel
 from lmray.models.vision.processor import ImageProcessor, get_image_processor
-from lmray.resources.torch_process import open_torch_process
+from lmray.scheduling.resources.torch_process import open_torch_process
 from lmray.serve.plan import ServePlan, check_out, get_artifact_ref
-from lmray.storage.files import build_once, sha256_file
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.storage.files import build_once, sha256_file
+from lmray.store.storage.store import open_store
 
 VERSION = "tokenizer-1"
 """Cache subfolder; bump the number when the content of these folders changes."""

@@ -10,19 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.served import ServedAdapter
-from lmray.artifacts.stages import STAGES
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.job.serve import SingleModelJob
-from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
 from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
 from lmray.serve.fallbacks import MATCHES_NOTHING
 from lmray.serve.gpu_defaults import get_engine_name
 from lmray.serve.plan import ServePlan, UnmergedModel
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.served import ServedAdapter
+from lmray.store.artifacts.stages import STAGES
+from lmray.store.storage.store import open_store
 
 logger = get_logger(__name__)
 

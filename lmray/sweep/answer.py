@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lmray.job import SweepJob
-from lmray.metrics.names import get_metric
+from lmray.store.metrics.names import get_metric
 from lmray.sweep.baseline import describe_baseline, describe_gain, find_baseline
 from lmray.sweep.failures import describe_failures, list_failed_regions, list_scored
 from lmray.sweep.formatting import format_value

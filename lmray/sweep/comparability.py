@@ -11,17 +11,17 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Any
 
+from lmray.components.methods.base import get_data_kind, list_validation_metrics
+from lmray.components.tasks.base import Task
 from lmray.config import dump, dump_for_run_key
 from lmray.config.search import Space
 from lmray.config.writer import to_inline_yaml
 from lmray.errors import ConfigError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.space import value_of
-from lmray.methods.base import get_data_kind, list_validation_metrics
-from lmray.metrics.names import get_metric
+from lmray.store.metrics.names import get_metric
 from lmray.sweep.probes import list_probes, make_probe_job, make_space_error, spread_values
 from lmray.sweep.trial_jobs import resolve_trial_job
-from lmray.tasks.base import Task
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.validation_digests import ValidationDigests, hash_validation

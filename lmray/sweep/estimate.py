@@ -13,10 +13,10 @@ from lmray.config.search import SchedulerConfig, Space
 from lmray.job import SweepJob, TrainJob
 from lmray.job.space import enumerate_combinations, with_values
 from lmray.job.sweep import NUM_EXPECTED_RECOVERIES, QUANTIZE_KEY, SIZE_METRICS
-from lmray.resources.hardware import Machine
-from lmray.runs.checkpoints import MAX_CHECKPOINTS
-from lmray.storage.file_store import FileStore
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.hardware import Machine
+from lmray.store.runs.checkpoints import MAX_CHECKPOINTS
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.store import open_store
 from lmray.sweep.jobs import get_timed_metrics, get_train_job
 from lmray.sweep.rungs import get_next_rung
 from lmray.sweep.sizes import NEUTRAL_KEYS

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from lmray.common.redaction import redact_urls
 from lmray.job import SweepJob
 from lmray.job.task_scores import list_task_scores
-from lmray.redaction import redact_urls
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
 from lmray.sweep.record import Trial
 

@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from lmray.components.methods.base import get_data_kind
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import SweepJob, TrainJob
-from lmray.methods.base import get_data_kind
-from lmray.runs.archive import RESTART_HINT
-from lmray.runs.changes import describe_edit, describe_fields, describe_rows, join_some
-from lmray.storage.files import read_json
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
+from lmray.store.storage.files import read_json
 from lmray.sweep.comparability import describe_measure, find_difference
 from lmray.sweep.record import Trial
 from lmray.sweep.trial_jobs import make_trial_job, produces_any, resolve_trial_job

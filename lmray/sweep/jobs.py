@@ -7,6 +7,9 @@ from pathlib import Path
 
 import yaml
 
+from lmray.common.logs import get_logger
+from lmray.components.methods._pruning import DEFAULT_CALIBRATION_ROWS
+from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
 from lmray.data.mappings.decision import UNKNOWN_LABEL
 from lmray.errors import ArtifactError, ConfigError, DataError
@@ -14,14 +17,11 @@ from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import CALIBRATION_KEY, check_space, counts_calibration_tokens, value_of
 from lmray.job.stored import check_same, list_differences, load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
-from lmray.logs import get_logger
-from lmray.methods._pruning import DEFAULT_CALIBRATION_ROWS
-from lmray.methods.base import list_validation_metrics
-from lmray.resources.spec import ONE_WORKER
-from lmray.runs.archive import RESTART_HINT
-from lmray.runs.storage import make_run_storage
-from lmray.storage.files import write_atomic
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.spec import ONE_WORKER
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.storage import make_run_storage
+from lmray.store.storage.files import write_atomic
+from lmray.store.storage.store import open_store
 from lmray.sweep.record import RESULT_FILE, Trial, read_trials
 from lmray.sweep.trial_jobs import apply_values, get_train_job, make_trial_job, produces_any
 from lmray.sweep.trials import TrialStore

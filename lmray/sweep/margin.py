@@ -21,7 +21,7 @@ import numpy as np
 from scipy.stats import t as student_t
 
 from lmray.evaluate.confidence import CONFIDENCE_LEVEL
-from lmray.metrics.names import get_metric
+from lmray.store.metrics.names import get_metric
 
 DEFAULT_MARGIN = 0.02
 """Two points of a share, and 2 % of any other metric."""

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from lmray.components.methods.base import list_validation_metrics
+from lmray.components.tasks.base import Task
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.best_metric import find_obstacle
 from lmray.job.hyperparameters import MIN_ACCURACY_EXAMPLES
 from lmray.job.sweep import BEST_METRIC_KEY, get_default_objectives, is_known_at_rungs
 from lmray.job.task_scores import list_task_scores
-from lmray.methods.base import list_validation_metrics
-from lmray.metrics.names import get_metric
-from lmray.tasks.base import Task
+from lmray.store.metrics.names import get_metric
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.references import list_unscorable_tasks
 from lmray.train.planning.task_validation import check_task_validation

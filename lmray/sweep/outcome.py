@@ -16,17 +16,17 @@ import yaml
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
 from lmray.config import dump
 from lmray.config.paths import list_paths
 from lmray.config.search import Space
 from lmray.errors import LmrayError
 from lmray.job import SweepJob, TrainJob
-from lmray.logs import get_logger
-from lmray.metrics.plots import set_fonts
-from lmray.redaction import redact_urls
-from lmray.runs.layout import UPLOAD_FOLDER
-from lmray.storage.files import replace_folder, write_atomic, write_json
-from lmray.storage.sheets import escape_formula
+from lmray.store.metrics.plots import set_fonts
+from lmray.store.runs.layout import UPLOAD_FOLDER
+from lmray.store.storage.files import replace_folder, write_atomic, write_json
+from lmray.store.storage.sheets import escape_formula
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.failures import summarize_failures
 from lmray.sweep.formatting import format_value, tabulate_trials

@@ -10,17 +10,17 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import DataError
 from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
 from lmray.models.registration import NOT_COMPARED, Verification, register_model
-from lmray.runs.event_segments import EVENTS, combine_stamps, read_event_log
-from lmray.runs.index import flatten, select_finite
-from lmray.runs.listing import RUNS_FOLDER
-from lmray.storage.file_store import FileStore
-from lmray.storage.files import read_json
-from lmray.storage.store import MAX_CONCURRENT_READS, Store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.runs.event_segments import EVENTS, combine_stamps, read_event_log
+from lmray.store.runs.index import flatten, select_finite
+from lmray.store.runs.listing import RUNS_FOLDER
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.files import read_json
+from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.sweep.answer import describe_answer, describe_recorded_answer
 from lmray.sweep.formatting import list_shown_metrics
 from lmray.sweep.jobs import read_sweep

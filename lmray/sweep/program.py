@@ -22,19 +22,19 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.errors import ArtifactError, LmrayError
 from lmray.job import EvaluateJob, SweepJob
-from lmray.logs import get_logger
-from lmray.metrics.display import display_polled
-from lmray.metrics.progress_state import EtaEstimator, ProgressState
-from lmray.redaction import redact_urls
-from lmray.runs.owner import write_owner_if_new
-from lmray.runs.storage import open_run_storage
-from lmray.storage.files import read_json, write_json
-from lmray.storage.retry import Retry
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.display import display_polled
+from lmray.store.metrics.progress_state import EtaEstimator, ProgressState
+from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import read_json, write_json
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import open_store
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.curve.analysis import read_curve
 from lmray.sweep.curve.report import write_curve

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.job.sweep import EARLY_STOPPING_METRIC
-from lmray.metrics.events import read_events
-from lmray.redaction import redact_urls
-from lmray.storage.files import write_json
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.files import write_json
 
 TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
 TRIAL_FILE = "trial.json"

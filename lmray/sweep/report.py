@@ -8,15 +8,16 @@ from html import escape
 from itertools import chain
 from pathlib import Path
 
+from lmray.common.units import human_seconds
 from lmray.errors import ArtifactError
 from lmray.job import SweepJob
 from lmray.job.sweep import SPEED_METRIC
-from lmray.metrics import page
-from lmray.metrics.events import read_events
-from lmray.metrics.names import get_metric
-from lmray.metrics.page import Cell, number_cell
-from lmray.metrics.plots import extract_series, smooth
-from lmray.storage.files import write_atomic
+from lmray.store.metrics import page
+from lmray.store.metrics.events import read_events
+from lmray.store.metrics.names import get_metric
+from lmray.store.metrics.page import Cell, number_cell
+from lmray.store.metrics.plots import extract_series, smooth
+from lmray.store.storage.files import write_atomic
 from lmray.sweep.charts import (
     COLORS,
     Axis,
@@ -35,7 +36,6 @@ from lmray.sweep.sampler import compute_importances
 from lmray.sweep.staged import RANK, RATE, SIZE
 from lmray.sweep.summary import Summary, summarize_sweep
 from lmray.train.record import read_record
-from lmray.units import human_seconds
 
 STYLE = """
 .trial { cursor: pointer } svg.focused .trial { opacity: .12 } svg.focused .trial.on { opacity: 1 }

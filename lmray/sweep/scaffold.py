@@ -6,6 +6,10 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from lmray.common.units import human_seconds
+from lmray.components.methods._pruning import PruningMethod
+from lmray.components.methods.base import list_validation_metrics
+from lmray.components.methods.prune import Prune
 from lmray.config import dump
 from lmray.config.writer import Scaffold, to_inline_yaml
 from lmray.errors import ConfigError
@@ -13,14 +17,11 @@ from lmray.job import TrainJob
 from lmray.job.graph import list_metrics
 from lmray.job.space import with_values
 from lmray.job.sweep import BEST_METRIC_KEY, QUANTIZE_KEY, SPEED_METRIC
-from lmray.methods._pruning import PruningMethod
-from lmray.methods.base import list_validation_metrics
-from lmray.methods.prune import Prune
-from lmray.metrics.names import get_metric
 from lmray.models.loading.load import load_config
 from lmray.models.loading.source import find_job_model
-from lmray.resources.hardware import get_local_machine
 from lmray.scheduling.queue import NodeSpec
+from lmray.scheduling.resources.hardware import get_local_machine
+from lmray.store.metrics.names import get_metric
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
@@ -30,7 +31,6 @@ from lmray.sweep.trial_jobs import produces_any
 from lmray.train.planning.pruning import find_reason_to_keep_heads
 from lmray.train.planning.quantization import check_scheme
 from lmray.train.planning.schedule import count_steps
-from lmray.units import human_seconds
 
 NUM_TRIALS = 8
 NUM_PRUNING_TRIALS = 12

@@ -14,9 +14,9 @@ from typing import Any, Literal
 from lmray.errors import ConfigError
 from lmray.job import SweepJob
 from lmray.job.sweep import SEED_KEY
-from lmray.runs.archive import RESTART_HINT
-from lmray.runs.storage import open_run_storage
-from lmray.storage.retry import Retry
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.retry import Retry
 from lmray.sweep.baseline import is_baseline
 from lmray.sweep.formatting import format_value, list_shown_metrics
 from lmray.sweep.inputs import InputGuard

@@ -11,9 +11,16 @@ from typing import Any
 
 from lmray.job import SweepJob
 from lmray.job.sweep import QUANTIZE_KEY, STEPS_KEY
-from lmray.runs.storage import RunStorage
-from lmray.storage.files import MANIFEST, link_or_copy, make_temporary_path, move_folder, replace_folder, write_manifest
-from lmray.storage.retry import Retry
+from lmray.store.runs.storage import RunStorage
+from lmray.store.storage.files import (
+    MANIFEST,
+    link_or_copy,
+    make_temporary_path,
+    move_folder,
+    replace_folder,
+    write_manifest,
+)
+from lmray.store.storage.retry import Retry
 from lmray.sweep.record import REMOVED_FILE, TRIAL_FILE, Trial, read_trial, read_trials
 from lmray.sweep.trials import TrialStore
 from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, PLAN

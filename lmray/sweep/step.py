@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from lmray.errors import LmrayError, OutOfMemoryError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.sweep import EARLY_STOPPING_METRIC
-from lmray.storage.retry import Retry
+from lmray.store.storage.retry import Retry
 from lmray.sweep.jobs import get_train_job, is_pruned_after_tuning, make_trial_job
 from lmray.sweep.record import Trial, mark_failed, open_trial, read_trial
 from lmray.sweep.rungs import count_steps_to_size, get_next_rung, is_rung

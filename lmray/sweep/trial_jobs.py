@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
+from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
 from lmray.job import SweepJob, TrainJob
 from lmray.job.space import with_values
 from lmray.job.sweep import QUANTIZE_KEY
-from lmray.methods.base import list_validation_metrics
 
 
 def get_train_job(sweep: SweepJob) -> TrainJob:

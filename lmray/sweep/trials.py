@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from lmray.job import SweepJob
-from lmray.runs.storage import RunStorage, make_run_storage, open_run_storage
-from lmray.storage.store import open_store
+from lmray.store.runs.storage import RunStorage, make_run_storage, open_run_storage
+from lmray.store.storage.store import open_store
 
 
 class TrialStore:

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.job import SweepJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.registration import register_model
-from lmray.runs.archive import RESTART_HINT
-from lmray.runs.storage import open_run_storage
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.store import open_store
 from lmray.sweep.jobs import get_train_job
 from lmray.sweep.phases import find_dense_winner, list_pruned_values, list_recoveries, select_phase
 from lmray.sweep.record import Trial

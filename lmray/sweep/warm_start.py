@@ -8,8 +8,8 @@ from typing import Any
 from lmray.errors import ConfigError
 from lmray.job import SweepJob
 from lmray.job.space import is_varied, value_of
-from lmray.runs.storage import make_run_storage, open_run_storage
-from lmray.storage.store import open_store
+from lmray.store.runs.storage import make_run_storage, open_run_storage
+from lmray.store.storage.store import open_store
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import filter_eligible, rank_trials
 from lmray.sweep.phases import select_phase

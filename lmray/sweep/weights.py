@@ -13,19 +13,19 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from lmray.artifacts.artifact import BucketFolder
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, CapacityError, LmrayError
 from lmray.job import SweepJob
-from lmray.logs import get_logger
+from lmray.launcher.removal.reader import StoreReader
+from lmray.launcher.removal.references import References, refuse_if_referenced
 from lmray.models.registration import NOT_COMPARED, PROBE_FILE, Candidate, Verification, verify_model
-from lmray.removal.reader import StoreReader
-from lmray.removal.references import References, refuse_if_referenced
-from lmray.resources.disk import DiskNeed, check_disk, count_bytes
-from lmray.runs.checkpoints import REJECTED_PREFIX, clean_up
-from lmray.runs.storage import make_run_storage, open_run_storage
-from lmray.storage.file_store import FileStore
-from lmray.storage.files import MANIFEST, read_json, write_json
-from lmray.storage.store import Store, open_store
+from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes
+from lmray.store.artifacts.artifact import BucketFolder
+from lmray.store.runs.checkpoints import REJECTED_PREFIX, clean_up
+from lmray.store.runs.storage import make_run_storage, open_run_storage
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.files import MANIFEST, read_json, write_json
+from lmray.store.storage.store import Store, open_store
 from lmray.sweep.formatting import format_value
 from lmray.sweep.jobs import get_train_job, make_timing_job
 from lmray.sweep.record import (

@@ -12,7 +12,7 @@ from lmray.serve.fleet.fleet import Replicas
 from lmray.serve.http.build import ModelReplicas, build_inference_app
 from lmray.serve.http.extension import GatewayParts
 from lmray.serve.plan import ServePlan
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 from lmray.teams.console.cluster_routes import Cluster
 from lmray.teams.console.routes import add_console
 from lmray.teams.fine_tuned_catalog import FineTunedCatalog

@@ -8,10 +8,10 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import BaseModel, Field
 
+from lmray.inference.protocol.failures import HttpError, error_body
 from lmray.job.generate import BatchEndpoint
-from lmray.protocol.failures import HttpError, error_body
-from lmray.resources.spec import Resources
 from lmray.scheduling.queue import Placement, to_request
+from lmray.scheduling.resources.spec import Resources
 from lmray.teams.dispatcher import QueuedRecord
 from lmray.teams.queue import Submission
 from lmray.teams.records import Records

@@ -20,15 +20,15 @@ from functools import cache
 from itertools import chain, takewhile
 from typing import Any, Generic, Literal, Self, TypeVar
 
-from lmray.artifacts.stages import decode_document
+from lmray.common.logs import get_logger
 from lmray.errors import CheckpointError, LmrayError
+from lmray.inference.protocol.failures import RequestError
 from lmray.launcher import job_files
-from lmray.logs import get_logger
-from lmray.protocol.failures import RequestError
-from lmray.runs.listing import RUNS_FOLDER
 from lmray.scheduling.queue import WAIT_PREFIX
-from lmray.storage.files import sha256_json
-from lmray.storage.store import Store, open_store
+from lmray.store.artifacts.stages import decode_document
+from lmray.store.runs.listing import RUNS_FOLDER
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import Store, open_store
 from lmray.teams.files import make_quota_error
 from lmray.teams.queue import JobQueue, Progress, Submission
 from lmray.teams.records import Record, Records, get_team_folder

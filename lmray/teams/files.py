@@ -8,13 +8,13 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
-from lmray.protocol.failures import HttpError, RequestError, error_body
-from lmray.storage.file_store import FileStore
-from lmray.storage.files import fsync, make_temporary_path, remove_abandoned
-from lmray.storage.store import Store
+from lmray.common.units import human_bytes
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.files import fsync, make_temporary_path, remove_abandoned
+from lmray.store.storage.store import Store
 from lmray.teams.paging import PageQuery
 from lmray.teams.records import Record, Records, get_team_folder
-from lmray.units import human_bytes
 
 SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".xlsx", ".parquet")
 """File types. A name with another suffix, or none, is taken for JSON lines, as OpenAI takes every file."""

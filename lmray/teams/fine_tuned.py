@@ -13,13 +13,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 
-from lmray.artifacts.stages import STAGES, encode_document, make_corrupt_error, read_store_json
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, DataError
-from lmray.logs import get_logger
 from lmray.serve.models.team_models import PREFIX, is_team_artifact
-from lmray.storage.files import sha256_json
-from lmray.storage.listings import PacedListing
-from lmray.storage.store import Store
+from lmray.store.artifacts.stages import STAGES, encode_document, make_corrupt_error, read_store_json
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.listings import PacedListing
+from lmray.store.storage.store import Store
 
 FOLDER = "fine-tuned"
 VERSION_DIGITS = 12

@@ -12,13 +12,13 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, RemoteError
-from lmray.logs import get_logger
 from lmray.serve.models.catalog import POLL_INTERVAL_S
 from lmray.serve.models.compatibility import AdapterRequirements
 from lmray.serve.models.team_models import TeamModel
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.storage.store import Store
 from lmray.teams.fine_tuned import VERSION_DIGITS, FineTunedModel, list_fine_tuned
 
 MAX_WAIT_S = 1.0

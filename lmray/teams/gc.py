@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable
 
-from lmray.storage.store import Store, read_all
+from lmray.store.storage.store import Store, read_all
 
 _ID = re.compile(r"(?:ftjob-|batch_|file-)[0-9a-f]{28}")
 _ACTIVE_KEY = re.compile(r"endpoints/[^/]+/active-[^/]+\.json")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from lmray.protocol.failures import RequestError
+from lmray.inference.protocol.failures import RequestError
 
 CURSOR_PATTERN = r"^[a-z]+[-_][0-9a-f]{28}$"
 

@@ -13,12 +13,12 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from lmray.common.logs import get_logger
 from lmray.errors import CheckpointError
-from lmray.logs import get_logger
-from lmray.protocol.failures import HttpError, error_body
-from lmray.storage.files import sha256_json
-from lmray.storage.listings import NewestKeys
-from lmray.storage.store import Store
+from lmray.inference.protocol.failures import HttpError, error_body
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.listings import NewestKeys
+from lmray.store.storage.store import Store
 from lmray.teams.paging import PageQuery
 
 logger = get_logger(__name__)

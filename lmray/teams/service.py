@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 
 from fastapi import Request
 
+from lmray.common.logs import get_logger
 from lmray.errors import LmrayError, RemoteError
-from lmray.logs import get_logger
-from lmray.protocol.failures import HttpError, error_body
+from lmray.inference.protocol.failures import HttpError, error_body
 from lmray.serve.http.auth import get_auth
 from lmray.serve.keys import TrainingQuota, get_team
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 from lmray.teams.dispatcher import Dispatcher, Q, QueuedRecord
 from lmray.teams.files import FileRecord, Files
 from lmray.teams.queue import JobQueue

@@ -12,8 +12,8 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field
 
-from lmray.protocol.failures import HttpError, RequestError, error_body
-from lmray.storage.store import Store
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
+from lmray.store.storage.store import Store
 from lmray.teams.files import PART_PURPOSE, FileRecord, Files, choose_suffix
 from lmray.teams.records import Record, Records
 from lmray.teams.request import FileExpiry, RequestSection

@@ -19,10 +19,16 @@ from typing import Any
 import numpy as np
 import torch
 
-from lmray.adapters.lora import Lora
-from lmray.aggregators.base import Aggregator, SiteUpdate
-from lmray.components import PLUGIN_TYPES
+from lmray.components.adapters.lora import Lora
+from lmray.components.aggregators.base import Aggregator, SiteUpdate
+from lmray.components.methods.base import Method
+from lmray.components.recipes.base import Recipe, RecipeInput, TeacherSample
+from lmray.components.rewards.base import Reward, RewardInput
+from lmray.components.sharding.single import Single
+from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.trackers.base import TrackedRun, Tracker
 from lmray.config import Component, ComponentConfig, dump
+from lmray.config.components import PLUGIN_TYPES
 from lmray.config.plugins import get_plugin
 from lmray.data.base import DataRow, Example
 from lmray.data.base import Mapping as RowMapping
@@ -31,19 +37,13 @@ from lmray.data.chat.turns import ROLES
 from lmray.data.filters.base import TextFilter
 from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import DataError
-from lmray.methods.base import Method
-from lmray.metrics.events import extract_metrics, read_events
-from lmray.metrics.names import METRICS, get_metric, is_metric
 from lmray.models.loading.load import load_model
-from lmray.ops.low_rank_mean import LowRank
-from lmray.recipes.base import Recipe, RecipeInput, TeacherSample
-from lmray.rewards.base import Reward, RewardInput
-from lmray.sharding.single import Single
-from lmray.storage.store import run_folder
-from lmray.tasks.base import ScoredExample, Task
+from lmray.models.ops.low_rank_mean import LowRank
+from lmray.store.metrics.events import extract_metrics, read_events
+from lmray.store.metrics.names import METRICS, get_metric, is_metric
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.trackers.base import TrackedRun, Tracker
 from lmray.train.callbacks.base import Callback
 from lmray.train.policy import Policy
 from lmray.train.teacher import Teacher

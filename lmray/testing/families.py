@@ -18,7 +18,7 @@ from transformers import AutoConfig
 
 from lmray.models.kinds import get_model_kind
 from lmray.models.quiet import quiet
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 

@@ -11,9 +11,9 @@ from lmray.config.plugins import allow_plugins
 from lmray.config.tree import set_value
 from lmray.context import LocalContext, Result
 from lmray.job import GenerateJob, TrainJob
-from lmray.metrics.events import read_events
-from lmray.runs.storage import open_run_storage
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.store import run_folder
 from lmray.train.program import train
 
 J = TypeVar("J", TrainJob, GenerateJob)

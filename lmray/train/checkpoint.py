@@ -18,18 +18,18 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
-from lmray.adapters.base import Adapter
+from lmray.components.adapters.base import Adapter
+from lmray.components.sharding._state import METADATA
+from lmray.components.sharding.base import ParallelModel
+from lmray.components.sharding.base import RetryingWrite as RetryingWrite
 from lmray.context import RunContext
 from lmray.errors import ArtifactError, CheckpointError, LmrayError
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.precision import get_compute_dtype
 from lmray.models.tensors import save_tensors
-from lmray.runs.archive import RESTART_HINT
-from lmray.runs.shards import list_files
-from lmray.sharding._state import METADATA
-from lmray.sharding.base import ParallelModel
-from lmray.sharding.base import RetryingWrite as RetryingWrite
-from lmray.storage.files import MANIFEST, make_temporary_path, move_folder, read_json, write_json
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.shards import list_files
+from lmray.store.storage.files import MANIFEST, make_temporary_path, move_folder, read_json, write_json
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
 
 ADAPTER = "adapter.safetensors"

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import RunContext
-from lmray.heartbeat import HEARTBEAT
-from lmray.storage.files import replace_folder
+from lmray.store.storage.files import replace_folder
 from lmray.train.callbacks.base import TrainerState
 
 

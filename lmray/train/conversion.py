@@ -14,18 +14,18 @@ from pathlib import Path
 
 import torch
 
+from lmray.common.logs import get_logger
+from lmray.components.methods._masking import PruningFinalizer
+from lmray.components.pruning.layerwise import write_pruned_model
 from lmray.errors import ArtifactError
 from lmray.job import TrainJob
-from lmray.logs import get_logger
-from lmray.methods._masking import PruningFinalizer
-from lmray.metrics.progress_state import ProgressCallback
 from lmray.models.loading.lazy_model import load_lazy_model
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.merge_rounding import MergeRounding
 from lmray.models.precision import get_stored_dtype
-from lmray.pruning.layerwise import write_pruned_model
-from lmray.storage.files import make_temporary_path
+from lmray.store.metrics.progress_state import ProgressCallback
+from lmray.store.storage.files import make_temporary_path
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 

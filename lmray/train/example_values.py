@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS
 
 ExampleValues = Mapping[str, Sequence[tuple[float, int]]]

@@ -11,11 +11,12 @@ from typing import Any
 
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.tasks.base import Task
 from lmray.config import dump_for_run_key
 from lmray.context import RunContext
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.decisions import pose_question
-from lmray.engines._native.loading import load_model_for_engine
 from lmray.errors import ConfigError, LmrayError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
@@ -26,17 +27,16 @@ from lmray.evaluate.judging import judge_targets
 from lmray.evaluate.result_cache import ResultCache, make_processor_key, result_cache_path
 from lmray.evaluate.scores import save_scores
 from lmray.evaluate.thumbnails import save_thumbnails
-from lmray.heartbeat import HEARTBEAT
+from lmray.inference.engines._native.loading import load_model_for_engine
 from lmray.job import TrainJob
-from lmray.metrics.names import QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import load_empty_model, save_tokenizer
 from lmray.models.loading.merge_to_disk import PRUNING_FILE
 from lmray.models.loading.source import open_saved_model
 from lmray.models.pooling.spec import save_layout
 from lmray.models.saved import SavedModel
-from lmray.resources.hardware import is_out_of_memory, read_total_memory
-from lmray.tasks.base import Task
+from lmray.scheduling.resources.hardware import is_out_of_memory, read_total_memory
+from lmray.store.metrics.names import QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from lmray.train import shared
 from lmray.train.example_values import ExampleValues, set_quantized_values, write_example_values
 from lmray.train.interrupts import StepAbortedError, layer_abort_points, throttle

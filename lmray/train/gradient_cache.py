@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 import torch.distributed as dist
 
+from lmray.components.methods.base import StepLosses
+from lmray.components.sharding.base import ParallelModel
 from lmray.data.batching.batch import Batch
-from lmray.methods.base import StepLosses
-from lmray.sharding.base import ParallelModel
 
 
 def iterate_surrogate_losses(

@@ -21,15 +21,15 @@ from typing import Any, TypeVar, cast
 import torch
 import torch.distributed as dist
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, LmrayError
-from lmray.heartbeat import HEARTBEAT
-from lmray.metrics.events import EventLog
-from lmray.runs import checkpoints
-from lmray.runs.bucket_storage import BucketRunStorage
-from lmray.runs.checkpoints import checkpoint_name, select_latest_valid
-from lmray.runs.shards import assign_files
-from lmray.storage.files import make_temporary_path, verify_manifest
+from lmray.store.metrics.events import EventLog
+from lmray.store.runs import checkpoints
+from lmray.store.runs.bucket_storage import BucketRunStorage
+from lmray.store.runs.checkpoints import checkpoint_name, select_latest_valid
+from lmray.store.runs.shards import assign_files
+from lmray.store.storage.files import make_temporary_path, verify_manifest
 
 T = TypeVar("T")
 

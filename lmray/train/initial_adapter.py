@@ -7,13 +7,13 @@ from typing import Any, cast
 
 from safetensors import safe_open
 
-from lmray.adapters._peft import WEIGHTS
-from lmray.adapters.lora import Lora
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.components.adapters._peft import WEIGHTS
+from lmray.components.adapters.lora import Lora
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.models.saved import SavedModel
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.storage.store import open_store
 
 FIELD = "adapter.init_from"
 SCALE_FIELDS = ("r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")

@@ -11,13 +11,13 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.libraries import is_installed
 from lmray.context import RunContext
 from lmray.data.batching.batch import Batch, PackedSequence, collate
 from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.data.tokenization.table import TokenizedExample
-from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
-from lmray.libraries import is_installed
 from lmray.models.architectures import get_architecture
 from lmray.models.kernels import self_check
 from lmray.models.kernels.attention import set_packed_attention

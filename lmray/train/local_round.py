@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from lmray.models.lora_delta import LoraDeltas
-from lmray.storage.files import make_temporary_path, move_folder
+from lmray.store.storage.files import make_temporary_path, move_folder
 from lmray.train.peak_memory import check_memory
 from lmray.train.trainer import Trainer
 

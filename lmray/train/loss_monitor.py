@@ -12,12 +12,12 @@ from dataclasses import asdict, dataclass, field
 from statistics import median
 from typing import Any, NoReturn
 
+from lmray.common.redaction import redact_urls
 from lmray.context import RunContext
 from lmray.data.batching.batch import PackedSequence
 from lmray.errors import DivergenceError
 from lmray.job import TrainArgs
-from lmray.redaction import redact_urls
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.train.record import DIVERGED
 
 WINDOW_STEPS = 50

@@ -9,17 +9,17 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifact
-from lmray.artifacts.evaluations import Scores, is_score, make_digest
+from lmray.common.logs import get_logger
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.stored import load_stored_job
-from lmray.logs import get_logger
-from lmray.runs.listing import RUNS_FOLDER
-from lmray.runs.storage import make_run_storage
-from lmray.storage.files import read_json
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.evaluations import Scores, is_score, make_digest
+from lmray.store.runs.listing import RUNS_FOLDER
+from lmray.store.runs.storage import make_run_storage
+from lmray.store.storage.files import read_json
+from lmray.store.storage.store import Store
 from lmray.train.record import JOB, PLAN, RESULT
 from lmray.train.validation_digests import read_validation_digests
 

@@ -9,12 +9,13 @@ from typing import Any
 
 import torch
 
-from lmray.components import SHARDINGS
+from lmray.components.methods._load_balancing import LoadBalancing
+from lmray.components.methods._masking import make_fused_kernels
+from lmray.components.sharding.base import Fill, ParallelModel
 from lmray.config import Component
+from lmray.config.components import SHARDINGS
 from lmray.context import RunContext
 from lmray.job import TrainArgs, TrainJob
-from lmray.methods._load_balancing import LoadBalancing
-from lmray.methods._masking import make_fused_kernels
 from lmray.models.kernels.attention import set_packed_attention
 from lmray.models.kernels.empty_experts import guard_empty_experts
 from lmray.models.kernels.folded_lora import FoldedLora
@@ -29,8 +30,7 @@ from lmray.models.loading.load import load_model
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.lora_delta import LoraDeltas, apply_deltas
 from lmray.models.precision import disable_input_casts
-from lmray.resources.hardware import release_heap, set_mmap_threshold
-from lmray.sharding.base import Fill, ParallelModel
+from lmray.scheduling.resources.hardware import release_heap, set_mmap_threshold
 from lmray.train import shared
 from lmray.train.initial_adapter import load_initial_adapter
 from lmray.train.planning.kernels import folds_lora

@@ -24,11 +24,12 @@ from typing import Any
 
 import torch
 
+from lmray.common.units import human_bytes
 from lmray.context import RunContext
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError
 from lmray.job import TrainJob
-from lmray.resources.hardware import get_local_machine, is_out_of_memory, release_heap
-from lmray.storage.files import write_json
+from lmray.scheduling.resources.hardware import get_local_machine, is_out_of_memory, release_heap
+from lmray.store.storage.files import write_json
 from lmray.train.peak_memory import peak_memory_bytes
 from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
 from lmray.train.planning.plan import TrainPlan, make_plan
@@ -36,7 +37,6 @@ from lmray.train.planning.preflight import get_worker_memory
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.recomputation import replace_kept_memory
 from lmray.train.record import MEMORY
-from lmray.units import human_bytes
 
 CPU_OOM_PATTERN = re.compile(r"you tried to allocate (\d+) bytes")
 LOADING = "loading the model"

@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import torch
 
-from lmray.resources.hardware import release_heap
-from lmray.units import human_bytes
+from lmray.common.units import human_bytes
+from lmray.scheduling.resources.hardware import release_heap
 
 _STATUS = Path("/proc/self/status")
 

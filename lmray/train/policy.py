@@ -26,15 +26,17 @@ import torch
 from peft import PeftModel
 from torch.amp.grad_scaler import GradScaler
 
-from lmray.adapters.base import Adapter
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.adapters.base import Adapter
+from lmray.components.methods._load_balancing import LoadBalancing
+from lmray.components.methods.base import MethodCallback, Objective
+from lmray.components.optim.base import use_averaged_weights
+from lmray.components.sharding.base import ParallelModel
 from lmray.data.batching.batch import Batch, PackedSequence, flatten_sequences
 from lmray.data.batching.prefix_sharing import PrefixSharing
-from lmray.engines._gather import T, Workload
-from lmray.engines.base import SampledCompletion, SamplingInput
-from lmray.engines.native import run_workload, sample
-from lmray.heartbeat import HEARTBEAT
-from lmray.methods._load_balancing import LoadBalancing
-from lmray.methods.base import MethodCallback, Objective
+from lmray.inference.engines._gather import T, Workload
+from lmray.inference.engines.base import SampledCompletion, SamplingInput
+from lmray.inference.engines.native import run_workload, sample
 from lmray.models.kernels.attention import use_packed_attention
 from lmray.models.kernels.causal_mask import declare_packing
 from lmray.models.kernels.fused import FusedKernels
@@ -43,12 +45,10 @@ from lmray.models.kernels.lm_loss import supervised_lazy_logits, supervised_logp
 from lmray.models.kernels.packing_support import is_padding_free
 from lmray.models.kernels.prefix_sharing import share_prefixes
 from lmray.models.layers import find_decoder_layers
+from lmray.models.ops.distillation import SoftTargets
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.precision import get_compute_dtype, mixed_precision
 from lmray.models.rope import uses_dynamic_rope
-from lmray.ops.distillation import SoftTargets
-from lmray.optim.base import use_averaged_weights
-from lmray.sharding.base import ParallelModel
 from lmray.train.gradient_cache import iterate_surrogate_losses
 from lmray.train.interrupts import layer_abort_points
 from lmray.train.teacher import Teacher
@@ -299,12 +299,12 @@ class Policy:
 
     def sample(self, requests: Sequence[SamplingInput], **options: Any) -> list[SampledCompletion]:
         """Samples completions for this rank's prompts from the current weights, with the native serving engine.
-        `options`: see `lmray.engines.native.sample`."""
+        `options`: see `lmray.inference.engines.native.sample`."""
         with self._sampling() as adapter_name:
             return sample(self.model, requests, adapter=adapter_name, **options)
 
     def run_workload(self, workload: Workload[T], **options: Any) -> T:
-        """The same for episodes. `options`: see `lmray.engines.native.run_workload`."""
+        """The same for episodes. `options`: see `lmray.inference.engines.native.run_workload`."""
         with self._sampling() as adapter_name:
             return run_workload(self.model, workload, adapter=adapter_name, **options)
 

@@ -9,9 +9,9 @@ from typing import cast
 import numpy as np
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.methods._pooling import PoolingMethod
 from lmray.data.batching.pooling_rows import PoolingDataset
-from lmray.heartbeat import HEARTBEAT
-from lmray.methods._pooling import PoolingMethod
 from lmray.train.example_values import ExampleValues
 from lmray.train.micro_batches import MicroBatchCollator, Rows, SamplerBatchSource
 from lmray.train.planning.plan import TrainPlan

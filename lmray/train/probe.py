@@ -13,13 +13,13 @@ from typing import Any
 
 import numpy as np
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.sharding.base import ParallelModel
 from lmray.data.tokenization.table import TokenizedExample
-from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
 from lmray.models.precision import get_compute_dtype, mixed_precision
 from lmray.models.probe import Probe, ProbeRow, compute_outputs, describe_rope
 from lmray.models.registration import PROBE_FILE
-from lmray.sharding.base import ParallelModel
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.prepare import PreparedTraining

@@ -20,21 +20,21 @@ from typing import cast
 import torch
 import yaml
 
-from lmray.adapters.lora import Lora
+from lmray.common.redaction import redact_urls
+from lmray.components.adapters.lora import Lora
+from lmray.components.methods._pooling import PoolingMethod
+from lmray.components.methods.base import get_data_kind
+from lmray.components.trackers.base import TrackedRun
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
 from lmray.job import TrainJob
-from lmray.methods._pooling import PoolingMethod
-from lmray.methods.base import get_data_kind
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
-from lmray.redaction import redact_urls
-from lmray.resources.hardware import Machine, limit_onednn_cache
-from lmray.runs.owner import write_owner_if_new
-from lmray.storage.files import read_json, write_atomic, write_json
-from lmray.storage.store import open_store
-from lmray.trackers.base import TrackedRun
+from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
+from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.storage.files import read_json, write_atomic, write_json
+from lmray.store.storage.store import open_store
 from lmray.train.allocator import enable_expandable_segments
 from lmray.train.callbacks.base import Callback, TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback

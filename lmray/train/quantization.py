@@ -12,15 +12,13 @@ from typing import Any
 
 import torch
 
-from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
+from lmray.common.logs import get_logger
 from lmray.context import RunContext
 from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainJob
 from lmray.job.base import Output
 from lmray.job.stored import load_stored_job
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback
 from lmray.models.exporting.compressed_tensors import (
     CALIBRATED_SCHEMES,
     SCHEMES,
@@ -39,10 +37,12 @@ from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.quantization import check_compressed_tensors, is_compressed
 from lmray.models.loading.source import find_model
 from lmray.models.saved import SavedModel
-from lmray.resources.disk import DiskNeed, check_disk, count_bytes
-from lmray.resources.hardware import is_out_of_memory
-from lmray.runs.listing import list_run_names
-from lmray.storage.files import (
+from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes
+from lmray.scheduling.resources.hardware import is_out_of_memory
+from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
+from lmray.store.metrics.progress_state import ProgressCallback
+from lmray.store.runs.listing import list_run_names
+from lmray.store.storage.files import (
     MANIFEST,
     link_or_copy,
     make_temporary_path,

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.errors import ArtifactError
-from lmray.metrics.events import Attempt, extract_metrics, read_attempts, read_events
-from lmray.redaction import redact_urls
-from lmray.storage.files import write_atomic
+from lmray.store.metrics.events import Attempt, extract_metrics, read_attempts, read_events
+from lmray.store.storage.files import write_atomic
 
 if TYPE_CHECKING:
     from lmray.evaluate.completions import CompletionRecord

@@ -16,18 +16,18 @@ from typing import Any, cast
 import torch
 from safetensors.torch import load_file
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
+from lmray.components.methods._masking import Masking, PruningFinalizer
+from lmray.components.methods._pruning import PruningMethod
+from lmray.components.methods.sft import Sft
+from lmray.components.pruning.record import PruningRecord
 from lmray.context import RunContext
 from lmray.errors import CheckpointError
 from lmray.job import TrainJob
-from lmray.methods._masking import Masking, PruningFinalizer
-from lmray.methods._pruning import PruningMethod
-from lmray.methods.sft import Sft
 from lmray.models.loading.load import get_pad_token_id, save_tokenizer
 from lmray.models.tensors import save_tensors
-from lmray.pruning.record import PruningRecord
-from lmray.runs.archive import RESTART_HINT
-from lmray.storage.files import (
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.storage.files import (
     MANIFEST,
     move_folder,
     sha256_json,

@@ -15,9 +15,9 @@ from collections.abc import Callable, Hashable, Sequence
 import numpy as np
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.data.batching.batch import Batch
-from lmray.heartbeat import HEARTBEAT
-from lmray.ops.transfer import copy_to_device
+from lmray.models.ops.transfer import copy_to_device
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.micro_batches import BatchSource, MicroBatchCollator
 

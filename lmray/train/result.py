@@ -10,8 +10,8 @@ from pathlib import Path
 from statistics import median_high
 from typing import Any
 
-from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
-from lmray.artifacts.evaluations import is_score
+from lmray.common.redaction import redact_urls
+from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.data.chat.template import SYSTEM
@@ -23,15 +23,15 @@ from lmray.evaluate.result_cache import clear_result_cache
 from lmray.evaluate.score_digests import hash_loss, hash_scores
 from lmray.job import TrainJob
 from lmray.job.best_metric import find_task
-from lmray.methods.base import list_validation_metrics
-from lmray.metrics.events import EventLog
-from lmray.metrics.names import rename_scores
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.models.registration import NOT_COMPARED, Candidate, Verification, register_model, verify_model
-from lmray.redaction import redact_urls
-from lmray.storage.files import MANIFEST, folder_digests, write_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts, name_unquantized
+from lmray.store.artifacts.evaluations import is_score
+from lmray.store.metrics.events import EventLog
+from lmray.store.metrics.names import rename_scores
+from lmray.store.storage.files import MANIFEST, folder_digests, write_json
+from lmray.store.storage.store import open_store
 from lmray.train.final_evaluation import (
     check_stop,
     evaluate_final_model,

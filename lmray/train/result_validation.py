@@ -14,16 +14,16 @@ from typing import cast
 
 import torch
 
+from lmray.components.methods._pooling import PoolingMethod
+from lmray.components.sharding.single import Single
 from lmray.context import LocalContext, RunContext
 from lmray.data.batching.batch import Batch, PackedDataset
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainJob
-from lmray.methods._pooling import PoolingMethod
-from lmray.metrics.events import read_events
 from lmray.models.loading.load import get_pad_token_id
-from lmray.ops.distillation import SoftTargets
-from lmray.sharding.single import Single
+from lmray.models.ops.distillation import SoftTargets
+from lmray.store.metrics.events import read_events
 from lmray.train.example_values import ExampleValues
 from lmray.train.interrupts import StepAbortedError, throttle
 from lmray.train.micro_batches import MicroBatchCollator

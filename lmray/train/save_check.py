@@ -15,15 +15,15 @@ from typing import Any
 import torch
 from safetensors import SafetensorError
 
-from lmray.adapters.base import Adapter
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.adapters.base import Adapter
+from lmray.components.sharding._state import list_result_weights
+from lmray.components.sharding.base import ParallelModel
 from lmray.context import RunContext
 from lmray.errors import CheckpointError
-from lmray.heartbeat import HEARTBEAT
 from lmray.models.loading.hub_models import SINGLE
 from lmray.models.loading.weight_files import ModelWriter, WeightFile
 from lmray.models.precision import get_compute_dtype
-from lmray.sharding._state import list_result_weights
-from lmray.sharding.base import ParallelModel
 
 MAX_WHOLE_BYTES = 32 * 2**20
 """An adapter up to this size is saved whole."""

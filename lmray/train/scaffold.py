@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from lmray.common.units import human_seconds
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template, to_inline_yaml
@@ -35,9 +36,9 @@ from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.data.tokenization.tokenize import tokenize_all
-from lmray.engines._native.slot_core import check_layer_types
 from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.task_choice import choose_tasks
+from lmray.inference.engines._native.slot_core import check_layer_types
 from lmray.job import TrainJob, decode_job
 from lmray.job.hyperparameters import (
     BATCH_SIZE,
@@ -52,9 +53,9 @@ from lmray.models.loading.load import has_template, load_config, load_tokenizer,
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import get_max_positions
 from lmray.models.vision.processor import IMAGE_PROCESSOR_FILE
-from lmray.resources.hardware import Machine, get_local_machine, measure_flops
-from lmray.storage.files import read_json
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.hardware import Machine, get_local_machine, measure_flops
+from lmray.store.storage.files import read_json
+from lmray.store.storage.store import run_folder
 from lmray.train.planning.data_facts import describe_images, describe_unread, make_visible
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.label_facts import describe_labels
@@ -62,7 +63,6 @@ from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.preflight import Preflight, preflight
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy
-from lmray.units import human_seconds
 
 HEAD = """\
 # Trains a model on your own data. `lmray check` shows what this file will do, `lmray run` does it.

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from lmray.components.tasks.retrieval import Retrieval
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, fill_template, to_inline_yaml
@@ -31,8 +32,7 @@ from lmray.job.hyperparameters import MAX_EPOCHS, MIN_STEPS, choose_eval_split
 from lmray.models.loading.source import find_model
 from lmray.models.pooling.spec import PoolingSpec, require_pooling_task
 from lmray.models.shape import read_shape
-from lmray.resources.hardware import Machine, get_local_machine
-from lmray.tasks.retrieval import Retrieval
+from lmray.scheduling.resources.hardware import Machine, get_local_machine
 from lmray.train.planning.data_facts import describe_unread, make_visible
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training

@@ -9,10 +9,10 @@ import math
 from collections.abc import Collection, Iterable, Sequence
 from statistics import fmean
 
+from lmray.common.logs import get_logger
 from lmray.data.batching.batch import PackedSequence
 from lmray.evaluate.evaluator import LAST_LOSSES
 from lmray.evaluate.result_cache import ResultCache
-from lmray.logs import get_logger
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.train.planning.untrained_tokens import teaches_answers

@@ -13,18 +13,18 @@ from functools import partial
 import torch
 from peft import PeftModel
 
-from lmray.engines.base import SamplingParams
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
+from lmray.components.tasks.base import Task
+from lmray.components.tasks.retrieval import Retrieval
 from lmray.evaluate.decisions import DecisionTarget, read_distributed_logprobs
 from lmray.evaluate.evaluator import EvalData, ModelEvaluator, evaluate_model
 from lmray.evaluate.loss import TokenLossesFn, distributed_example_losses
 from lmray.evaluate.result_cache import ResultCache
-from lmray.heartbeat import HEARTBEAT
+from lmray.inference.engines.base import SamplingParams
 from lmray.job import TrainJob
-from lmray.logs import get_logger
 from lmray.models.precision import mixed_precision
 from lmray.models.vision.image import Image
-from lmray.tasks.base import Task
-from lmray.tasks.retrieval import Retrieval
 from lmray.train.checkpoint import get_rng_state, set_rng_state
 from lmray.train.decision_recorder import DecisionRecorder
 from lmray.train.interrupts import StepAbortedError, throttle

@@ -18,19 +18,19 @@ from typing import Any
 import torch
 import transformers
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.methods.base import TeacherConfig
 from lmray.config.places import data_cache_root
 from lmray.data.batching.batch import Batch, collate
 from lmray.data.tokenization.table import TokenizedExample
-from lmray.heartbeat import HEARTBEAT
-from lmray.methods.base import TeacherConfig
 from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import LazyLogits, supervised_lazy_logits
+from lmray.models.ops.distillation import SoftTargets, TopK, select_top_k, split_rows
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import uses_dynamic_rope
 from lmray.models.saved import GGUF_CONFIGS
 from lmray.models.tensor_cache import TensorCache
-from lmray.ops.distillation import SoftTargets, TopK, select_top_k, split_rows
-from lmray.storage.files import sha256_file, sha256_json
+from lmray.store.storage.files import sha256_file, sha256_json
 from lmray.train.planning.teacher import PreparedTeacher
 
 VERSION = "top-k-1"

@@ -13,17 +13,17 @@ from typing import Any
 import torch
 from peft import PeftModel
 
+from lmray.components.methods._masking import PruningFinalizer
+from lmray.components.methods.base import ModelFinalizer
 from lmray.job import TrainJob
-from lmray.methods._masking import PruningFinalizer
-from lmray.methods.base import ModelFinalizer
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.kernels.attention import set_packed_attention
 from lmray.models.loading.classifier import to_classifier
 from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.loading.weight_files import save_model
 from lmray.models.precision import cast_weights
 from lmray.models.quiet import quiet
-from lmray.storage.files import MANIFEST, link_or_copy, move_folder
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.store.storage.files import MANIFEST, link_or_copy, move_folder
 from lmray.train import shared
 from lmray.train.conversion import Converter, choose_save_dtype, open_temporary_folder
 from lmray.train.model import attach_adapter, configure_model, free_memory, load_base_model, make_load_options

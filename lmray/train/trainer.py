@@ -18,13 +18,13 @@ from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.schedules.base import compute_learning_rate
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import held_out_loss
-from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
-from lmray.metrics.names import get_metric
-from lmray.resources.peak_flops import get_peak_flops
-from lmray.schedules.base import compute_learning_rate
+from lmray.scheduling.resources.peak_flops import get_peak_flops
+from lmray.store.metrics.names import get_metric
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.checkpoint import (
     RetryingWrite,

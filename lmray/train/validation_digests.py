@@ -14,7 +14,7 @@ import numpy as np
 from lmray.data.base import Example
 from lmray.data.caching.digests import hash_splits, serialize_content
 from lmray.data.chat.contents import get_digest
-from lmray.storage.files import sha256_json
+from lmray.store.storage.files import sha256_json
 from lmray.train.record import VALIDATION
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """The hang watchdog: ends a rank without progress and dumps its stacks, so that a hung collective becomes an error.
 
-Each rank has a thread that polls the process's heartbeat (`lmray/heartbeat.py`). It runs while the rank waits in a
-collective or for a GPU, because both release the GIL. Code that never releases it would block the watchdog too; for
+Each rank has a thread that polls the process's heartbeat (`lmray/common/heartbeat.py`). It runs while the rank waits in
+a collective or for a GPU, because both release the GIL. Code that never releases it would block the watchdog too; for
 that case `faulthandler`'s timer, which needs no GIL, is reset at every poll.
 
 When one rank hangs, the others soon wait for it. So once the first rank has dumped its stacks the others follow, and
@@ -21,11 +21,11 @@ from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from lmray.common.heartbeat import HEARTBEAT, Heartbeat
+from lmray.common.logs import get_logger
+from lmray.common.units import human_seconds
 from lmray.errors import CheckpointError, HangError
-from lmray.heartbeat import HEARTBEAT, Heartbeat
-from lmray.logs import get_logger
-from lmray.storage.files import write_atomic
-from lmray.units import human_seconds
+from lmray.store.storage.files import write_atomic
 
 if TYPE_CHECKING:
     from lmray.context import RunContext

@@ -9,12 +9,12 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from lmray.components import COMPONENT_TYPES
+from lmray.config.components import COMPONENT_TYPES
 from lmray.config.tree import YAML_NAMES, to_yaml_names
 from lmray.config.writer import to_inline_yaml
 from lmray.job import KINDS
-from lmray.metrics.names import METRICS
 from lmray.models.architectures import render_support_matrix
+from lmray.store.metrics.names import METRICS
 from tests.architecture.advanced_fields import ADVANCED_FIELDS
 from tests.architecture.cli_page import render_cli
 from tests.architecture.markup import join_blocks, render_table, to_line

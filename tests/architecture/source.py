@@ -91,7 +91,7 @@ def project() -> dict:
 
 def read_layers() -> list[list[str]]:
     """The import layers of pyproject.toml, highest first, each with its modules' names below `lmray`."""
-    (contract,) = (one for one in project()["tool"]["importlinter"]["contracts"] if one["type"] == "layers")
+    (contract,) = (one for one in project()["tool"]["importlinter"]["contracts"] if one["id"] == "layers")
     return [[name.strip(" ()") for name in layer.split("|")] for layer in contract["layers"]]
 
 

@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 
 from lmray.job import KINDS
 from lmray.launcher.resources import count_local_cores
-from lmray.resources.hardware import count_usable_cores
+from lmray.scheduling.resources.hardware import count_usable_cores
 from tests.architecture.client_steps import format_demo_jobs
 from tests.architecture.source import ROOT, assert_none, name_of, nodes_of, project, python_files, tree_of
 from tests.client import CLIENT, install_client
@@ -31,7 +31,7 @@ ON_NODES_ONLY = {
     "lmray/on_ray/jobs/queue.py",
     "lmray/on_ray/private.py",
     "lmray/on_ray/serve/haproxy.py",
-    "lmray/resources/torch_process.py",
+    "lmray/scheduling/resources/torch_process.py",
 }
 """Modules that need Linux only in functions that run beside a job."""
 WITH_FALLBACK = {
@@ -40,8 +40,8 @@ WITH_FALLBACK = {
     "lmray/launcher/records.py",
     "lmray/launcher/resources.py",
     "lmray/launcher/signals.py",
-    "lmray/resources/hardware.py",
-    "lmray/runs/lease.py",
+    "lmray/scheduling/resources/hardware.py",
+    "lmray/store/runs/lease.py",
     "lmray/train/peak_memory.py",
 }
 

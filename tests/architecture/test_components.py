@@ -10,23 +10,23 @@ from pathlib import Path
 
 import pytest
 
-from lmray.components import COMPONENT_TYPES, class_name
 from lmray.config import Component
+from lmray.config.components import COMPONENT_TYPES, class_name
 from tests.architecture.source import ROOT, assert_none, name_of, tree_of
 
 BASES = {
-    "methods": "lmray.methods.base.Method",
-    "adapters": "lmray.adapters.base.Adapter",
-    "sharding": "lmray.sharding.base.Sharding",
-    "aggregators": "lmray.aggregators.base.Aggregator",
-    "rewards": "lmray.rewards.base.Reward",
-    "recipes": "lmray.recipes.base.Recipe",
-    "tasks": "lmray.tasks.base.Task",
-    "trackers": "lmray.trackers.base.Tracker",
-    "engines": "lmray.engines.base.EngineConfig",
-    "speculation": "lmray.engines._native.speculation.base.SpeculationConfig",
-    "optim": "lmray.optim.base.OptimizerConfig",
-    "schedules": "lmray.schedules.base.Schedule",
+    "methods": "lmray.components.methods.base.Method",
+    "adapters": "lmray.components.adapters.base.Adapter",
+    "sharding": "lmray.components.sharding.base.Sharding",
+    "aggregators": "lmray.components.aggregators.base.Aggregator",
+    "rewards": "lmray.components.rewards.base.Reward",
+    "recipes": "lmray.components.recipes.base.Recipe",
+    "tasks": "lmray.components.tasks.base.Task",
+    "trackers": "lmray.components.trackers.base.Tracker",
+    "engines": "lmray.inference.engines.base.EngineConfig",
+    "speculation": "lmray.inference.engines._native.speculation.base.SpeculationConfig",
+    "optim": "lmray.components.optim.base.OptimizerConfig",
+    "schedules": "lmray.components.schedules.base.Schedule",
     "mappings": "lmray.data.base.Mapping",
     "filters": "lmray.data.filters.base.TextFilter",
     "templates": "lmray.models.templates.base.ChatTemplate",

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import yaml
 
-from lmray.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS, METRICS, SERVE_METRICS
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.monitoring.monitor import STAT_READERS
+from lmray.store.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS, METRICS, SERVE_METRICS
 from tests.architecture.source import ROOT, docstrings, name_of, python_files, tree_of
 
 BOARDS = {
@@ -57,11 +57,11 @@ def test_queried_metrics_and_labels_exist(expression):
     assert names or FOREIGN.search(expression)
     for name in names:
         if name.startswith("ray_"):
-            assert name in KNOWN, f"{name} is not in lmray/metrics/names.py"
+            assert name in KNOWN, f"{name} is not in lmray/store/metrics/names.py"
             assert labels_of(expression) <= CLUSTER_LABELS
             continue
         plain = next((name.removesuffix(end) for end in HISTOGRAM if name.endswith(end)), name)
-        assert plain in SERVE_METRICS, f"{name} is not in lmray/metrics/names.py"
+        assert plain in SERVE_METRICS, f"{name} is not in lmray/store/metrics/names.py"
         assert (plain != name) == (SERVE_METRICS[plain].unit == "s"), (
             f"{name}: histograms are told as buckets, sum and count"
         )
@@ -117,7 +117,7 @@ def list_exported(tree: ast.Module) -> Iterator[str]:
 
 @pytest.mark.integration
 def test_code_exports_exactly_the_listed_metrics():
-    files = [path for path in python_files("lmray") if name_of(path) != "lmray/metrics/names.py"]
+    files = [path for path in python_files("lmray") if name_of(path) != "lmray/store/metrics/names.py"]
     found = {name for path in files for name in list_exported(tree_of(path))}
     assert found == set(SERVE_METRICS) | set(CLUSTER_METRICS) - {
         f"lmray_{name.replace('.', '_')}" for name in EXPORTED_TRAIN_METRICS

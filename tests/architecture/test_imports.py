@@ -39,11 +39,14 @@ def modules_after(statement: str) -> set[str]:
 def test_import_lmray_costs_next_to_nothing():
     found = modules_after("import lmray")
     assert sorted(found & {*HEAVY, "pydantic", "yaml", "typer"}) == []
-    assert {name for name in found if name.startswith("lmray.")} == {"lmray.deprecations"}
+    assert {name for name in found if name.startswith("lmray.")} == {"lmray.common", "lmray.common.deprecations"}
     assert len(found) < 50, sorted(found)
 
 
-@pytest.mark.parametrize("module", [name for layer in read_layers()[-4:] for name in layer])
+COMMON = [f"common.{path.stem}" for path in python_files("lmray/common") if path.stem != "__init__"]
+
+
+@pytest.mark.parametrize("module", ["config", "errors", *COMMON])
 def test_the_lowest_layers_import_nothing_heavy(module):
     found = modules_after(f"import lmray.{module}")
     assert sorted(found & HEAVY) == []
@@ -78,7 +81,7 @@ def test_the_rule_sees_a_heavy_import_whose_error_is_caught():
         "import contextlib, sys\n"
         "from tests.architecture.light_jobs import exit_at_heavy_import\n"
         "sys.addaudithook(exit_at_heavy_import)\n"
-        "with contextlib.suppress(BaseException): import lmray.ops.transfer"
+        "with contextlib.suppress(BaseException): import lmray.models.ops.transfer"
     )
     assert done.returncode == 1
     assert "transfer.py" in done.stderr and "imports torch" in done.stderr
@@ -89,7 +92,7 @@ def test_a_library_that_scores_or_tracks_is_missed_by_the_check_before_the_run()
     done = python("""
 import sys, pytest
 sys.modules.update(rouge_score=None, sacrebleu=None, tensorboardX=None)
-from lmray.components import REWARDS, TASKS, TRACKERS
+from lmray.config.components import REWARDS, TASKS, TRACKERS
 
 for component in (TASKS.load("bleu"), TASKS.load("chrf"), TASKS.load("rouge"), TRACKERS.load("tensorboard")):
     with pytest.raises(ModuleNotFoundError):
@@ -102,7 +105,7 @@ for metric in ("bleu", "rouge_l"):
 
 
 def test_modules_of_the_supervisor_are_light():
-    found = modules_after("import lmray.runner.select, lmray.launcher.supervisor, lmray.on_ray.jobs.queue")
+    found = modules_after("import lmray.api.runner.select, lmray.launcher.supervisor, lmray.on_ray.jobs.queue")
     assert sorted(found & {*HEAVY, "pydantic"}) == []
 
 
@@ -158,7 +161,7 @@ print(json.dumps({"trains": trains, "brings_ray": brings_ray, "asked": asked, "p
 @pytest.fixture(scope="module")
 def everything() -> dict[str, list[str]]:
     """What one process saw that imported the training program, all layers below Ray's, and then Ray's."""
-    above = ("__main__", "api_jobs", "cli", "api", "runner", "on_ray", "testing")
+    above = ("__main__", "api_jobs", "cli", "api", "on_ray", "testing")
     below = [name for layer in read_layers() for name in layer if name not in above]
     done = python(IMPORT_ALL, *below)
     assert done.returncode == 0, done.stderr
@@ -190,12 +193,14 @@ def imports_of(tree: ast.Module) -> Iterator[str]:
 
 def test_scheduling_is_standard_library_only():
     """Ray pickles a policy by value, so whatever it imports must be on every node's Python."""
-    lines = {(name, name_of(path)) for path in python_files("lmray/scheduling") for name in imports_of(tree_of(path))}
+    paths = set(python_files("lmray/scheduling")) - set(python_files("lmray/scheduling/resources"))
+    allowed = {"lmray.scheduling", *(f"lmray.scheduling.{path.stem}" for path in paths)}
+    lines = {(name, name_of(path)) for path in paths for name in imports_of(tree_of(path))}
     assert lines
     odd = {
         (name, path)
         for name, path in lines
-        if name.partition(".")[0] not in sys.stdlib_module_names and not name.startswith("lmray.scheduling")
+        if name.partition(".")[0] not in sys.stdlib_module_names and name not in allowed
     }
     assert_none(odd)
 

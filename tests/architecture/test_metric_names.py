@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 import lmray
-from lmray.components import TASKS
 from lmray.config import dump, read_document
+from lmray.config.components import TASKS
 from lmray.job import TrainArgs
-from lmray.metrics.names import METRICS, QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
+from lmray.store.metrics.names import METRICS, QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from tests.architecture.source import ROOT, assert_none, docstrings, files, name_of, nodes_of, python_files, tree_of
 
 PREFIXES = sorted({name.partition(".")[0] for name in METRICS} | {"base"})
@@ -88,12 +88,12 @@ def test_every_name_reported_is_in_the_list():
     allowed.add("eval.sources")  # a key within a job's `data` section
     allowed |= {QUANTIZED_PREFIX, UNQUANTIZED_PREFIX}  # a listed name follows them
     odd = (f"{name_of(path)}: {one}" for path in files for one in unknown_names(tree_of(path), allowed))
-    assert_none(odd, "hint: add them to lmray/metrics/names.py with unit and help")
+    assert_none(odd, "hint: add them to lmray/store/metrics/names.py with unit and help")
 
 
 @pytest.mark.parametrize("task", TASKS.names())
 def test_every_score_of_a_task_is_in_the_list(task):
-    tree = tree_of(ROOT / "lmray" / "tasks" / f"{task}.py")
+    tree = tree_of(ROOT / "lmray" / "components" / "tasks" / f"{task}.py")
     functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef) and node.name == "score"]
     returned = [node.value for one in functions for node in ast.walk(one) if isinstance(node, ast.Return)]
     literals = [key for value in returned if isinstance(value, ast.Dict) for key in value.keys]

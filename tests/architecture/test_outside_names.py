@@ -147,7 +147,7 @@ def test_the_rule_sees_a_missing_name_in_text(text):
         "from lmray.job import gone",
         "import lmray\nlmray.gone()",
         "from lmray import job\njob.TrainJob.gone",
-        "from lmray.storage.files import write_json\nwrite_json(1, 2, gone=3)",
+        "from lmray.store.storage.files import write_json\nwrite_json(1, 2, gone=3)",
         "patch('lmray.train.trainer.gone')",
     ],
 )

@@ -16,17 +16,17 @@ MAY_LOAD = {
     "lmray/models/loading/": "the loaders themselves",
     "lmray/models/exporting/fidelity.py": "keeps quantized weights compressed",
     "lmray/models/exporting/_llm_compressor.py": "runs in an environment without lmray",
-    "lmray/adapters/_whole.py": "reads a checkpoint",
+    "lmray/components/adapters/_whole.py": "reads a checkpoint",
     "lmray/train/model.py": "builds the trainer's model by its plan",
     "lmray/train/trained.py": "builds the trainer's model again",
     "lmray/testing/": "makes reference models",
 }
 MAY_READ_RECORD = {
     "lmray/models/saved.py": "the description itself",
-    "lmray/artifacts/": "the registry",
+    "lmray/store/artifacts/": "the registry",
     "lmray/models/importing/add.py": "prepares the record",
     "lmray/federate/flower/outbound.py": "filters the record that a site sends",
-    "lmray/removal/references.py": "searches the whole record for references",
+    "lmray/launcher/removal/references.py": "searches the whole record for references",
     "lmray/cli/artifacts.py": "shows the record",
     "lmray/teams/console/store_routes.py": "shows the record",
 }

@@ -115,10 +115,12 @@ def test_the_cheapest_files_of_a_change_fill_fifteen_minutes():
 
 def test_a_path_that_belongs_to_every_test_does_not_crowd_out_the_others():
     own = {"tests/distributed/test_fsdp2.py::test": 700}
-    cheapest = {"tests/unit/test_logs.py::test": 150}
-    durations = own | cheapest | {"tests/unit/test_units.py::test": 160}
-    assert shards.choose_for_paths(durations, ["lmray/sharding/fsdp2.py"]) == own
-    assert shards.choose_for_paths(durations, ["lmray/sharding/fsdp2.py", "pyproject.toml"]) == own | cheapest
+    cheapest = {"tests/unit/common/test_logs.py::test": 150}
+    durations = own | cheapest | {"tests/unit/common/test_units.py::test": 160}
+    assert shards.choose_for_paths(durations, ["lmray/components/sharding/fsdp2.py"]) == own
+    assert (
+        shards.choose_for_paths(durations, ["lmray/components/sharding/fsdp2.py", "pyproject.toml"]) == own | cheapest
+    )
 
 
 def make_launch(folder, *options, source=TESTS):

@@ -17,7 +17,7 @@ from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE
 
 from lmray.job import ServeJob, SweepJob
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing import paced_vllm
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 from lmray.testing.listening import free_port

@@ -15,7 +15,7 @@ import pytest
 from ray.core.generated import gcs_pb2, gcs_service_pb2, gcs_service_pb2_grpc
 
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
 from tests.cluster.nodes import make_environment, start_node, write_job

@@ -18,10 +18,10 @@ import ray
 from lmray.job import EvaluateJob, FederateJob, PipelineJob, ServeJob, SweepJob
 from lmray.launcher.preemption import Notice
 from lmray.launcher.records import list_record_keys, read_records
-from lmray.metrics.events import read_attempts, read_events
 from lmray.on_ray import lease_board, private
 from lmray.on_ray.jobs.submission import submit
-from lmray.storage.store import open_store, run_folder
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, tiny_generate_job, tiny_job
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until

@@ -12,9 +12,9 @@ from types import ModuleType
 import psutil
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.storage.bucket_store import BucketStore
-from lmray.storage.store import Store, open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.bucket_store import BucketStore
+from lmray.store.storage.store import Store, open_store
 from lmray.teams.files import Files
 from tests.buckets import NO_CLOUD
 from tests.cluster.seaweedfs import SeaweedFS, run_seaweedfs
@@ -24,8 +24,8 @@ from tests.distributed.test_bucket_resume import NEWEST, SHARDS, Run
 from tests.e2e.test_fine_tuning_api import measure_growth
 from tests.slow_link import slow_link
 from tests.support.ranks import RankDiedError, collect_outcomes
-from tests.unit.artifacts import test_home
-from tests.unit.artifacts.test_home import machine, objects  # noqa: F401  fixtures
+from tests.unit.store.artifacts import test_home
+from tests.unit.store.artifacts.test_home import machine, objects  # noqa: F401  fixtures
 
 pytestmark = pytest.mark.slow
 

@@ -10,13 +10,13 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
-from lmray.adapters.base import Adapter
-from lmray.components import ADAPTERS
+from lmray.components.adapters.base import Adapter
+from lmray.config.components import ADAPTERS
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.sharded_load import DeferredModel
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 

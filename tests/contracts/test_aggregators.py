@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.components import AGGREGATORS
+from lmray.config.components import AGGREGATORS
 from lmray.testing.contracts import check_aggregator
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.evaluations import Evaluation, Evaluations
 from lmray.errors import ArtifactError
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.evaluations import Evaluation, Evaluations
+from lmray.store.storage.store import open_store
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 

@@ -19,19 +19,19 @@ import torch
 from peft import PeftModel
 from transformers import LlamaForCausalLM
 
-from lmray.components import ENGINES
-from lmray.engines._native.grammar import json_grammar
-from lmray.engines.base import EngineConfig, Request, SamplingParams
+from lmray.config.components import ENGINES
 from lmray.errors import ArtifactError, ConfigError, ContextLengthError, DataError
+from lmray.inference.engines._native.grammar import json_grammar
+from lmray.inference.engines.base import EngineConfig, Request, SamplingParams
+from lmray.inference.protocol.messages import Function
+from lmray.inference.protocol.tool_formats import TAGGED, parse_tool_calls
 from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
 from lmray.models.spec import ModelSpec
-from lmray.protocol.messages import Function
-from lmray.protocol.tool_formats import TAGGED, parse_tool_calls
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_config, tiny_model_folder
-from tests.unit.engines import vllm_command
-from tests.unit.engines.llama_server import find_llama_cpp
-from tests.unit.engines.vllm_server import NAME, VllmServer
+from tests.unit.inference.engines import vllm_command
+from tests.unit.inference.engines.llama_server import find_llama_cpp
+from tests.unit.inference.engines.vllm_server import NAME, VllmServer
 from tests.vllm.program import HEADS, VARIABLES, make_engine
 
 REAL = "real vllm"

@@ -7,11 +7,11 @@ import shutil
 
 import pytest
 
-from lmray.components import METHODS
+from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
+from lmray.config.components import METHODS
 from lmray.job import SweepJob
-from lmray.methods.base import list_validation_metrics
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.sweep.curve.jobs import make_curve_sweep
 from lmray.sweep.record import read_trials
 from lmray.sweep.uncertainty import compare_trials

@@ -6,9 +6,9 @@ import math
 
 import pytest
 
-from lmray.components import METHODS
-from lmray.rewards.length import Length
-from lmray.storage.store import run_folder
+from lmray.components.rewards.length import Length
+from lmray.config.components import METHODS
+from lmray.store.storage.store import run_folder
 from lmray.testing.contracts import check_method
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 import torch
 
-from lmray.adapters.full import Full
-from lmray.components import OPTIMIZERS
+from lmray.components.adapters.full import Full
+from lmray.components.methods.sft import Sft
+from lmray.components.optim._state import load_optimizer, save_optimizer
+from lmray.components.optim.base import OptimizerConfig
+from lmray.components.sharding.single import Single
+from lmray.config.components import OPTIMIZERS
 from lmray.data.batching.batch import collate
 from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import CheckpointError, ConfigError
-from lmray.methods.sft import Sft
 from lmray.models.loading.load import load_model
-from lmray.optim._state import load_optimizer, save_optimizer
-from lmray.optim.base import OptimizerConfig
-from lmray.sharding.single import Single
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.policy import Policy
 
@@ -129,13 +129,13 @@ def test_load_rejects_state_of_another_optimizer(folder, tmp_path):
 def test_gpu_only_optimizer_is_rejected_on_cpu(name, monkeypatch):
     with pytest.raises(ConfigError, match=rf"(?s)`{name}` runs on GPUs only: .+gpus_per_worker"):
         member(name).check([(8, 8)], device="cpu")
-    monkeypatch.setattr("lmray.optim.base.is_installed", lambda package: True)
+    monkeypatch.setattr("lmray.components.optim.base.is_installed", lambda package: True)
     member(name).check([(8, 8)], device="cuda")
 
 
 @pytest.mark.parametrize("name", [name for name in OPTIMIZERS.names() if OPTIMIZERS.load(name).packages])
 def test_missing_package_is_named(name, monkeypatch):
-    monkeypatch.setattr("lmray.optim.base.is_installed", lambda package: False)
+    monkeypatch.setattr("lmray.components.optim.base.is_installed", lambda package: False)
     with pytest.raises(ConfigError, match=r"(?s)needs the package `\w+`.+lmray\[optimizers\]"):
         member(name).check([(8, 8)], device="cuda")
 

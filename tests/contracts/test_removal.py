@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.gc_guard import KEY, TTL_S, removal_lock, wait_until_idle
 from lmray.errors import ArtifactError, CapacityError
-from lmray.removal import artifacts as removals
-from lmray.removal.artifacts import plan_removal, remove
-from lmray.storage.store import open_store
+from lmray.launcher.removal import artifacts as removals
+from lmray.launcher.removal.artifacts import plan_removal, remove
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.gc_guard import KEY, TTL_S, removal_lock, wait_until_idle
+from lmray.store.storage.store import open_store
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 

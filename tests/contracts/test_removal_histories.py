@@ -22,21 +22,21 @@ from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from lmray.artifacts.artifact import Artifact, Artifacts, record_key
-from lmray.artifacts.gc_guard import KEY as LOCK_KEY
-from lmray.artifacts.leases import LeaseHolder
 from lmray.cli import artifacts, gc, runs
 from lmray.errors import LmrayError
 from lmray.launcher.job_files import restore_job_files, save_job_files
 from lmray.launcher.records import encode_record, get_record_key
+from lmray.launcher.removal.runs import check_archivable
 from lmray.launcher.state import JobFiles, JobRecord
-from lmray.removal.runs import check_archivable
-from lmray.runs.archive import archive_runs
-from lmray.runs.storage import make_run_storage
-from lmray.storage.bucket_store import BucketStore
-from lmray.storage.file_store import FileStore
-from lmray.storage.listings import FolderEntries
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts, record_key
+from lmray.store.artifacts.gc_guard import KEY as LOCK_KEY
+from lmray.store.artifacts.leases import LeaseHolder
+from lmray.store.runs.archive import archive_runs
+from lmray.store.runs.storage import make_run_storage
+from lmray.store.storage.bucket_store import BucketStore
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.listings import FolderEntries
+from lmray.store.storage.store import open_store
 from tests.support.job_records import save
 
 FOREIGN = ("objects/chairs/1.png", "objects/a.txt", "artifacts/a/notes.md", "job-inputs/a.csv", "job-files/a/b.txt")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.components import REWARDS
+from lmray.config.components import REWARDS
 from lmray.testing.contracts import check_reward
 
 SETTINGS = {
@@ -13,7 +13,7 @@ SETTINGS = {
     "judge": None,  # needs a server or a model
     "length": {"short": 2, "long": 4},
     "model": None,  # needs a model
-    "python": {"function": "tests.unit.rewards.functions:number_of_words"},
+    "python": {"function": "tests.unit.components.rewards.functions:number_of_words"},
     "regex": {"pattern": "red"},
     "string_check": {"reference": "red"},
     "text_similarity": {"reference": "red"},

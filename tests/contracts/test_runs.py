@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import pytest
 
 from lmray.errors import ArtifactError, CapacityError
-from lmray.runs.listing import find_run, list_run_names, list_runs, remove_run
-from lmray.runs.storage import make_run_storage
-from lmray.storage.store import Store, open_store
+from lmray.store.runs.listing import find_run, list_run_names, list_runs, remove_run
+from lmray.store.runs.storage import make_run_storage
+from lmray.store.storage.store import Store, open_store
 
 
 @pytest.fixture(params=["folder", "bucket"])

@@ -17,10 +17,12 @@ import yaml
 from peft import AutoPeftModelForCausalLM, PeftModel
 from transformers import AutoConfig, AutoModel, AutoModelForCausalLM, AutoModelForSequenceClassification
 
-from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts
+from lmray.api.runner.in_process import run_in_process
+from lmray.components.rewards.model import Model
 from lmray.data.question import PosedQuestion
 from lmray.errors import ArtifactError
 from lmray.evaluate.command import EvaluateCommand, make_job
+from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
 from lmray.models.exporting.card import ModelCard
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.export import export
@@ -33,10 +35,8 @@ from lmray.models.loading.load import read_stop_token_ids
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.source import find_model, open_saved_model
 from lmray.models.saved import ModelTask, SavedModel, WeightForm
-from lmray.protocol.sampling_defaults import read_sampling_defaults
-from lmray.rewards.model import Model
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_config, tiny_model_folder, tiny_tokenizer
 from lmray.train.planning.teacher import hash_teacher
@@ -147,9 +147,9 @@ def test_every_task_and_form_is_described_without_torch_or_weights(tiny_model, t
 
     program = """
 import sys
-from lmray.artifacts.artifact import Artifacts
+from lmray.store.artifacts.artifact import Artifacts
 from lmray.models.saved import SavedModel
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 artifacts = Artifacts(open_store())
 for name in artifacts.names():
     saved = SavedModel.from_artifact(artifacts, artifacts.find(name))

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lmray.components import SHARDINGS
+from lmray.components.optim.adamw_torch import AdamwTorch
+from lmray.components.sharding._state import optimizer_tensors, set_optimizer_tensors
+from lmray.config.components import SHARDINGS
 from lmray.errors import CheckpointError
 from lmray.models.loading.load import load_model
-from lmray.optim.adamw_torch import AdamwTorch
-from lmray.sharding._state import optimizer_tensors, set_optimizer_tensors
 
 
 @pytest.fixture(params=SHARDINGS.names())

@@ -9,9 +9,9 @@ import pytest
 import torch
 from peft import PeftModel
 
-from lmray.components import SPECULATIONS
-from lmray.engines.base import Request, SamplingParams
-from lmray.engines.native import Native
+from lmray.config.components import SPECULATIONS
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.engines.native import Native
 from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 

@@ -13,19 +13,19 @@ from typing import Any
 import httpx
 import pytest
 
-from lmray.artifacts.artifact import GGUF_FILE, Artifacts
 from lmray.errors import ArtifactError
 from lmray.job import ServeJob
+from lmray.launcher.removal.artifacts import plan_removal
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.source import find_model
-from lmray.removal.artifacts import plan_removal
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, RollingUpdater
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.fleet.stages import StageFollower, record_last_served
 from lmray.serve.http.build import ModelReplicas
 from lmray.serve.keys import requires_key
 from lmray.serve.prepare import plan_promotion, prepare_models
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import GGUF_FILE, Artifacts
+from lmray.store.storage.store import open_store
 from lmray.teams.app import build_endpoint_app
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.pooling_models import save_model

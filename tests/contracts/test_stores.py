@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lmray.storage.store import Store, open_store
+from lmray.store.storage.store import Store, open_store
 
 
 @pytest.fixture(params=["folder", "bucket", "path of a bucket"])

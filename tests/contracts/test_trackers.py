@@ -11,11 +11,11 @@ from mlflow import MlflowClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from wandb.proto import wandb_internal_pb2
 
-from lmray.components import TRACKERS
 from lmray.config import Component
+from lmray.config.components import TRACKERS
 from lmray.context import LocalContext
-from lmray.metrics.events import read_events
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.store import run_folder
 from lmray.testing.contracts import check_tracker
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.waiting import wait_until

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmray.errors import ConfigError
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
 from lmray.train.program import read_finished_result

@@ -11,12 +11,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from lmray.components.methods._masking import Masking
+from lmray.components.pruning.generator import MaskGenerator
+from lmray.components.pruning.structure import UNIT_KINDS
 from lmray.job import TrainJob
-from lmray.methods._masking import Masking
-from lmray.metrics.events import read_events
-from lmray.pruning.generator import MaskGenerator
-from lmray.pruning.structure import UNIT_KINDS
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
@@ -74,7 +74,7 @@ def alone(tiny_model: Path, tmp_path_factory) -> TrainJob:
     [("ddp", 3), ("fsdp2", 8)],
     ids=["searching", "frozen"],
 )
-@pytest.mark.slow  # killed ranks are in test_group, killed pruning runs in tests/unit/methods
+@pytest.mark.slow  # killed ranks are in test_group, killed pruning runs in tests/unit/components/methods
 def test_resume_after_a_killed_rank_in_either_phase(job, alone, strategy, killed_at):
     shared = job(strategy, 2)
     survivor, dead = train_until_killed(shared, step=killed_at)

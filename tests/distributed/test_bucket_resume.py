@@ -11,9 +11,9 @@ import pytest
 
 from lmray.errors import CheckpointError
 from lmray.job import TrainJob
-from lmray.runs.storage import open_run_storage
-from lmray.storage.bucket_store import BucketStore
-from lmray.storage.retry import Retry
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.bucket_store import BucketStore
+from lmray.store.storage.retry import Retry
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
 from lmray.train.group import torchrun_context

@@ -8,9 +8,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lmray.sharding.base import Sharding
-from lmray.sharding.ddp import Ddp
-from lmray.sharding.fsdp2 import Fsdp2
+from lmray.components.sharding.base import Sharding
+from lmray.components.sharding.ddp import Ddp
+from lmray.components.sharding.fsdp2 import Fsdp2
 from tests.support.ranks import run_ranks
 
 

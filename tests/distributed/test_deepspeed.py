@@ -14,14 +14,14 @@ import torch
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
 
+from lmray.components.optim.adamw_torch import AdamwTorch
+from lmray.components.sharding._deepspeed_nvme import check_async_io, load_async_io
+from lmray.components.sharding.base import ParallelModel, Sharding
+from lmray.components.sharding.deepspeed import Deepspeed
+from lmray.components.sharding.single import Single
 from lmray.errors import CheckpointError, ConfigError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.sharded_load import DeferredModel
-from lmray.optim.adamw_torch import AdamwTorch
-from lmray.sharding._deepspeed_nvme import check_async_io, load_async_io
-from lmray.sharding.base import ParallelModel, Sharding
-from lmray.sharding.deepspeed import Deepspeed
-from lmray.sharding.single import Single
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.group import torchrun_context
 from tests.support.ranks import run_ranks

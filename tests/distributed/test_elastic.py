@@ -7,8 +7,8 @@ import json
 import pytest
 
 from lmray.errors import CapacityError
-from lmray.runs.checkpoints import list_committed
-from lmray.storage.store import run_folder
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from tests.support.ranks import train_ranks
 

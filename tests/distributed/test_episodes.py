@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import curve, run_here
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from tests.support.ranks import run_ranks
-from tests.unit.episodes.drawers import make_job, save_warm_model
+from tests.unit.inference.episodes.drawers import make_job, save_warm_model
 
 
 def train_on_rank(rank: int, job) -> None:

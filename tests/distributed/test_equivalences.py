@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from lmray.metrics.events import read_events
-from lmray.storage.files import MANIFEST, verify_manifest
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.files import MANIFEST, verify_manifest
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from tests.support.matrix import ADAPTERS, sharding, split_over_workers
 from tests.support.ranks import train_ranks

@@ -10,10 +10,10 @@ import torch
 import torch.distributed as dist
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from lmray.components.sharding._context_parallel import enable_context_parallel
 from lmray.models.architectures import list_model_types
 from lmray.models.kernels.lm_loss import supervised_loss
-from lmray.sharding._context_parallel import enable_context_parallel
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from tests.distributed.test_equivalences import CHANGES, assert_same
 from tests.support.matrix import ADAPTERS

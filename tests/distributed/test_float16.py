@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.group import torchrun_context
 from lmray.train.policy import Policy

@@ -11,16 +11,16 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lmray.adapters.full import Full
-from lmray.adapters.lora import Lora
-from lmray.adapters.partial import Partial
+from lmray.components.adapters.full import Full
+from lmray.components.adapters.lora import Lora
+from lmray.components.adapters.partial import Partial
+from lmray.components.sharding.fsdp2 import Fsdp2
+from lmray.components.sharding.single import Single
 from lmray.models.layers import enable_gradient_checkpointing
 from lmray.models.loading import sharded_load as reading
 from lmray.models.loading.load import load_model
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.precision import mixed_precision
-from lmray.sharding.fsdp2 import Fsdp2
-from lmray.sharding.single import Single
 from tests.support.ranks import run_ranks
 
 IDS = torch.randint(3, 250, (4, 12), generator=torch.Generator().manual_seed(0))

@@ -8,8 +8,8 @@ import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from lmray.components.sharding.fsdp2 import Fsdp2
 from lmray.models.precision import mixed_precision
-from lmray.sharding.fsdp2 import Fsdp2
 from tests.support.ranks import run_ranks
 
 

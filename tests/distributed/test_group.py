@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from lmray.errors import CapacityError, CheckpointError, ConfigError, DataError
-from lmray.metrics.events import read_events
-from lmray.runs import checkpoints
-from lmray.runs.checkpoints import list_committed
-from lmray.runs.storage import open_run_storage
-from lmray.storage.files import verify_manifest
-from lmray.storage.retry import Retry
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.runs import checkpoints
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import verify_manifest
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train import checkpoint
 from lmray.train.group import GroupContext, torchrun_context

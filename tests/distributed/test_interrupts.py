@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.metrics.events import read_events
-from lmray.runs.checkpoints import list_committed
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
 from lmray.train.group import torchrun_context
 from lmray.train.program import train

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from lmray.errors import OutOfMemoryError
-from lmray.metrics.events import read_events
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.group import torchrun_context

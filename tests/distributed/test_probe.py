@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 from lmray.train.trainer import Trainer
 from tests.support.ranks import _train, run_ranks

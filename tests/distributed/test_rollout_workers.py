@@ -8,7 +8,7 @@ import pytest
 
 from lmray.context import LocalContext
 from lmray.errors import RemoteError
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.group import torchrun_context

@@ -16,15 +16,15 @@ from safetensors.torch import load_file, save_file
 from torch.distributed.checkpoint import filesystem
 from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultAllGather
 
-from lmray.adapters.full import Full
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.full import Full
+from lmray.components.adapters.lora import Lora
+from lmray.components.sharding.deepspeed import Deepspeed
+from lmray.components.sharding.fsdp2 import Fsdp2, _make_mesh
 from lmray.errors import CapacityError, CheckpointError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.sharded_load import DeferredModel
-from lmray.runs.checkpoints import list_committed
-from lmray.sharding.deepspeed import Deepspeed
-from lmray.sharding.fsdp2 import Fsdp2, _make_mesh
-from lmray.storage.store import run_folder
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_job
 from lmray.train import save_check
 from lmray.train.callbacks.base import TrainerState

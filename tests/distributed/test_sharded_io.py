@@ -12,14 +12,14 @@ import torch
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import CheckpointError, ConfigError
 from lmray.evaluate.completions import read_completions
 from lmray.models.loading import weight_files
-from lmray.runs.checkpoints import list_committed
-from lmray.storage import files
-from lmray.storage.retry import Retry
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage import files
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder

@@ -9,13 +9,13 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lmray.adapters.full import Full
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.full import Full
+from lmray.components.adapters.lora import Lora
+from lmray.components.sharding.fsdp2 import Fsdp2
 from lmray.job import TrainArgs
 from lmray.models.kernels.lm_loss import supervised_logits, supervised_logprobs
 from lmray.models.loading.load import load_model
-from lmray.ops.cross_entropy import cross_entropy_per_token
-from lmray.sharding.fsdp2 import Fsdp2
+from lmray.models.ops.cross_entropy import cross_entropy_per_token
 from lmray.train.model import make_loss_contexts
 from tests.support.ranks import run_ranks
 

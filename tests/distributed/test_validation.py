@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.example_values import read_example_values
 from tests.contracts.test_methods import make_row

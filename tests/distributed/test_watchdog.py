@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.methods import sft
 from lmray.context import Result
-from lmray.heartbeat import HEARTBEAT
-from lmray.methods import sft
-from lmray.metrics.events import read_attempts, read_events
-from lmray.runs.checkpoints import list_committed
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import watchdog as hang
 from lmray.train.group import torchrun_context

@@ -10,10 +10,10 @@ import torch
 from transformers import AutoConfig
 
 import lmray
+from lmray.common.libraries import import_bitsandbytes
 from lmray.job import TrainJob
-from lmray.libraries import import_bitsandbytes
 from lmray.models.kinds import get_model_kind
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.testing.families import CONFIGS, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer

@@ -19,7 +19,7 @@ import transformers
 from peft import PeftConfig, PeftModel
 from safetensors.torch import load_file, save_file
 
-from lmray.artifacts.artifact import Artifact, Artifacts, name_unquantized
+from lmray.api.runner.in_process import run_in_process
 from lmray.config import dump
 from lmray.context import Result
 from lmray.data.question import PosedQuestion
@@ -29,8 +29,8 @@ from lmray.job import TrainJob
 from lmray.models.exporting.export import export
 from lmray.models.loading.quantization import flatten_int8_inputs, make_quantization_config
 from lmray.preflight import check_training
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts, name_unquantized
+from lmray.store.storage.store import open_store
 from lmray.train.planning.prepare import prepare_training
 from tests.drawn.draw import Draw
 from tests.drawn.files import NUM_STEPS, write_job, write_model, write_preferred_answers

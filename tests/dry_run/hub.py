@@ -14,7 +14,7 @@ from transformers import GptOssConfig
 from lmray.models.kinds import get_model_kind
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.transformers_internals import revert_weight_conversion
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.testing.families import PROCESSORS, tiny_family_folder
 from lmray.testing.tiny import tiny_tokenizer
 from tests.dry_run.fake_gpu import write_sparse_weights

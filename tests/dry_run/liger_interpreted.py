@@ -19,12 +19,12 @@ import triton.language as tl
 from liger_kernel.ops import rms_norm
 from triton.runtime import interpreter
 
+from lmray.components.methods.sft import Sft
+from lmray.components.sharding.single import Single
 from lmray.data.batching.batch import collate
 from lmray.job import TrainArgs
-from lmray.methods.sft import Sft
 from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.kernels.liger import LigerKernels
-from lmray.sharding.single import Single
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.kernel_check import check_kernels

@@ -10,8 +10,8 @@ from typing import Any
 from safetensors import safe_open
 
 from lmray.errors import LmrayError
-from lmray.runs.checkpoints import list_names
-from lmray.storage.files import read_json
+from lmray.store.runs.checkpoints import list_names
+from lmray.store.storage.files import read_json
 from lmray.train import program
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training

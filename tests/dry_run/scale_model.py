@@ -11,12 +11,12 @@ from typing import Any
 
 from transformers import Qwen3Config
 
+from lmray.components.sharding import _ddp_model
 from lmray.job import TrainJob
 from lmray.models.loading import lazy_model
-from lmray.ops import linear_cross_entropy
-from lmray.resources import peak_flops
-from lmray.sharding import _ddp_model
-from lmray.storage.files import write_json
+from lmray.models.ops import linear_cross_entropy
+from lmray.scheduling.resources import peak_flops
+from lmray.store.storage.files import write_json
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from tests.dry_run import matrix

@@ -13,15 +13,15 @@ from typing import Any
 import torch
 
 import lmray
+from lmray.components.methods.base import get_data_kind
 from lmray.context import LocalContext
-from lmray.engines._native.paged_core import PagedCore
-from lmray.engines._native.slot_core import SlotCore
-from lmray.engines.base import SampledCompletion, TokenLogprob
-from lmray.episodes.episode import Episode
-from lmray.episodes.loop import EpisodeRequest
-from lmray.methods.base import get_data_kind
+from lmray.inference.engines._native.paged_core import PagedCore
+from lmray.inference.engines._native.slot_core import SlotCore
+from lmray.inference.engines.base import SampledCompletion, TokenLogprob
+from lmray.inference.episodes.episode import Episode
+from lmray.inference.episodes.loop import EpisodeRequest
 from lmray.models import probe_comparison
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.families import make_image_bytes
 from lmray.testing.jobs import write_jsonl
 from lmray.train.callbacks.base import TrainerCallback

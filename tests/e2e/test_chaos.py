@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from lmray.job import load
-from lmray.metrics.events import read_events
+from lmray.store.metrics.events import read_events
 from lmray.testing.jobs import curve, run_here
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import last_step, one_json, words

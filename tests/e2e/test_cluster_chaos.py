@@ -19,8 +19,8 @@ from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 from lmray.job import TrainJob
 from lmray.on_ray.train.driver import train
-from lmray.runs.checkpoints import checkpoint_name, list_committed
-from lmray.storage.store import run_folder
+from lmray.store.runs.checkpoints import checkpoint_name, list_committed
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import last_step

@@ -20,9 +20,9 @@ import openai
 import psutil
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.metrics.events import read_attempts, read_events
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import Shell, words

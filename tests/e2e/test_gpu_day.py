@@ -21,9 +21,9 @@ import pytest
 import yaml
 from huggingface_hub.constants import HF_HUB_CACHE
 
-from lmray.metrics.events import read_events
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.queue_state import SERVE_PATH
+from lmray.store.metrics.events import read_events
 from lmray.testing import paced_vllm
 from lmray.testing.waiting import wait_until
 from tests.architecture.source import ROOT

@@ -27,8 +27,8 @@ import yaml
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder

@@ -8,10 +8,10 @@ import pytest
 from jupyter_client.kernelspec import KernelSpecManager
 from jupyter_client.manager import KernelManager
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.metrics.events import read_attempts, read_events
-from lmray.runner.scaffold import DEFAULT_MODEL
-from lmray.storage.store import open_store
+from lmray.api.runner.scaffold import DEFAULT_MODEL
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.storage.store import open_store
 from lmray.testing.waiting import wait_until
 
 NOTEBOOK = Path(__file__).resolve().parents[2] / "docs" / "tutorials" / "router.ipynb"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import Shell, last_step, one_json
 

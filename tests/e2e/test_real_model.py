@@ -1,5 +1,5 @@
-"""The native engine's greedy output for SmolLM2-135M in float32 matches `transformers` in any batch. tests/unit/engines
-covers the tiny model; a real one has ties, long sequences and outliers."""
+"""The native engine's greedy output for SmolLM2-135M in float32 matches `transformers` in any batch.
+tests/unit/inference/engines covers the tiny model; a real one has ties, long sequences and outliers."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ import pytest
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 
-from lmray.engines._native.speculation.draft import Draft
-from lmray.engines._native.speculation.prompt_lookup import PromptLookup
-from lmray.engines.base import Request, SamplingParams
+from lmray.components.pruning.depth import drop_layers
 from lmray.errors import ArtifactError
+from lmray.inference.engines._native.speculation.draft import Draft
+from lmray.inference.engines._native.speculation.prompt_lookup import PromptLookup
+from lmray.inference.engines.base import Request, SamplingParams
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
-from lmray.pruning.depth import drop_layers
-from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
-from tests.unit.engines.paged import in_company, make, run
+from tests.unit.inference.engines.conftest import NUM_NEW, STOP, greedy
+from tests.unit.inference.engines.paged import in_company, make, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -17,10 +17,10 @@ import yaml
 from ray.cluster_utils import Cluster
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
-from lmray.metrics.events import read_attempts, read_events
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.storage.store import open_store
 from lmray.sweep.record import read_trials
 from lmray.testing.jobs import tiny_job
 from lmray.testing.listening import free_port

@@ -16,7 +16,7 @@ from fastapi import FastAPI
 from openai import OpenAI
 
 from lmray.job import load
-from lmray.metrics.events import read_events
+from lmray.store.metrics.events import read_events
 from lmray.testing.jobs import run_here
 from lmray.testing.listening import free_port, listening
 from lmray.testing.waiting import wait_until

@@ -17,9 +17,9 @@ from transformers import LlamaForCausalLM
 
 import lmray
 from lmray.context import LocalContext, Result
-from lmray.metrics.events import read_events
-from lmray.storage.files import build_once
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.files import build_once
+from lmray.store.storage.store import run_folder
 from lmray.testing.tiny import tiny_config, tiny_tokenizer
 from lmray.train.program import train
 

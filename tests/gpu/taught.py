@@ -11,11 +11,11 @@ from typing import Any
 from place import WORDS, Place
 
 import lmray
-from lmray.artifacts.artifact import Artifacts
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.endpoint import serve
 from lmray.serve.client import stream_chat, stream_chat_events
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 
 STEPS = 80

@@ -10,12 +10,12 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.data.batching.batch import collate
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.models.exporting.export import export
 from lmray.models.kernels.lm_loss import supervised_loss
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.planning.prepare import prepare_training
 

@@ -15,14 +15,14 @@ import transformers
 from peft import PeftModel, get_peft_model_state_dict
 from safetensors.torch import load_file
 
-from lmray.engines.native import generate
 from lmray.errors import ConfigError
+from lmray.inference.engines.native import generate
 from lmray.job import TrainJob
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.vision.image import read_image
 from lmray.models.vision.processor import load_processor
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.families import NEEDS_TORCHVISION, PROCESSORS, WINDOW, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan

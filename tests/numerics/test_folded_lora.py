@@ -10,13 +10,13 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
+from lmray.components.methods.sft import Sft
+from lmray.components.sharding.single import Single
 from lmray.data.batching.batch import collate
 from lmray.job import TrainArgs
-from lmray.methods.sft import Sft
 from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.loading.load import load_model
-from lmray.sharding.single import Single
 from lmray.testing.families import CONFIGS
 from lmray.train.model import make_loss_contexts
 from lmray.train.policy import MicroBatches, Policy

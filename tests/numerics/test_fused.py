@@ -17,20 +17,20 @@ from transformers import (
     Qwen2ForCausalLM,
 )
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
+from lmray.components.methods.sft import Sft, sft_loss
+from lmray.components.optim.adamw_torch import AdamwTorch
+from lmray.components.sharding.single import Single
 from lmray.data.batching.batch import PackedSequence, collate
 from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import ConfigError
-from lmray.methods.sft import Sft, sft_loss
 from lmray.models.kernels.fused import FusedKernels, find_unsupported_reason
+from lmray.models.ops.lora_linear import lora_linear, make_group
+from lmray.models.ops.packed_attention import HeadLayout, make_length_groups, packed_attention
+from lmray.models.ops.rms_norm import rms_norm
+from lmray.models.ops.swiglu import swiglu
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
-from lmray.ops.lora_linear import lora_linear, make_group
-from lmray.ops.packed_attention import HeadLayout, make_length_groups, packed_attention
-from lmray.ops.rms_norm import rms_norm
-from lmray.ops.swiglu import swiglu
-from lmray.optim.adamw_torch import AdamwTorch
-from lmray.sharding.single import Single
 from lmray.testing.jobs import tiny_job
 from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy

@@ -10,14 +10,14 @@ from unittest import mock
 import pytest
 import torch
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
 from lmray.context import LocalContext
-from lmray.engines.base import Request, SamplingParams
-from lmray.engines.native import Native
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.engines.native import Native
 from lmray.job import TrainArgs
 from lmray.models.loading.load import load_model
-from lmray.resources.hardware import measure_flops
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.hardware import measure_flops
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.model import make_loss_contexts

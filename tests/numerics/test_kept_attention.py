@@ -9,14 +9,14 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
+from lmray.components.methods.sft import Sft
+from lmray.components.sharding.single import Single
 from lmray.data.batching.batch import collate
 from lmray.job import TrainArgs
-from lmray.methods.sft import Sft
 from lmray.models.kernels.attention import SDPA, VARLEN, has_varlen_attention, set_packed_attention
 from lmray.models.kernels.folded_lora import FoldedLora
 from lmray.models.kernels.kept_attention import KEPT_OPERATORS
-from lmray.sharding.single import Single
 from lmray.train.model import make_loss_contexts
 from lmray.train.policy import MicroBatches, Policy
 from tests.cpu_kernels import use_cpu_kernels

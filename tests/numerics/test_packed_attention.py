@@ -7,15 +7,15 @@ import pytest
 import torch
 from transformers import AutoConfig
 
+from lmray.components.methods.sft import Sft
+from lmray.components.sharding.single import Single
 from lmray.data.batching.batch import collate
 from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.evaluate.loss import example_losses
 from lmray.job import TrainArgs
-from lmray.methods.sft import Sft
 from lmray.models import layers
 from lmray.models.kernels.attention import FLEX, VARLEN, has_varlen_attention, set_packed_attention
 from lmray.models.kernels.packing_support import probe_packing_support
-from lmray.sharding.single import Single
 from lmray.train.model import make_loss_contexts
 from lmray.train.policy import MicroBatches, Policy
 from tests.cpu_kernels import use_cpu_kernels

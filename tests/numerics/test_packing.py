@@ -10,16 +10,16 @@ from torch.nn.attention.flex_attention import create_block_mask, flex_attention
 from transformers import AutoConfig, AutoModelForCausalLM, masking_utils
 from transformers.integrations.flex_attention import WrappedFlexAttention
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
+from lmray.components.methods.sft import Sft
+from lmray.components.optim.adamw_torch import AdamwTorch
+from lmray.components.sharding.single import Single
 from lmray.data.batching.batch import collate, flatten_sequences, make_unpacked, pack
 from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.data.tokenization.table import TokenizedExample
 from lmray.evaluate.loss import example_losses, held_out_loss
-from lmray.methods.sft import Sft
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
-from lmray.optim.adamw_torch import AdamwTorch
-from lmray.sharding.single import Single
 from lmray.train.policy import Policy
 from tests.support.flash_attention import fake_flash_attention
 

@@ -10,15 +10,15 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
+from lmray.components.methods.embed import Embed
 from lmray.config import Document, dump
 from lmray.data.retrieval import read_retrieval_examples as split_by_row
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import decode_job
-from lmray.methods.embed import Embed
 from lmray.models.exporting.export import export
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy

@@ -8,12 +8,13 @@ import pytest
 import torch
 from transformers import AutoConfig
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
+from lmray.components.methods._load_balancing import LoadBalancing
+from lmray.components.methods.sft import Sft
+from lmray.components.sharding.single import Single
 from lmray.data.batching.batch import collate
 from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.data.tokenization.table import IGNORED, TokenizedExample
-from lmray.methods._load_balancing import LoadBalancing
-from lmray.methods.sft import Sft
 from lmray.models.architectures import list_model_types
 from lmray.models.experts import find_expert_layers
 from lmray.models.kernels.fused import FusedKernels
@@ -23,7 +24,6 @@ from lmray.models.kinds import get_model_kind
 from lmray.models.layers import enable_gradient_checkpointing
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
-from lmray.sharding.single import Single
 from lmray.testing.families import CONFIGS, PROCESSORS, WINDOW
 from lmray.train.policy import MicroBatches, Policy
 

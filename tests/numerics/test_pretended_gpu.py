@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from lmray.context import LocalContext
-from lmray.engines.native import generate
+from lmray.inference.engines.native import generate
 from lmray.models.exporting.fidelity import Comparison
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.load import load_model
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job, tiny_rows, write_jsonl
 from lmray.train.program import train
 from tests.pooling_models import make_rows, save_model

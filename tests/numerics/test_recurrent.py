@@ -25,7 +25,7 @@ from lmray.models.kinds import get_model_kind
 from lmray.models.layers import enable_gradient_checkpointing
 from lmray.models.loading.load import load_config, make_model
 from lmray.models.shape import read_shape
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.families import CONFIGS, tiny_family_folder
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.train import kernel_check

@@ -11,13 +11,13 @@ import ray
 from packaging.requirements import Requirement
 
 import lmray
+from lmray.api.runner.select import load_launcher
 from lmray.cli.doctor import run_checks
 from lmray.errors import RemoteError
 from lmray.on_ray import application, private
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.compatibility import NEWEST_RAY, OLDEST_RAY, check_installed_ray, warn_once
 from lmray.on_ray.jobs import client, command, queue
-from lmray.runner.select import load_launcher
 from lmray.testing.jobs import tiny_job
 from tests.architecture.source import project, python
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from lmray.api.runner.run import run
 from lmray.config import Document, decode, dump
 from lmray.errors import CapacityError, RemoteError
 from lmray.federate.jobs import get_site_place
@@ -15,8 +16,7 @@ from lmray.federate.record import read_rounds
 from lmray.job import FederateJob
 from lmray.on_ray import federate as on_ray
 from lmray.on_ray.cluster import read_cluster_resources
-from lmray.runner.run import run
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job
 
 

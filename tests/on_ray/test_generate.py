@@ -19,7 +19,7 @@ from lmray.generate.program import generate as generate_program
 from lmray.generate.program import generate_in_process
 from lmray.on_ray.generate import generate
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 from ray.job_submission import JobDetails, JobStatus, JobType
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.run import run
 from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.job import PipelineJob, Promotion, Step
 from lmray.on_ray import pipeline as module
 from lmray.on_ray.jobs.submission import Run
 from lmray.on_ray.pipeline import _LocalCapacity
-from lmray.runner.run import run
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder
 

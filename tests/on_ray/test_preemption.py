@@ -18,9 +18,9 @@ from lmray.on_ray.leases import LeaseHolder
 from lmray.on_ray.serve import preemptor
 from lmray.on_ray.serve.preemptor import LINGER_S, Preemptor, can_free, list_waiting_replicas
 from lmray.on_ray.train import shrinking
-from lmray.runs.storage import FolderRunStorage
 from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
+from lmray.store.runs.storage import FolderRunStorage
 from tests.on_ray.serve.fake_cluster import FakeCluster
 
 GPU = ResourceRequest(1, 1, 1, 1)

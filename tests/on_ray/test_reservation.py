@@ -11,7 +11,6 @@ from ray.util.placement_group import placement_group, remove_placement_group
 
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import Resources
-from lmray.metrics.events import read_attempts
 from lmray.on_ray import reservation, resources
 from lmray.on_ray.cluster import ClusterResources, RayNode
 from lmray.on_ray.jobs import queue
@@ -20,9 +19,10 @@ from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.train.driver import _scaling, train
 from lmray.on_ray.train.rendezvous import find_interface
 from lmray.on_ray.tune.trainable import request_resources
-from lmray.runs.storage import open_run_storage
 from lmray.scheduling.endpoints import Capacity, Endpoint, Replica
 from lmray.scheduling.queue import PLACED_MESSAGE, Cluster, NodeSpec, ResourceRequest, to_request
+from lmray.store.metrics.events import read_attempts
+from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job
 from lmray.testing.waiting import wait_until
 

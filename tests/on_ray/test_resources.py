@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 import ray
 
+from lmray.api.runner.checks import find_machines
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray import node_probe, resources
 from lmray.on_ray.resources import probe_machines
-from lmray.resources.hardware import get_local_machine
-from lmray.runner.checks import find_machines
+from lmray.scheduling.resources.hardware import get_local_machine
 from tests.architecture.source import python
 
 

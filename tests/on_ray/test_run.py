@@ -11,6 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from lmray.api.runner.kinds import JOB_KINDS
+from lmray.api.runner.run import run
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.job import Job, ServeJob
@@ -18,8 +20,6 @@ from lmray.launcher.signals import treat_sigterm_as_interrupt
 from lmray.launcher.state import JobFiles
 from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.mailbox import DriverCommand
-from lmray.runner.kinds import JOB_KINDS
-from lmray.runner.run import run
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from lmray.on_ray.tune.driver import sweep
 from lmray.sweep.record import read_trials
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]  # tests/unit/runs covers the marker
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]  # tests/unit/store/runs covers the marker
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.run import run
 from lmray.config import Document, decode, dump
 from lmray.job import KINDS
-from lmray.runner.run import run
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 pytestmark = pytest.mark.slow  # train/test_driver.py has a fast twin

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from lmray.config import plugins
-from lmray.metrics import names
+from lmray.store.metrics import names
 
 PACKAGE = Path(__file__).parent / "package"
 PAGE = Path(__file__).parents[2] / "docs" / "extending.md"

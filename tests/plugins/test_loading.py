@@ -12,8 +12,8 @@ import pytest
 
 import lmray
 import lmray.plugins
-from lmray.components import PLUGIN_TYPES
 from lmray.config import dump, dump_for_run_key
+from lmray.config.components import PLUGIN_TYPES
 from lmray.errors import ConfigError
 from tests.architecture.source import ROOT
 from tests.plugins.fixtures import forget_plugins, write_distribution
@@ -38,7 +38,7 @@ def test_a_class_has_one_name_however_it_is_reached(load, site):
 
 
 def test_a_plain_subclass_from_python_keeps_its_released_name_and_run_key(load, workdir):
-    source = "from lmray.methods.sft import Sft\nfrom lmray.tasks.base import Task\n"
+    source = "from lmray.components.methods.sft import Sft\nfrom lmray.components.tasks.base import Task\n"
     (workdir / "mine.py").write_text(f"{source}class Loss(Sft): ...\nclass Polite(Task): ...\n", encoding="utf-8")
     (workdir / "sharper.py").write_text("import focal\nclass Sharper(focal.Focal): ...\n", encoding="utf-8")
     sys.path.append(str(workdir))
@@ -124,7 +124,7 @@ def test_wrong_plugins_are_named_with_the_reason(load, site, workdir):
 
 def test_a_built_in_name_stays_built_in_and_other_jobs_import_no_plugin(load, site, capsys):
     job = load()
-    assert type(job.method).__module__ == "lmray.methods.sft" and "acme" not in sys.modules
+    assert type(job.method).__module__ == "lmray.components.methods.sft" and "acme" not in sys.modules
     assert "callbacks" not in dump_for_run_key(job) and dump(job.method) == {"name": "sft", "kl_to_base": 0.0}
     warning = capsys.readouterr().err
     assert warning.count("`acme-plugins` takes the name of the built-in method `sft`") == 1

@@ -12,13 +12,13 @@ import yaml
 from typer.testing import CliRunner
 
 from lmray.cli.app import app
-from lmray.components import PLUGIN_TYPES
 from lmray.config import Component, dump
+from lmray.config.components import PLUGIN_TYPES
 from lmray.data.examples import read_examples
 from lmray.errors import ConfigError
 from lmray.job import FederateJob, PipelineJob, SweepJob
-from lmray.metrics.names import get_metric
-from lmray.storage.store import run_folder
+from lmray.store.metrics.names import get_metric
+from lmray.store.storage.store import run_folder
 from lmray.testing import contracts
 from lmray.testing.jobs import curve, run_here
 from tests.plugins.fixtures import PAGE, forget_plugins, write_page_modules

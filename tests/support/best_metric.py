@@ -5,8 +5,8 @@ from __future__ import annotations
 import zlib
 from pathlib import Path
 
+from lmray.components.tasks.base import Task
 from lmray.job import TrainJob
-from lmray.tasks.base import Task
 from lmray.testing.families import tiny_family_folder, write_image_rows
 from lmray.testing.jobs import tiny_job, write_jsonl
 from tests import pooling_models

@@ -27,7 +27,12 @@ import numpy as np
 import torch
 
 # Ray is not among them: it reads many variables on import, and they differ from worker to worker.
-PRELOADED = ("lmray.train.program", "lmray.adapters.lora", "peft", "transformers.models.llama.modeling_llama")
+PRELOADED = (
+    "lmray.train.program",
+    "lmray.components.adapters.lora",
+    "peft",
+    "transformers.models.llama.modeling_llama",
+)
 MAX_DESCRIPTORS = 200
 
 

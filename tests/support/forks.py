@@ -22,7 +22,7 @@ from pathlib import Path
 
 import pytest
 
-from lmray.libraries import DEFAULT_VARIABLES
+from lmray.common.libraries import DEFAULT_VARIABLES
 from tests.homes import make_home
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -8,7 +8,7 @@ from typing import Any
 
 from lmray.launcher.records import encode_record, get_record_key
 from lmray.launcher.state import JobRecord
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 
 LONG_AGO = 1_700_000_000.0
 DURATION_S = 10

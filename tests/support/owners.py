@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.storage.store import Store
 
 
 def add_version(store: Store, scratch: Path, owner: str, **options) -> Artifact:

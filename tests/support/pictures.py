@@ -8,7 +8,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from lmray.metrics import plots
+from lmray.store.metrics import plots
 
 PNG = b"\x89PNG\r\n\x1a\n"
 

@@ -20,7 +20,7 @@ import torch
 
 from lmray.context import Result
 from lmray.job import TrainJob
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from lmray.testing.listening import free_port
 from lmray.train import interrupts
 from lmray.train.group import torchrun_context

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 
-from lmray.heartbeat import HEARTBEAT
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.train import interrupts
 
 

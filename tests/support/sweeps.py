@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.programs import open_local_context, run_program
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.sweep.jobs import check_sweep
 from lmray.sweep.program import read_finished_result, run_sweep
 from lmray.sweep.sampler import sample_next_values

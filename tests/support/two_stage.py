@@ -7,21 +7,21 @@ from typing import Any
 
 import torch
 
-from lmray.pruning.depth import (
+from lmray.components.pruning.depth import (
     accumulate_influence,
     count_retained_layers,
     drop_layers,
     most_influential,
     zero_influence,
 )
-from lmray.pruning.gates import kept_units
-from lmray.pruning.importance.base import CalibrationRows, Scores, zero_inputs
-from lmray.pruning.importance.magnitude import magnitude
-from lmray.pruning.importance.taylor import accumulate_saliency, compute_taylor_scores
-from lmray.pruning.importance.wanda_sp import accumulate_inputs, compute_scores
-from lmray.pruning.masks import project
-from lmray.pruning.shrink import build_pruned_model, group_counts
-from lmray.pruning.structure import PrunableStructure, find_structure
+from lmray.components.pruning.gates import kept_units
+from lmray.components.pruning.importance.base import CalibrationRows, Scores, zero_inputs
+from lmray.components.pruning.importance.magnitude import magnitude
+from lmray.components.pruning.importance.taylor import accumulate_saliency, compute_taylor_scores
+from lmray.components.pruning.importance.wanda_sp import accumulate_inputs, compute_scores
+from lmray.components.pruning.masks import project
+from lmray.components.pruning.shrink import build_pruned_model, group_counts
+from lmray.components.pruning.structure import PrunableStructure, find_structure
 
 
 def run_calibration(model: Any, rows: CalibrationRows) -> None:

@@ -12,11 +12,11 @@ import pytest
 
 from lmray.context import LocalContext, Result, RunContext
 from lmray.errors import CheckpointError
-from lmray.metrics.events import read_events
-from lmray.runs.checkpoints import checkpoint_name, list_committed
-from lmray.runs.storage import open_run_storage
-from lmray.storage.files import MANIFEST, verify_manifest
-from lmray.storage.retry import Retry
+from lmray.store.metrics.events import read_events
+from lmray.store.runs.checkpoints import checkpoint_name, list_committed
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import MANIFEST, verify_manifest
+from lmray.store.storage.retry import Retry
 
 
 @pytest.fixture(params=["folder", "bucket"])

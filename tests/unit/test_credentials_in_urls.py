@@ -13,7 +13,8 @@ from fastapi import HTTPException, Request
 from fastapi.responses import FileResponse
 from fastapi.testclient import TestClient
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
+from lmray.common.redaction import redact_urls
 from lmray.config import Document, dump
 from lmray.data.readers.downloads import download
 from lmray.errors import DataError, DivergenceError, RemoteError
@@ -23,9 +24,8 @@ from lmray.launcher.tracker import report_job, track_unless_supervised
 from lmray.models.exporting.publish import publish
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.programs import open_local_context
-from lmray.redaction import redact_urls
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.teams.console.routes import API, make_store_app
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import listening

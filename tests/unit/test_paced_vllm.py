@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
-from lmray.engines.base import PoolingInputs, Request, SamplingParams
-from lmray.engines.vllm import Vllm
 from lmray.errors import RemoteError
+from lmray.inference.engines.base import PoolingInputs, Request, SamplingParams
+from lmray.inference.engines.vllm import Vllm
 from lmray.models.loading.load import load_empty_model
 from lmray.models.pooling.spec import CONFIG_KEY
 from lmray.testing.paced_vllm import MAX_BATCHED_TOKENS, Pace, Scheduler, Sequence, Server, install

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
+from lmray.api.runner.in_process import run_in_process
+from lmray.api.runner.kinds import JOB_KINDS
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob
 from lmray.programs import run_program
-from lmray.runner.in_process import run_in_process
-from lmray.runner.kinds import JOB_KINDS
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 

@@ -19,20 +19,20 @@ import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoTokenizer
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.data.question import Calibration, Question
 from lmray.data.tokenization.decisions import pose_question
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
 from lmray.models.templates.qwen import Qwen
 from lmray.on_ray.serve.endpoint import serve
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load
 from tests.on_ray.local import local_ray
 from tests.support.decisions import compute_probabilities
-from tests.unit.engines.families import load_plain
+from tests.unit.inference.engines.families import load_plain
 from tests.vllm.program import GPUS, have_ended, list_processes, list_servers, make_engine
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from lmray.config import Document, decode
-from lmray.engines.vllm import Vllm
+from lmray.inference.engines.vllm import Vllm
 from lmray.job import EvaluateJob
 from lmray.models.loading.opened import OpenedModel
 from lmray.testing.jobs import write_jsonl

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from starlette.testclient import TestClient
 
-from lmray.protocol.sampling_defaults import read_sampling_defaults
+from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend

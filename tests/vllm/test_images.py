@@ -12,7 +12,7 @@ import pytest
 from lmray.models.loading.source import find_model
 from lmray.models.vision.processor import load_processor
 from lmray.on_ray.serve.endpoint import serve
-from tests.unit.engines.families import load_plain
+from tests.unit.inference.engines.families import load_plain
 from tests.vllm.program import make_engine
 from tests.vllm.test_endpoint import make_job, ray_cluster  # noqa: F401  a fixture
 

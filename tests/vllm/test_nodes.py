@@ -14,7 +14,7 @@ from lmray.on_ray.serve.endpoint import serve
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import MESSAGES, ask
-from tests.unit.engines.families import load_plain
+from tests.unit.inference.engines.families import load_plain
 from tests.unit.serve.stored_jobs import keep_version
 from tests.vllm.program import GPUS, HEADS, find_vllm, have_ended, list_processes, list_servers, make_engine
 from tests.vllm.test_endpoint import make_job

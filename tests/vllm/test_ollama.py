@@ -15,14 +15,14 @@ import pytest
 import torch
 from peft import PeftModel
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.engines._remote.process import ServerProcess
+from lmray.inference.engines._remote.process import ServerProcess
 from lmray.models.exporting.export import export
 from lmray.models.exporting.modelfile import make_go_template
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.models.templates.qwen import Qwen
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import CHATML
 from tests.vllm.adapters import MODEL, save_adapter

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 import lmray
 from lmray.config import Document, decode, dump
 from lmray.job import EvaluateJob
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.prepare import prepare_training

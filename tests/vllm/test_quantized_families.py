@@ -14,7 +14,6 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lmray.artifacts.artifact import GGUF_FILE, Artifacts
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job.base import GgufType
 from lmray.models.architectures import ARCHITECTURES, get_architecture, list_model_types
@@ -22,14 +21,15 @@ from lmray.models.exporting import compressed_tensors
 from lmray.models.exporting.compressed_tensors import SCHEMES, write_compressed
 from lmray.models.exporting.fidelity import Comparison, check_fidelity, compare_logits
 from lmray.models.loading.load import load_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import GGUF_FILE, Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.families import NEEDS_TORCHVISION, tiny_family_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from tests.families import FAMILIES
-from tests.unit.engines.llama_server import INSTALLED
+from tests.unit.inference.engines.llama_server import INSTALLED
 from tests.vllm.quantizer import keep_quantizer_loaded
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from transformers import LlamaForCausalLM
 from lmray.on_ray.train.driver import train
 from lmray.testing.jobs import curve, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_config, tiny_tokenizer
-from tests.unit.episodes import drawers
+from tests.unit.inference.episodes import drawers
 from tests.vllm.program import make_engine
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]

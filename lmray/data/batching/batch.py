@@ -21,9 +21,9 @@ from lmray.data.caching.lazy import LazySequence
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.models.kernels.lm_loss import Targets
 from lmray.models.kernels.packing_support import make_varlen_kwargs
+from lmray.models.ops.prefix_tree import PrefixTree
+from lmray.models.ops.transfer import copy_to_device
 from lmray.models.vision.image import Image
-from lmray.ops.prefix_tree import PrefixTree
-from lmray.ops.transfer import copy_to_device
 
 PackedSequence = tuple[TokenizedExample, ...]
 """The examples packed into one sequence."""

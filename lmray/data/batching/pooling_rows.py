@@ -28,9 +28,9 @@ from lmray.data.tokenization.cache import cache_shards, hash_tokenizer
 from lmray.data.tokenization.table import TokenizedExample, TokenShard, TokenTable
 from lmray.data.tokenization.tokenize import CHUNK_EXAMPLES, TokenizedData
 from lmray.errors import DataError
-from lmray.metrics.counter import ProgressCounter
 from lmray.models.pooling.encoder import EncodedInput, TextEncoder
-from lmray.storage.files import sha256_json
+from lmray.store.metrics.counter import ProgressCounter
+from lmray.store.storage.files import sha256_json
 
 NO_GROUP = 0
 POSITIVES_FILE = "positives.safetensors"

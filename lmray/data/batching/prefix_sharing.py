@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from lmray.data.batching.batch import Batch
-from lmray.ops.prefix_tree import PrefixTree, TokenPath
+from lmray.models.ops.prefix_tree import PrefixTree, TokenPath
 
 PadLength = Callable[[int], int]
 

@@ -21,8 +21,8 @@ from safetensors import SafetensorError, safe_open
 from lmray.config.places import data_cache_root
 from lmray.errors import ArtifactError, CapacityError, DataError
 from lmray.models.tensors import save_tensors
-from lmray.storage.cache_use import mark_in_use
-from lmray.storage.files import fsync, make_temporary_path, verify_manifest, write_manifest
+from lmray.store.storage.cache_use import mark_in_use
+from lmray.store.storage.files import fsync, make_temporary_path, verify_manifest, write_manifest
 
 _T = TypeVar("_T")
 

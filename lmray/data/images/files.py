@@ -22,8 +22,8 @@ from lmray.data.values import describe_type
 from lmray.errors import DataError
 from lmray.models.vision.image import Image, read_image
 from lmray.models.vision.processor import ImageProcessor
-from lmray.storage.cache_use import mark_in_use
-from lmray.storage.files import make_temporary_path
+from lmray.store.storage.cache_use import mark_in_use
+from lmray.store.storage.files import make_temporary_path
 
 STATS_FILE = "image_files.jsonl"
 ALLOWED = "a path, a `data:` URL, or `{bytes, path}`"

@@ -13,8 +13,8 @@ from typing import Any
 from fsspec import AbstractFileSystem
 
 from lmray.errors import RemoteError
-from lmray.storage.bucket_store import BucketStore
-from lmray.storage.retry import StoreUnavailableError
+from lmray.store.storage.bucket_store import BucketStore
+from lmray.store.storage.retry import StoreUnavailableError
 
 
 class BucketFileSystem(AbstractFileSystem):

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
+from lmray.common.units import human_bytes
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
 from lmray.data.readers.encodings import BLANK, get_file_type, open_utf8
 from lmray.data.readers.partitions import Partition
 from lmray.errors import DataError
-from lmray.units import human_bytes
 
 KNOWN_COLUMNS = (
     "messages",

@@ -14,6 +14,7 @@ from urllib.parse import unquote, urlsplit
 import fsspec
 from filelock import FileLock
 
+from lmray.common.redaction import REDACTED
 from lmray.config.paths import is_partition
 from lmray.config.places import data_cache_root
 from lmray.data.readers.buckets import BucketFileSystem
@@ -24,10 +25,9 @@ from lmray.data.readers.folders import Listing, find_glob_root, select_in_folder
 from lmray.data.readers.partitions import find_partitions
 from lmray.data.readers.table_formats import check_not_in_table
 from lmray.errors import ConfigError, DataError, LmrayError
-from lmray.redaction import REDACTED
-from lmray.storage.bucket_store import is_bucket_url, split_bucket_url
-from lmray.storage.cache_use import mark_in_use
-from lmray.storage.files import make_temporary_path
+from lmray.store.storage.bucket_store import is_bucket_url, split_bucket_url
+from lmray.store.storage.cache_use import mark_in_use
+from lmray.store.storage.files import make_temporary_path
 
 _URL = re.compile(r"[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 _VERSION_KEYS = ("ETag", "etag", "Content-MD5", "md5Hash", "Last-Modified", "LastModified", "mtime", "size")

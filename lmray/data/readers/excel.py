@@ -12,13 +12,13 @@ from datetime import datetime
 from importlib import import_module
 from typing import Any
 
+from lmray.common.units import human_bytes
 from lmray.data.base import DataRow
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
 from lmray.data.readers.data_file import DataFile
 from lmray.data.readers.number_formats import format_value
 from lmray.data.readers.tables import Record, convert_records
 from lmray.errors import DataError, LmrayError, did_you_mean
-from lmray.units import human_bytes
 
 MAX_LISTED = 10
 _LAYOUT_TAG = re.compile(rb"<(?:\w+:)?(mergeCell|(?:row|col)(?=[^>]*\shidden=.(?:1|true)))\s([^>]*)")

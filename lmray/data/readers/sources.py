@@ -31,8 +31,8 @@ from lmray.data.readers.folders import Listing, find_glob_root, select_in_folder
 from lmray.data.readers.partitions import find_partitions
 from lmray.data.readers.table_formats import check_local_files
 from lmray.errors import ArtifactError, DataError, did_you_mean
-from lmray.storage.files import sha256_file
-from lmray.storage.wheels import fetch_wheel
+from lmray.store.storage.files import sha256_file
+from lmray.store.storage.wheels import fetch_wheel
 
 HUB_PREFIX = "hf:"
 MODULE_PREFIX = "python:"

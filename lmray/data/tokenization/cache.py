@@ -31,9 +31,9 @@ from lmray.data.tokenization.image_spans import PlaceholderCheck
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import TokenShard, TokenTable
 from lmray.data.tokenization.tokenize import TokenizedData, tokenize_chunks, tokenize_shards
-from lmray.metrics.counter import ProgressCounter
 from lmray.models.vision.processor import get_image_processor
-from lmray.storage.files import folder_digests, sha256_json
+from lmray.store.metrics.counter import ProgressCounter
+from lmray.store.storage.files import folder_digests, sha256_json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -29,8 +29,8 @@ from lmray.data.tokenization.spans import Document, TokenConventions, encode, ma
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenShard, TokenTable
 from lmray.data.tokenization.truncate import EncodedChunk, apply_max_length, make_boundary_error
 from lmray.errors import DataError
-from lmray.metrics.counter import ProgressCounter
 from lmray.models.vision.image import Image
+from lmray.store.metrics.counter import ProgressCounter
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

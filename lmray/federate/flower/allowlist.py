@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from lmray.components import (
+from lmray.config.components import (
     ADAPTERS,
     AGGREGATORS,
     ENGINES,

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.federate.flower.error_codes import encode_error
 from lmray.federate.flower.library import import_flower
 from lmray.federate.flower.masks import (
@@ -23,7 +24,6 @@ from lmray.federate.flower.masks import (
 from lmray.federate.flower.policy import POLICY_VARIABLE, SitePolicy, read_policy
 from lmray.federate.flower.site_log import SiteLog
 from lmray.federate.flower.wire import from_record, to_record
-from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 # Not `import_flower`: whoever imports this module without `flwr` expects an ImportError.

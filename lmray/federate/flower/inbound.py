@@ -6,12 +6,12 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from lmray.common.redaction import redact_urls
 from lmray.config.tree import YAML_NAMES, get_value
 from lmray.federate.flower import allowlist
 from lmray.federate.flower.allowlist import Consent, Implementations, OnlyIfListed, Replaced, Rule, Simple
 from lmray.federate.flower.error_codes import PolicyError
 from lmray.federate.messages import PLANNED_KEYS
-from lmray.redaction import redact_urls
 
 WORD = re.compile(r"[\w-]{0,32}")
 MAX_QUOTED_CHARS = 80

@@ -16,11 +16,11 @@ from typing import Any
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
 from lmray.federate.flower.error_codes import SAME_RELEASE, PolicyError
 from lmray.federate.flower.library import import_flower
 from lmray.federate.flower.wire import BODY
-from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 CLIENT_MODULE = "client.mod.secure_aggregation.secaggplus_mod"

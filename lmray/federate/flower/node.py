@@ -15,7 +15,7 @@ from typing import NoReturn
 from lmray.config.places import cache_root
 from lmray.federate.flower.library import import_flower
 from lmray.federate.flower.policy import POLICY_VARIABLE, SitePolicy, read_policy
-from lmray.storage.files import sha256_json, write_atomic
+from lmray.store.storage.files import sha256_json, write_atomic
 
 COMMAND = "flwr-clientapp"
 """The command that Flower starts for each message."""

@@ -11,14 +11,14 @@ from typing import Any
 
 import torch
 
+from lmray.common.logs import get_logger
+from lmray.components.tasks.base import Task
 from lmray.config import dump
 from lmray.errors import ArtifactError
 from lmray.federate.messages import PLANNED_KEYS, TRAIN_METRICS
 from lmray.federate.prepare import SiteInfo
 from lmray.job import TrainJob
-from lmray.logs import get_logger
 from lmray.models.lora_delta import parse_factors
-from lmray.tasks.base import Task
 
 logger = get_logger(__name__)
 HARDWARE_FIELDS = ("name", "cpus", "gpus", "memory_gb", "bandwidth_mbps")

@@ -14,6 +14,7 @@ from dataclasses import asdict, replace
 from importlib import import_module
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.config import Document, decode, dump
 from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError, RemoteError
@@ -31,10 +32,9 @@ from lmray.federate.program import run_federation
 from lmray.federate.setup import FederationSetup
 from lmray.federate.site_worker import SiteWorker, compute_base_digest, load_plain_tokenizer
 from lmray.job import FederateJob, Site
-from lmray.logs import get_logger
 from lmray.models.loading.source import find_job_model
-from lmray.runs.storage import open_run_storage
-from lmray.storage.retry import Retry
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.retry import Retry
 
 logger = get_logger(__name__)
 JOB = "job"

@@ -20,9 +20,9 @@ from lmray.job import FederateJob
 from lmray.models.loading.source import find_job_model
 from lmray.models.lora_delta import WEIGHTS, parse_factors
 from lmray.models.precision import with_measured_flops
-from lmray.resources.hardware import get_local_machine
-from lmray.storage.files import read_json
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.hardware import get_local_machine
+from lmray.store.storage.files import read_json
+from lmray.store.storage.store import open_store
 
 SiteReply = tuple[dict[str, Any], bytes]
 

@@ -9,10 +9,10 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any
 
+from lmray.common.redaction import redact_urls
 from lmray.federate.flower.policy import SitePolicy
 from lmray.federate.flower.wire import HEAD
-from lmray.redaction import redact_urls
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 
 
 class SiteLog:

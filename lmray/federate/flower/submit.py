@@ -21,8 +21,8 @@ from lmray.federate.flower.library import import_flower
 from lmray.federate.jobs import check_federation
 from lmray.federate.program import read_finished_result
 from lmray.job import FederateJob, Superlink
-from lmray.runs.storage import open_run_storage
-from lmray.storage.store import open_store
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.store import open_store
 
 APP_TEMPLATE = """[build-system]
 requires = ["hatchling"]

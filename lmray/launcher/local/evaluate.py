@@ -12,7 +12,7 @@ from lmray.launcher.spawn import call_in_driver
 from lmray.launcher.state import Started
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.programs import open_local_context
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 
 
 def evaluate(job: EvaluateJob, *, progress: bool = True) -> Result:

@@ -16,9 +16,9 @@ from lmray.launcher.resources import make_gpu_variables, resolve_resources
 from lmray.launcher.spawn import call_in_driver
 from lmray.launcher.state import Saved, Started
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.metrics.display import make_display
-from lmray.runs.storage import open_run_storage
-from lmray.storage.retry import Retry
+from lmray.store.metrics.display import make_display
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.retry import Retry
 
 
 def generate(job: BatchJob, *, progress: bool = True) -> Result:

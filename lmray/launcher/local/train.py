@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lmray.common.logs import get_logger
 from lmray.context import LocalContext, Result
 from lmray.job import TrainJob
 from lmray.launcher.preamble import TrainPreamble, lock_run
@@ -9,9 +10,8 @@ from lmray.launcher.resources import make_gpu_variables, resolve_resources
 from lmray.launcher.spawn import call_in_driver
 from lmray.launcher.state import Started
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.logs import get_logger
 from lmray.programs import open_local_context
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.program import train as train_program

@@ -15,14 +15,14 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.loading.chat_folder import METADATA_SUFFIXES
 from lmray.models.loading.hub_models import list_shards
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_model
 from lmray.models.saved import ADAPTER_CONFIG, BASE_NAME_KEY, BASE_SOURCE_FILE, CHAT_SETTINGS_FILE, CONFIG, SavedBase
-from lmray.storage.files import move_folder, read_json, sha256_json, write_atomic, write_json
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import move_folder, read_json, sha256_json, write_atomic, write_json
 
 MAX_COPIED_BYTES = 4 * 2**30
 """Larger weights are linked, so that exporting an adapter does not fill a disk. Smaller ones are not, because writing

@@ -15,10 +15,9 @@ from typing import Any
 
 import yaml
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.stages import read_store_json
+from lmray.common.redaction import redact_urls
+from lmray.common.units import human_count
 from lmray.errors import ArtifactError, LmrayError
-from lmray.metrics.names import METRICS
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.chat import DECISION_FILE
 from lmray.models.exporting.export import ADAPTER_FORMATS
@@ -28,8 +27,9 @@ from lmray.models.loading.load import load_config
 from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED, open_saved_model
 from lmray.models.saved import ADAPTER_CONFIG, SavedBase, SavedModel
 from lmray.models.vision.processor import ImageProcessor
-from lmray.redaction import redact_urls
-from lmray.units import human_count
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.stages import read_store_json
+from lmray.store.metrics.names import METRICS
 
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf", "gguf-lora": "gguf"}
 """The Hub's `library_name` for each export format."""

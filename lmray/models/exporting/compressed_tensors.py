@@ -18,10 +18,9 @@ from typing import Any
 
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, CapacityError, ConfigError
-from lmray.heartbeat import HEARTBEAT
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.architectures import get_architecture
 from lmray.models.exporting._llm_compressor import SMOOTHING_FAILED
 from lmray.models.hetero import MODEL_TYPE as HETERO
@@ -30,7 +29,8 @@ from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.quantization import get_embedding_ids, list_quantized_layers
 from lmray.models.loading.stored_weights import read_stored_headers
 from lmray.models.loading.unloaded_weights import find_unloaded_weights
-from lmray.storage.files import MANIFEST, write_json
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.store.storage.files import MANIFEST, write_json
 
 SCHEMES = ("fp8", "w8a8", "w4a16")
 CALIBRATED_SCHEMES = ("w8a8", "w4a16")

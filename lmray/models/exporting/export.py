@@ -8,9 +8,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
-from lmray.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.errors import ArtifactError, LmrayError
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.exporting.adapter_base import find_base_config, name_base
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.fidelity import Fidelity, Sequences, check_fidelity
@@ -25,7 +23,9 @@ from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_base, open_saved_model
 from lmray.models.pooling.spec import save_prompts
 from lmray.models.saved import SavedBase, SavedModel
-from lmray.storage.files import move_folder, write_json
+from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.store.storage.files import move_folder, write_json
 
 FORMATS = ("hf", "peft", "gguf", "gguf-lora")
 ADAPTER_FORMATS = ("peft", "gguf-lora")

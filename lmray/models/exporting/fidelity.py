@@ -19,12 +19,12 @@ from typing import Any
 import torch
 
 from lmray.errors import ArtifactError
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.gguf import make_weight_readers
 from lmray.models.loading.lazy_model import LazyModel, Reader, load_lazy_compressed, load_lazy_model
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.quantization import get_embedding_ids, list_quantized_layers
 from lmray.models.quiet import quiet
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 
 Sequences = Sequence[Sequence[int]]
 GENERAL_TEXTS = (

@@ -22,10 +22,9 @@ import torch
 from gguf import GGMLQuantizationType, GGUFWriter, LlamaFileType, SpecialVocab, TokenType
 from gguf.quants import quant_shape_to_byte_shape, quantize
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.heartbeat import HEARTBEAT
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program, quantize_file
 from lmray.models.gguf_layout import interleave_rope_rows as interleave_rope_rows
@@ -34,6 +33,7 @@ from lmray.models.loading.lazy_model import LazyModel, load_lazy_model, split_ro
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.models.transformers_internals import GGUF_PRE_TOKENIZER_SPLITS
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 
 ROPE_TYPES = ("default", "linear", "llama3", "yarn")
 """Values of `rope_type` that GGUF can express."""

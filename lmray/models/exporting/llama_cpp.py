@@ -7,8 +7,8 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.errors import ArtifactError, CapacityError
-from lmray.heartbeat import HEARTBEAT
 
 SERVER = "llama-server"
 QUANTIZE = "llama-quantize"

@@ -14,7 +14,7 @@ from typing import Any
 
 from jinja2 import TemplateError
 
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
 
 MODELFILE = "Modelfile"

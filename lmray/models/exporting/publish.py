@@ -11,10 +11,8 @@ from typing import Any
 from huggingface_hub import HfApi, constants, get_token
 from huggingface_hub.errors import RepositoryNotFoundError
 
-from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.exporting.card import ModelCard
 from lmray.models.exporting.export import FIDELITY_FILE, check_export_options, export
 from lmray.models.exporting.fidelity import Sequences
@@ -22,7 +20,9 @@ from lmray.models.exporting.modelfile import MODELFILE
 from lmray.models.importing.folder import FOLDER_LAYOUTS, TOKENIZER_FILES
 from lmray.models.loading.hub import HUB_PREFIX, LOGIN_HINT, XET_HINT, HubLocation, translate_hub_errors
 from lmray.models.saved import CHAT_SETTINGS_FILE, SavedModel
-from lmray.storage.files import write_json
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.store.storage.files import write_json
 
 MANAGED_FILES = (
     *(name for kind in FOLDER_LAYOUTS for name in (kind.config, *kind.file_patterns)),

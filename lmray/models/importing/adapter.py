@@ -21,7 +21,7 @@ from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.source import ResolvedModel, check_readable
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
-from lmray.storage.files import read_json
+from lmray.store.storage.files import read_json
 
 CONFIG = "adapter_config.json"
 WEIGHTS = "adapter_model.safetensors"

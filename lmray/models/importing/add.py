@@ -15,7 +15,6 @@ from typing import Any
 from safetensors import safe_open
 from torch import nn
 
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.config import dump
 from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.models.chat import ChatSettings
@@ -35,7 +34,8 @@ from lmray.models.pooling.spec import PoolingTask, check_merged, find_pooling_ta
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
-from lmray.storage.bucket_store import is_bucket_url
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.storage.bucket_store import is_bucket_url
 
 CheckServed = Callable[[Path, nn.Module], object]
 _TEMPLATE_FILE = "chat_template.jinja"

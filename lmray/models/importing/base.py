@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError
 from lmray.models.builtin import BUILTIN_MODELS
@@ -17,6 +16,7 @@ from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.source import CONVERTED, ResolvedModel, find_model
 from lmray.models.saved import SavedBase, read_base_source
+from lmray.store.artifacts.artifact import Artifacts
 
 ALLOWED = "a folder, a built-in name, a Hub id, artifact:NAME"
 FIELD = "base_model_name_or_path"

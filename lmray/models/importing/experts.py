@@ -22,7 +22,7 @@ from lmray.models.loading.source import check_readable
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.models.peft_internals import convert_keys
 from lmray.models.tensors import save_tensors
-from lmray.storage.files import build_once, folder_digests, sha256_json, write_json
+from lmray.store.storage.files import build_once, folder_digests, sha256_json, write_json
 
 VERSION = "stacked-1"
 """Cache subfolder; bump the number when the content of entries changes."""

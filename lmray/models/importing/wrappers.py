@@ -16,7 +16,7 @@ from lmray.models.importing.folder import FolderContent
 from lmray.models.loading.source import check_readable
 from lmray.models.lora_format import CONFIG, WEIGHTS
 from lmray.models.tensors import save_tensors
-from lmray.storage.files import build_once, sha256_file, sha256_json
+from lmray.store.storage.files import build_once, sha256_file, sha256_json
 
 VERSION = "unwrapped-1"
 """Cache subfolder; bump the number when the content of entries changes."""

@@ -24,7 +24,7 @@ from transformers import AttentionInterface
 from lmray.models.kernels.kept_attention import call_kernel
 from lmray.models.kinds import unwrap_peft
 from lmray.models.layers import use_attention
-from lmray.ops.efficient_attention import attend_efficiently, would_use_math_kernel
+from lmray.models.ops.efficient_attention import attend_efficiently, would_use_math_kernel
 from lmray.torch_internals import raise_recompile_limit
 
 SDPA = "sdpa"

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.models.experts import find_expert_layers
 from lmray.models.kinds import unwrap_peft
 from lmray.torch_internals import multiply_groups

@@ -1,8 +1,8 @@
 """Fused CPU kernels for LoRA training of Llama-like models: the same results with fewer passes over memory.
 
-During a step, LoRA linear layers run in groups, RMSNorm, SwiGLU and attention use `lmray/ops`, and a micro-batch is
-packed into one sequence without padding. Outside a step the model is stock `transformers` and `peft`. Only classes with
-a parity test are patched.
+During a step, LoRA linear layers run in groups, RMSNorm, SwiGLU and attention use `lmray/models/ops`, and a micro-batch
+is packed into one sequence without padding. Outside a step the model is stock `transformers` and `peft`. Only classes
+with a parity test are patched.
 
 Shapes: N tokens of a micro-batch, I inputs, E concatenated outputs.
 """
@@ -18,12 +18,18 @@ from peft import PeftModel, PeftType
 
 from lmray.models.architectures import list_class_prefixes
 from lmray.models.kinds import find_parts
+from lmray.models.ops.lora_linear import LoraGroup, lora_linear, make_group
+from lmray.models.ops.packed_attention import (
+    HeadLayout,
+    LengthGroup,
+    make_length_groups,
+    make_path_groups,
+    packed_attention,
+)
+from lmray.models.ops.prefix_tree import PrefixTree
+from lmray.models.ops.rms_norm import rms_norm
+from lmray.models.ops.swiglu import swiglu
 from lmray.models.peft_internals import LoraLinear
-from lmray.ops.lora_linear import LoraGroup, lora_linear, make_group
-from lmray.ops.packed_attention import HeadLayout, LengthGroup, make_length_groups, make_path_groups, packed_attention
-from lmray.ops.prefix_tree import PrefixTree
-from lmray.ops.rms_norm import rms_norm
-from lmray.ops.swiglu import swiglu
 
 CLASS_PREFIXES = list_class_prefixes("fused_kernels")
 MASKLESS = "lmray_packed"

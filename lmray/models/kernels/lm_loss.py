@@ -19,14 +19,14 @@ import torch
 from lmray.models.kernels.attention import forward_packed
 from lmray.models.kernels.head import find_linear_head
 from lmray.models.kinds import unwrap_peft
-from lmray.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
-from lmray.ops.distillation import DistillationLoss, SoftTargets
-from lmray.ops.linear_cross_entropy import (
+from lmray.models.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
+from lmray.models.ops.distillation import DistillationLoss, SoftTargets
+from lmray.models.ops.linear_cross_entropy import (
     linear_cross_entropy_per_token,
     linear_cross_entropy_sum,
     linear_cross_entropy_unreduced,
 )
-from lmray.ops.recomputed_cross_entropy import recomputed_cross_entropy
+from lmray.models.ops.recomputed_cross_entropy import recomputed_cross_entropy
 
 IGNORE_INDEX = -100
 """Label of a token that is excluded from the loss, as in PyTorch."""

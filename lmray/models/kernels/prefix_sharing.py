@@ -20,8 +20,8 @@ from lmray.models.kernels.attention import VARLEN
 from lmray.models.kernels.packing_support import has_recurrent_layers
 from lmray.models.kinds import unwrap_peft
 from lmray.models.layers import get_language_model
+from lmray.models.ops.prefix_tree import PrefixTree
 from lmray.models.transformers_internals import ALL_MASK_ATTENTION_FUNCTIONS
-from lmray.ops.prefix_tree import PrefixTree
 
 MASKED_ATTENTION = ("eager", "sdpa")
 """The attention implementations that are verified with a tree's mask."""

@@ -28,7 +28,7 @@ from typing import Any
 import torch
 
 from lmray.models.architectures import get_architecture
-from lmray.ops.transfer import copy_to_device
+from lmray.models.ops.transfer import copy_to_device
 
 FLA = "fla"
 CONVOLUTION = "causal_conv1d"

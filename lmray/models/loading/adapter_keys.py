@@ -22,8 +22,8 @@ from safetensors import SafetensorError, safe_open
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.lora_format import CONFIG, PREFIX, WEIGHTS, find_pattern_key
-from lmray.resources.torch_process import open_torch_process
-from lmray.storage.files import build_once, folder_digests, sha256_json, write_json
+from lmray.scheduling.resources.torch_process import open_torch_process
+from lmray.store.storage.files import build_once, folder_digests, sha256_json, write_json
 
 VERSION = "renamed-1"
 """Cache subfolder; bump the number when the content of entries changes."""

@@ -6,9 +6,8 @@ import shlex
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.logs import get_logger
 from lmray.models.chat import check_same_chat
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
@@ -16,8 +15,9 @@ from lmray.models.loading.source import ResolvedModel, check_readable
 from lmray.models.rope import RopeScaling, check_same_scaling
 from lmray.models.saved import SavedModel
 from lmray.models.vision.processor import ImageProcessor
-from lmray.storage.files import folder_digests, sha256_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import folder_digests, sha256_json
+from lmray.store.storage.store import open_store
 
 WEIGHTS = "adapter_model.safetensors"
 

@@ -16,17 +16,17 @@ from pathlib import Path
 
 from filelock import FileLock
 
-from lmray.artifacts.artifact import OBJECTS, Artifact
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, RemoteError
-from lmray.heartbeat import HEARTBEAT
-from lmray.logs import get_logger
 from lmray.models.chat import DECISION_FILE
-from lmray.resources.disk import DiskNeed, check_disk
-from lmray.storage.bucket_store import BucketStore, split_bucket_url
-from lmray.storage.cache_links import FILES, link_cached_file
-from lmray.storage.files import build_once, fsync, read_json, sha256_file, sha256_json, write_json
-from lmray.storage.retry import StoreUnavailableError
+from lmray.scheduling.resources.disk import DiskNeed, check_disk
+from lmray.store.artifacts.artifact import OBJECTS, Artifact
+from lmray.store.storage.bucket_store import BucketStore, split_bucket_url
+from lmray.store.storage.cache_links import FILES, link_cached_file
+from lmray.store.storage.files import build_once, fsync, read_json, sha256_file, sha256_json, write_json
+from lmray.store.storage.retry import StoreUnavailableError
 
 VERSION = "bucket-1"
 """Cache subfolder; bump the number when the content of its entries changes."""

@@ -23,7 +23,7 @@ from lmray.models.templates.chatml import Chatml
 from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.models.transformers_internals import LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
 from lmray.models.vision.processor import get_image_processor
-from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
+from lmray.store.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
 VERSION = "chat-4"
 """Cache subfolder; bump the number when the content of these folders changes."""

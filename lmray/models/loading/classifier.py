@@ -20,10 +20,10 @@ from lmray.models.kernels.attention import forward_packed
 from lmray.models.kernels.head import find_linear_head
 from lmray.models.loading.load import is_classifier, make_load_error
 from lmray.models.loading.quantization import get_bnb_type
+from lmray.models.ops.transfer import copy_to_device
 from lmray.models.precision import resolve_dtype
 from lmray.models.quiet import quiet
 from lmray.models.tensors import copy_buffers
-from lmray.ops.transfer import copy_to_device
 
 HEAD = "lm_head"
 """Attribute name of a causal LM's output head."""

@@ -23,10 +23,9 @@ from gguf import GGUFReader, ReaderTensor, dequantize
 from huggingface_hub.errors import StrictDataclassError
 from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
-from lmray.artifacts.artifact import GGUF_FILE
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.heartbeat import HEARTBEAT
-from lmray.logs import get_logger
 from lmray.models.architectures import get_architecture
 from lmray.models.chat import DECISION_FILE
 from lmray.models.gguf_layout import make_name_map, reorder_rows
@@ -36,7 +35,8 @@ from lmray.models.loading.sharded_load import weights_on_meta
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.quiet import quiet
 from lmray.models.saved import BFLOAT16_DIGESTS, CONFIG, GGUF_CONFIGS
-from lmray.storage.files import replace_folder, sha256_file, write_json
+from lmray.store.artifacts.artifact import GGUF_FILE
+from lmray.store.storage.files import replace_folder, sha256_file, write_json
 
 logger = get_logger(__name__)
 

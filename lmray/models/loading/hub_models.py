@@ -23,13 +23,13 @@ from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
 from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
 from safetensors import safe_open
 
+from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError, RemoteError
-from lmray.logs import get_logger
 from lmray.models.loading import bucket_models
 from lmray.models.loading.hub import LOGIN_HINT
-from lmray.resources.disk import DiskNeed, check_disk, count_bytes
-from lmray.storage.files import read_json, write_json
+from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes
+from lmray.store.storage.files import read_json, write_json
 
 logger = get_logger(__name__)
 T = TypeVar("T")

@@ -18,9 +18,9 @@ from safetensors import SafetensorError
 from torch.overrides import TorchFunctionMode
 from torch.utils import swap_tensors
 
-from lmray.heartbeat import HEARTBEAT
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
+from lmray.common.units import human_bytes
 from lmray.models.kernels.recurrent import use_plain_kernels
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.load import load_empty_model, load_model, make_load_error
@@ -29,8 +29,8 @@ from lmray.models.loading.quantization import check_not_prequantized
 from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reason
 from lmray.models.pooling.spec import PoolingTask
 from lmray.models.rope import RopeScaling
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.torch_internals import TorchDispatchMode, mutates_arguments
-from lmray.units import human_bytes
 
 Reader = Callable[[], torch.Tensor]
 """Returns a weight's values in a new tensor, of any floating-point dtype."""

@@ -44,7 +44,7 @@ from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.models.vision.processor import get_image_processor
-from lmray.resources.hardware import is_out_of_memory
+from lmray.scheduling.resources.hardware import is_out_of_memory
 
 guard_sdpa()  # after the imports, one of which registers the function that it wraps
 

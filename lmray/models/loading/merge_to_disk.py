@@ -15,9 +15,8 @@ import torch
 from peft import PeftModel
 from safetensors import SafetensorError, safe_open
 
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.chat import DECISION_FILE
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.adapter_keys import match_adapter_keys
@@ -42,7 +41,8 @@ from lmray.models.pooling.spec import PoolingTask
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.vision.processor import ImageProcessor
-from lmray.resources.hardware import is_out_of_memory
+from lmray.scheduling.resources.hardware import is_out_of_memory
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 
 WEIGHTS = "adapter_model.safetensors"
 LAYER_INDEX = re.compile(r"\.\d+\.")

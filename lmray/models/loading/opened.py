@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lmray.errors import ArtifactError
-from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.lora_format import PREFIX, WEIGHTS
 from lmray.models.merge_rounding import MergeRounding
 from lmray.models.pooling.spec import PoolingTask
 from lmray.models.rope import RopeScaling
 from lmray.models.saved import SavedModel
+from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 
 if TYPE_CHECKING:
     from peft import LoraConfig

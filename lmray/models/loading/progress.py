@@ -9,9 +9,9 @@ from typing import Any
 
 from transformers import logging
 
-from lmray.metrics.polling import polling
-from lmray.metrics.progress_state import ProgressCallback
 from lmray.models.peft_internals import BaseTunerLayer
+from lmray.store.metrics.polling import polling
+from lmray.store.metrics.progress_state import ProgressCallback
 
 POLL_INTERVAL_S = 0.5
 MIB = 2**20

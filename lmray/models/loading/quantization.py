@@ -19,8 +19,8 @@ from typing import Any
 import torch
 from transformers import BitsAndBytesConfig, PreTrainedModel
 
+from lmray.common.libraries import import_bitsandbytes, is_installed
 from lmray.errors import ConfigError
-from lmray.libraries import import_bitsandbytes, is_installed
 from lmray.models.kinds import Reranker, find_parts, get_model_kind
 from lmray.models.loading.hub_models import list_shards, read_headers
 from lmray.models.loading.weight_files import choose_stored_dtypes

@@ -19,7 +19,7 @@ from lmray.errors import ArtifactError
 from lmray.models.loading.hub_models import fetch_weights, read_weight_map
 from lmray.models.loading.load import load_empty_model
 from lmray.models.transformers_internals import revert_weight_conversion
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 
 
 def write_resized_embeddings(

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
+from lmray.common.libraries import import_bitsandbytes
 from lmray.errors import ConfigError
-from lmray.libraries import import_bitsandbytes
 from lmray.models.loading.quantization import NF4_BLOCK_SIZE, NF4_BLOCKS_PER_SCALE
 
 

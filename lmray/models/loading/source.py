@@ -19,7 +19,6 @@ from filelock import FileLock
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 from safetensors import SafetensorError, safe_open
 
-from lmray.artifacts.artifact import Artifact, Artifacts, get_checkout_folder
 from lmray.config.paths import JOB_FOLDER
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
@@ -32,11 +31,12 @@ from lmray.models.merge_rounding import MergeRounding
 from lmray.models.rope import RopeScaling
 from lmray.models.saved import BFLOAT16_DIGESTS, GGUF_CONFIGS, SavedBase, SavedModel
 from lmray.models.spec import ModelSpec
-from lmray.storage.bucket_store import is_bucket_url
-from lmray.storage.cache_use import mark_in_use
-from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_atomic
-from lmray.storage.store import open_store
-from lmray.storage.wheels import fetch_wheel
+from lmray.store.artifacts.artifact import Artifact, Artifacts, get_checkout_folder
+from lmray.store.storage.bucket_store import is_bucket_url
+from lmray.store.storage.cache_use import mark_in_use
+from lmray.store.storage.files import build_once, read_json, sha256_file, sha256_json, write_atomic
+from lmray.store.storage.store import open_store
+from lmray.store.storage.wheels import fetch_wheel
 
 if TYPE_CHECKING:
     from lmray.models.vision.processor import ImageProcessor

@@ -19,7 +19,7 @@ import torch
 from safetensors import safe_open
 from transformers import Concatenate, MergeModulelist, WeightConverter
 
-from lmray.libraries import import_bitsandbytes
+from lmray.common.libraries import import_bitsandbytes
 from lmray.models import transformers_internals
 from lmray.models.loading.hub_models import TensorHeader, fetch_weights, list_shards, read_headers
 

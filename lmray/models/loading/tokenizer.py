@@ -12,7 +12,7 @@ from lmray.models.chat import CHAT_METADATA_FILE, PARSES_SPECIAL_TOKENS
 from lmray.models.quiet import quiet
 from lmray.models.transformers_internals import CHAT_TEMPLATE_FILE, LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
 from lmray.models.vision.processor import ImageProcessor, set_image_processor
-from lmray.storage.files import read_json
+from lmray.store.storage.files import read_json
 
 
 def load_tokenizer(

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.models.loading.hub_models import TensorHeader, list_weight_files
 from lmray.models.loading.stored_weights import FLOATS, list_loaded_keys, read_stored_headers
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 
 MTP_FIELDS = ("mtp_num_hidden_layers", "num_mtp_layers", "num_nextn_predict_layers")
 """The names under which configs state their number of MTP layers."""

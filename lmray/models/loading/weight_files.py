@@ -19,13 +19,13 @@ from typing import Any
 
 import torch
 
-from lmray.heartbeat import HEARTBEAT
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.models import transformers_internals
 from lmray.models.loading.hub_models import INDEX, SINGLE
 from lmray.models.loading.stored_weights import open_weights
 from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.models.quiet import quiet
-from lmray.storage.files import fsync, write_json
+from lmray.store.storage.files import fsync, write_json
 
 MAX_FILE_BYTES = 5 * 10**9
 DTYPE_NAMES = {

@@ -11,8 +11,8 @@ import numpy as np
 from lmray.errors import ArtifactError
 from lmray.models.loading.bucket_models import MAX_HEADER_BYTES, find_remote_file
 from lmray.models.loading.hub_models import fetch_range
-from lmray.storage.bucket_store import BucketStore
-from lmray.storage.retry import StoreUnavailableError
+from lmray.store.storage.bucket_store import BucketStore
+from lmray.store.storage.retry import StoreUnavailableError
 
 _DTYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": "<u2"}
 

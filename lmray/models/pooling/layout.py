@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeVar
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, PositiveInt, ValidationError, model_validator
 
 from lmray.errors import ArtifactError
-from lmray.storage.files import read_json
+from lmray.store.storage.files import read_json
 
 MODULES = "modules.json"
 SETTINGS = "config_sentence_transformers.json"

@@ -16,10 +16,10 @@ import numpy as np
 import torch
 
 from lmray.errors import ConfigError
+from lmray.models.ops.transfer import copy_to_device
 from lmray.models.pooling.encoder import EncodedInput, TextEncoder
 from lmray.models.pooling.layout import list_modules
 from lmray.models.pooling.spec import PoolingTask
-from lmray.ops.transfer import copy_to_device
 
 PASS_TOKENS = {"cpu": 48, "cuda": 2048}
 """About the number of tokens whose arithmetic costs as much as starting a forward pass."""

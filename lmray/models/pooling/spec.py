@@ -25,7 +25,7 @@ from lmray.models.pooling.layout import (
     read_reranker_layout,
 )
 from lmray.models.spec import ModelSpec, Role
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 
 PoolingTask = Literal["embed", "rerank"]
 LABELS = {"embed": "an embedder", "rerank": "a reranker"}

@@ -11,7 +11,7 @@ import torch
 from lmray.config.places import data_cache_root
 from lmray.models.tensor_cache import TensorCache
 from lmray.models.transformers_internals import BaseModelOutputWithPooling
-from lmray.storage.files import sha256_json
+from lmray.store.storage.files import sha256_json
 
 VERSION = "features-1"
 """Cache subfolder; bump the number when the content of entries changes."""

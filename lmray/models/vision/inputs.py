@@ -18,14 +18,14 @@ from typing import Any
 import PIL.Image
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.errors import ConfigError, DataError
-from lmray.heartbeat import HEARTBEAT
+from lmray.models.ops.transfer import copy_to_device
 from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer
 from lmray.models.transformers_internals import ModelOutput
 from lmray.models.vision.feature_cache import FeatureCache, Features
 from lmray.models.vision.image import Image
 from lmray.models.vision.processor import ImageProcessor
-from lmray.ops.transfer import copy_to_device
 
 _ATTRIBUTE = "lmray_image_inputs"
 _TOKEN_TYPES = ("mm_token_type_ids", "token_type_ids")

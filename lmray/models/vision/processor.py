@@ -21,7 +21,7 @@ import transformers
 from lmray.errors import ArtifactError, ConfigError, DataError, did_you_mean
 from lmray.models.quiet import quiet
 from lmray.models.vision.image import Image
-from lmray.storage.files import sha256_json, write_json
+from lmray.store.storage.files import sha256_json, write_json
 
 PROCESSOR_FILE = "processor_config.json"
 IMAGE_PROCESSOR_FILE = "preprocessor_config.json"

@@ -24,7 +24,7 @@ from lmray.on_ray import private
 from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
 from lmray.on_ray.environment import read_user_token, restore_variables
-from lmray.storage.target import LOCAL_DASHBOARD, TOKEN_VARIABLES, find_saved_cluster, get_named_cluster
+from lmray.store.storage.target import LOCAL_DASHBOARD, TOKEN_VARIABLES, find_saved_cluster, get_named_cluster
 
 DEFAULT_URL = LOCAL_DASHBOARD
 CONNECT_TIMEOUT_S = 4.0

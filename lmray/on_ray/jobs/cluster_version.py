@@ -8,8 +8,8 @@ import time
 from ray.job_submission import JobStatus, JobSubmissionClient
 
 import lmray
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
-from lmray.logs import get_logger
 from lmray.on_ray.jobs.client import convert_api_errors
 from lmray.on_ray.jobs.command import KEPT_S, KIND, await_reply, parse_log, start_command
 

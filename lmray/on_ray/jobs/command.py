@@ -19,9 +19,8 @@ from typing import Any
 from ray.job_submission import JobSubmissionClient
 
 import lmray
-from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
+from lmray.common.logs import get_logger
 from lmray.errors import LmrayError, RemoteError
-from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
@@ -31,6 +30,7 @@ from lmray.on_ray.jobs.submission import ENDED, MISSING_PACKAGE_HINT, Run
 from lmray.on_ray.runtime_env import RuntimeEnv, apply_runtime_env, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, suggest_address
 from lmray.scheduling.queue import ResourceRequest
+from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
 
 KIND = "command"
 """The `lmray.kind` of such a submission."""

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
+from lmray.common.units import human_bytes
 from lmray.config.annotations import HoldsPath
 from lmray.config.paths import entry_file, is_relative, leave_partitions, list_paths
 from lmray.data.readers.table_formats import check_before_upload
@@ -25,11 +27,9 @@ from lmray.launcher.input_files import (
     select_inputs,
 )
 from lmray.launcher.job_files import JOB_FILE
-from lmray.logs import get_logger
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
-from lmray.storage.files import sha256_file, sha256_json
-from lmray.storage.snapshots import find_snapshots
-from lmray.units import human_bytes
+from lmray.store.storage.files import sha256_file, sha256_json
+from lmray.store.storage.snapshots import find_snapshots
 
 MAX_UPLOAD_BYTES = 90 * 2**20
 """Ray's dashboard takes 100 MiB in a request, and does not compress."""

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import psutil
 
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.on_ray.jobs.submission import STOP_WAIT_S
 
 PROGRAMS = "lmray.api_jobs."

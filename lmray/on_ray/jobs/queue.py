@@ -22,6 +22,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
+from lmray.common.units import human_seconds
 from lmray.errors import CapacityError, RemoteError
 from lmray.launcher.records import PREEMPTED_KEY, RESUMES_KEY, encode_record
 from lmray.launcher.signals import enable_stop_signals, treat_sigterm_as_interrupt
@@ -30,7 +32,6 @@ from lmray.launcher.state import Described, JobRecord, Waiting
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.supervisor import OOM_KILL_HINT, ExitInfo
 from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
-from lmray.logs import get_logger
 from lmray.on_ray.cluster_state import LOG_FILE, RECORD_FILE
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
@@ -50,8 +51,7 @@ from lmray.scheduling.queue import (
     explain_misfit,
     parse_request,
 )
-from lmray.storage.files import write_atomic
-from lmray.units import human_seconds
+from lmray.store.storage.files import write_atomic
 
 logger = get_logger(__name__)
 

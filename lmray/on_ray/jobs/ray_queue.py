@@ -11,7 +11,6 @@ import ray
 from ray.job_submission import JobSubmissionClient
 
 import lmray
-from lmray.audit.log import ACTOR_VARIABLE
 from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import RemoteError
 from lmray.on_ray import private
@@ -24,6 +23,7 @@ from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.runtime_env import RuntimeEnv, apply_runtime_env, select_inherited
 from lmray.scheduling.admission import is_skipped
 from lmray.scheduling.queue import SHARED_VARIABLE, shares_machine
+from lmray.store.audit.log import ACTOR_VARIABLE
 from lmray.teams.queue import Progress, Submission, SubmissionState
 
 STATES: dict[str, SubmissionState] = {"STOPPED": "stopped", "SUCCEEDED": "ended", "FAILED": "ended"}

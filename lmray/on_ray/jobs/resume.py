@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import lmray
-from lmray.audit.log import ACTOR_VARIABLE
+from lmray.common.logs import get_logger
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.launcher.job_files import JOB_FILE, restore_job_files
 from lmray.launcher.listing import find_stored_job, is_control_job, is_same_job
@@ -45,7 +45,6 @@ from lmray.launcher.resumption import (
     split_id,
 )
 from lmray.launcher.state import JobFiles, JobRecord
-from lmray.logs import get_logger
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
 from lmray.on_ray.jobs.queue import RETRIES_KEY
@@ -59,7 +58,8 @@ from lmray.on_ray.runtime_env import (
     resolve_runtime_env,
 )
 from lmray.scheduling.queue import HAD_TURN_KEY
-from lmray.storage.store import Store
+from lmray.store.audit.log import ACTOR_VARIABLE
+from lmray.store.storage.store import Store
 
 POLL_S = 5.0
 MAX_CONFLICTS = 5

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any
 from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 
 import lmray
-from lmray.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.config.decode import dump_for_hash
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
@@ -40,7 +39,8 @@ from lmray.on_ray.runtime_env import RuntimeEnvSource, apply_runtime_env, make_i
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.scheduling.queue import Cluster, ResourceRequest
 from lmray.serve.tracing.environment import warn_of_local_variables
-from lmray.storage.files import sha256_json
+from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
+from lmray.store.storage.files import sha256_json
 
 if TYPE_CHECKING:
     from lmray.job import Job, ServeJob

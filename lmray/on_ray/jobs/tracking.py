@@ -13,6 +13,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact
 from lmray.errors import ConfigError
 from lmray.launcher.job_log import is_harmless_variable
 from lmray.launcher.records import PREEMPTED_KEY, RESUMES_KEY
@@ -20,12 +22,10 @@ from lmray.launcher.signals import find_session_starter, watch_sigterm
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import Described, Event, Interrupted, Resolved, StopRequested
 from lmray.launcher.tracker import JobTracker, report_job
-from lmray.logs import get_logger
 from lmray.on_ray.jobs.queue import Submission
 from lmray.on_ray.runtime_env import read_own_runtime_env, select_inherited, strip_node_variables
-from lmray.redaction import redact
 from lmray.scheduling.queue import HAD_TURN_KEY
-from lmray.storage.files import is_process_running
+from lmray.store.storage.files import is_process_running
 
 MANAGER_KEY = "lmray.managed_by"
 """The key of a submission's metadata that names what submits it again after a failure, such as KubeRay."""

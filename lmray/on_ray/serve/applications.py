@@ -15,8 +15,6 @@ import ray
 from ray import serve as ray_serve
 from ray.serve.schema import ApplicationStatus, ApplicationStatusOverview
 
-from lmray.artifacts.leases import LeaseHolder, release_endpoint
-from lmray.audit.log import ACTOR_VARIABLE
 from lmray.errors import RemoteError
 from lmray.on_ray import private
 from lmray.on_ray.serve.capacity import has_spare_capacity, to_replica_needs
@@ -36,8 +34,10 @@ from lmray.scheduling.autoscaling import START_TIMEOUT_S, compute_shutdown_timeo
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.fleet.stages import record_last_served
 from lmray.serve.plan import list_stages, list_versions
-from lmray.storage.files import sha256_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.leases import LeaseHolder, release_endpoint
+from lmray.store.audit.log import ACTOR_VARIABLE
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import open_store
 
 ROLLING_STEPS = 5
 """The steps in which a rolling update replaces any number of gateways, a fifth at a time."""

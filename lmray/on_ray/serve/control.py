@@ -12,7 +12,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from lmray.audit.log import record as record_action
 from lmray.errors import LmrayError, RemoteError
 from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.resumption import give_up_endpoint
@@ -20,7 +19,8 @@ from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.claims import Claim
 from lmray.on_ray.serve.mailbox import DriverCommand, encode_outcome, raise_outcome
 from lmray.on_ray.serve.records import EndpointRecord
-from lmray.storage.store import open_store
+from lmray.store.audit.log import record as record_action
+from lmray.store.storage.store import open_store
 
 POLL_S = 0.25
 DRIVER_TIMEOUT_S = 180.0

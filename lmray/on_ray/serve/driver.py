@@ -15,6 +15,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.job import Job, ServeJob, load
@@ -22,13 +23,12 @@ from lmray.launcher.signals import handle_signals
 from lmray.launcher.state import StopRequested
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import get_reporter, report_job
-from lmray.logs import get_logger
-from lmray.metrics.polling import polling
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.serve.capacity import resolve_gpus
 from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
 from lmray.on_ray.serve.preflight import Plans, start_preflight
+from lmray.store.metrics.polling import polling
 
 COMMAND_POLL_S = 1.0
 logger = get_logger(__name__)

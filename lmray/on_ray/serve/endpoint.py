@@ -17,15 +17,13 @@ from operator import attrgetter
 import httpx
 import ray
 
-from lmray.artifacts.leases import RENEW_S
-from lmray.audit.log import record as record_action
+from lmray.common.logs import get_logger
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import EvaluateJob, ServeJob
 from lmray.launcher.failures import describe_failure
 from lmray.launcher.supervised import SupervisedProcess
-from lmray.logs import get_logger
 from lmray.on_ray.cluster import get_job_api
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.serve.applications import START_TIMEOUT_S as START_TIMEOUT_S
@@ -60,8 +58,10 @@ from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.stages import PromotionListener, StageFollower
 from lmray.serve.monitoring.schedule import EvaluationScheduler
 from lmray.serve.prepare import check_evaluations
-from lmray.storage.files import sha256_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.leases import RENEW_S
+from lmray.store.audit.log import record as record_action
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import open_store
 
 FIXED_FIELDS = ("name", "http.host", "http.port", "http.route_prefix", "http.limits.send_timeout_s")
 PREPARING = "preparing"

@@ -12,16 +12,16 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from lmray.engines._remote.process import ServerProcess, find_free_port
-from lmray.engines.base import Placement
 from lmray.errors import ArtifactError, LmrayError, RemoteError
+from lmray.inference.engines._remote.process import ServerProcess, find_free_port
+from lmray.inference.engines.base import Placement
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.on_ray.gpus import hide_unassigned_gpus
-from lmray.resources.torch_process import open_torch_process
+from lmray.scheduling.resources.torch_process import open_torch_process
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.start import load_replica_model, needs_torch, prepare_launch
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 
 POLL_S = 0.5
 

@@ -23,9 +23,9 @@ from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.phases import publish_file
 from lmray.on_ray.serve_state import ENGINE, GATEWAY, GATEWAY_FILE
-from lmray.resources.torch_process import hide_torch_from_transformers
 from lmray.scheduling.autoscaling import START_TIMEOUT_S
 from lmray.scheduling.gateways import CORES_METRIC, CpuMeter
+from lmray.scheduling.resources.torch_process import hide_torch_from_transformers
 from lmray.serve.fleet.request_queue import MIN_WAIT_S
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG

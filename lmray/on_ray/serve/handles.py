@@ -15,8 +15,8 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from ray.serve.exceptions import BackPressureError, DeploymentUnavailableError, RayServeException
 from ray.serve.handle import DeploymentHandle
 
-from lmray.engines.base import Request, TokenEvent
 from lmray.errors import CapacityError, LmrayError, RemoteError
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.on_ray import private
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load

@@ -11,10 +11,10 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from lmray.engines.vllm import Vllm
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
+from lmray.inference.engines.vllm import Vllm
 from lmray.job import ServeJob
-from lmray.logs import get_logger
 from lmray.on_ray.cluster import is_local_ray, read_cluster
 from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import list_live_nodes

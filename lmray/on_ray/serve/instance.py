@@ -17,9 +17,9 @@ from ray import serve as ray_serve
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.serve.exceptions import RayServeException
 
+from lmray.common.logs import get_logger
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import ServeJob
-from lmray.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.cluster import is_local_ray, read_cluster
 from lmray.on_ray.driver_log import NAMESPACE

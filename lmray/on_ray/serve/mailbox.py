@@ -8,11 +8,11 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from lmray import errors
-from lmray.audit.log import get_default_actor
 from lmray.errors import LmrayError
 from lmray.on_ray import private
 from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve.claims import Claim, get_driver_id
+from lmray.store.audit.log import get_default_actor
 
 
 @dataclass(frozen=True)

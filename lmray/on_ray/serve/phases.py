@@ -17,14 +17,14 @@ from typing import Any
 
 import ray
 
+from lmray.common.logs import get_logger
 from lmray.launcher.tracker import get_reporter
-from lmray.logs import get_logger
-from lmray.metrics.progress_state import ProgressState
 from lmray.on_ray import private
 from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve_logs import ReplicaPlace
 from lmray.on_ray.serve_state import format_phase, get_driver_file
-from lmray.storage.files import write_atomic
+from lmray.store.metrics.progress_state import ProgressState
+from lmray.store.storage.files import write_atomic
 
 _REPLICA_KEY = "endpoint/{}/phases/{}"
 logger = get_logger(__name__)

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
+from lmray.common.logs import get_logger
 from lmray.launcher.preemption import Notice
-from lmray.logs import get_logger
 from lmray.on_ray import lease_board, private
 from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.lease_board import EndpointPost, JobPost

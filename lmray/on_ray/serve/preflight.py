@@ -13,12 +13,12 @@ from importlib import import_module
 
 import ray
 
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.job import ServeJob
 from lmray.launcher.records import RESUMES_KEY
 from lmray.launcher.spawn import can_pickle, start_in_subprocess
 from lmray.launcher.supervised import pause_gc
-from lmray.logs import get_logger
 from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from ray.cloudpickle import cloudpickle
 
 import lmray
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.on_ray import private
 from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve_state import RECORD_KEY

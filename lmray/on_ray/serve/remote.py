@@ -16,11 +16,11 @@ from urllib.parse import urlsplit
 import yaml
 from ray.job_submission import JobSubmissionClient
 
+from lmray.common.logs import get_logger
 from lmray.config import dump
 from lmray.errors import ConfigError, LmrayError, RemoteError, did_you_mean
 from lmray.job import ServeJob
 from lmray.launcher.job_files import JOB_FILE
-from lmray.logs import get_logger
 from lmray.on_ray import serve_state
 from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute

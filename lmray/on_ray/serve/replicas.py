@@ -15,10 +15,10 @@ from typing import Any
 import ray
 from ray import serve as ray_serve
 
-from lmray.engines.base import EngineConfig, Placement, PoolingInputs, Request, SamplingParams, TokenEvent
+from lmray.common.logs import get_logger
 from lmray.errors import LmrayError
+from lmray.inference.engines.base import EngineConfig, Placement, PoolingInputs, Request, SamplingParams, TokenEvent
 from lmray.launcher.supervised import pause_gc
-from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.on_ray.gpus import hide_unassigned_gpus
 from lmray.on_ray.serve.followers import Followers
@@ -68,7 +68,7 @@ class EngineReplica:
             followers = Followers(plan, config, Placement(num_gpus), dtype=dtype, num_cpus=num_cpus)
         if needs_torch(config):
             with pause_gc():
-                import_module("lmray.engines._native.loading")
+                import_module("lmray.inference.engines._native.loading")
 
         placement = Placement(num_gpus) if followers is None else followers.placement
         start = partial(

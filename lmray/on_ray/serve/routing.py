@@ -9,7 +9,7 @@ from typing import Any
 
 from ray.serve.request_router import PendingRequest, RunningReplica
 
-from lmray.engines.base import Request
+from lmray.inference.engines.base import Request
 from lmray.on_ray.private import make_router_base
 
 # Import the module: Ray Serve pickles the router class by value, which would copy an imported variable.

@@ -15,14 +15,14 @@ from pathlib import Path
 
 import ray.train
 
+from lmray.common.units import human_seconds
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S
 from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.metrics import RunGauges
 from lmray.on_ray.private import get_preemption_info
-from lmray.runs.storage import FolderRunStorage, RunStorage
-from lmray.storage.retry import Retry
+from lmray.store.runs.storage import FolderRunStorage, RunStorage
+from lmray.store.storage.retry import Retry
 from lmray.train.group import GroupContext
-from lmray.units import human_seconds
 
 
 class RayContext(GroupContext):

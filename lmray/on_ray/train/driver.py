@@ -22,14 +22,13 @@ from ray.exceptions import RayActorError
 from ray.train.torch import get_device
 from ray.util.placement_group import placement_group_table
 
+from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import Resources, TrainJob
 from lmray.launcher.failures import find_lmray_error, is_retryable
 from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.supervisor import STOPPING_MESSAGE
-from lmray.logs import get_logger
-from lmray.metrics.events import read_attempts, read_events
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.driver_log import relay_worker_logs
 from lmray.on_ray.environment import joins_existing_cluster
@@ -44,10 +43,11 @@ from lmray.on_ray.train.rendezvous import RendezvousConfig, finish_imports
 from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
 from lmray.on_ray.train.shrinking import Shrinker, count_unpromised_workers
 from lmray.on_ray.workdir import call_in_workdir
-from lmray.resources.cuda import select_device
-from lmray.runs.marker import StoreMarker, mark_store
-from lmray.runs.storage import RunStorage, open_run_storage
 from lmray.scheduling.queue import ResourceRequest, to_request
+from lmray.scheduling.resources.cuda import select_device
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.runs.marker import StoreMarker, mark_store
+from lmray.store.runs.storage import RunStorage, open_run_storage
 from lmray.train.group import join_process_group
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.program import train as train_program

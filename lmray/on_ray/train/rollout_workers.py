@@ -15,13 +15,13 @@ from typing import Any
 import ray
 from ray.exceptions import RayActorError
 
+from lmray.common.logs import get_logger
 from lmray.errors import LmrayError, RemoteError
 from lmray.job import TrainJob
-from lmray.logs import get_logger
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.workdir import call_in_workdir
-from lmray.resources.cuda import select_device
 from lmray.scheduling.queue import to_rollout_request
+from lmray.scheduling.resources.cuda import select_device
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.rollouts.worker import RolloutSampler, split_requests
 

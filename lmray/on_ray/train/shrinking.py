@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping
 
 import ray.train
 
+from lmray.common.logs import get_logger
 from lmray.launcher.preemption import Notice
-from lmray.logs import get_logger
 from lmray.on_ray.lease_board import is_replica_waiting
 from lmray.on_ray.placement import count_workers, remove_leaked_groups
-from lmray.runs.storage import RunStorage
 from lmray.scheduling.queue import ResourceRequest
+from lmray.store.runs.storage import RunStorage
 
 logger = get_logger(__name__)
 

@@ -19,7 +19,6 @@ from ray.tune.experiment import Trial as TuneTrial
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 from lmray.launcher.preemption import Notice
-from lmray.metrics.polling import polling
 from lmray.on_ray import lease_board, private
 from lmray.on_ray.leases import LeaseHolder, hold_leases
 from lmray.on_ray.tune.mailbox import Mailbox
@@ -27,6 +26,7 @@ from lmray.on_ray.tune.room import Room
 from lmray.on_ray.tune.trainable import TRIAL_KEY, needs_ray_train
 from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import ResourceRequest
+from lmray.store.metrics.polling import polling
 from lmray.sweep.record import Trial
 from lmray.sweep.search import SearchState
 

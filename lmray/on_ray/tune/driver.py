@@ -17,11 +17,11 @@ from ray import tune
 from ray.exceptions import RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.errors import CapacityError
 from lmray.job import EvaluateJob, Resources, SweepJob
 from lmray.job.space import with_values
-from lmray.logs import get_logger
 from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
 from lmray.on_ray.driver_log import relay_worker_logs
@@ -36,14 +36,14 @@ from lmray.on_ray.tune.searchers import check_searcher, make_proposer
 from lmray.on_ray.tune.trainable import Program, SweepTrial, needs_ray_train
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
-from lmray.resources.hardware import Machine, get_local_machine
-from lmray.runs.marker import StoreMarker, mark_store
-from lmray.runs.storage import open_run_storage
 from lmray.scheduling.admission import DRIVER_BYTES, count_max_drivers
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, to_request
-from lmray.storage.files import check_writable
-from lmray.storage.retry import Retry
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.hardware import Machine, get_local_machine
+from lmray.store.runs.marker import StoreMarker, mark_store
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import check_writable
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import open_store
 from lmray.sweep.concurrency import CPU_TRIALS_PER_NODE, estimate_concurrency
 from lmray.sweep.curve.jobs import check_curve
 from lmray.sweep.estimate import find_largest_trial

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 import ray
 from ray.util.placement_group import placement_group_table
 
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.on_ray import lease_board, private
 from lmray.on_ray.cluster import get_job_api, read_cluster
 from lmray.on_ray.leases import LeaseHolder

@@ -13,8 +13,8 @@ from ray.tune.schedulers import ASHAScheduler, FIFOScheduler, MedianStoppingRule
 from lmray.config.search import SchedulerConfig
 from lmray.job import TrainJob
 from lmray.job.sweep import is_known_at_rungs
-from lmray.metrics.names import get_metric
 from lmray.on_ray.tune.trainable import TRIAL_KEY
+from lmray.store.metrics.names import get_metric
 from lmray.sweep.rungs import count_steps_to_size
 from lmray.sweep.sizes import Size, get_size
 

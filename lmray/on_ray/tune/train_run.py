@@ -20,13 +20,13 @@ import ray
 from lmray.context import Result
 from lmray.job import TrainJob
 from lmray.launcher.spawn import call_in_logged_subprocess
-from lmray.metrics.polling import polling
 from lmray.on_ray import private
 from lmray.on_ray.cluster import connect_ray, make_join_variables
 from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.placement import get_own_groups
 from lmray.on_ray.tune.mailbox import Mailbox
-from lmray.runs.storage import open_run_storage
+from lmray.store.metrics.polling import polling
+from lmray.store.runs.storage import open_run_storage
 
 POLL_S = 0.2
 POST_INTERVAL_S = 2.0

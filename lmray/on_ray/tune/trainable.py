@@ -24,8 +24,6 @@ from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, UnsharedStoreError
 from lmray.job import Resources, SweepJob, TrainJob
 from lmray.job.space import with_values
-from lmray.metrics.events import extract_metrics, read_events
-from lmray.metrics.polling import polling
 from lmray.on_ray.auto_gpus import resolve_auto_gpus
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.environment import joins_existing_cluster
@@ -34,12 +32,14 @@ from lmray.on_ray.tune.mailbox import Mailbox
 from lmray.on_ray.tune.train_run import TrainRun
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import open_local_context, run_program
-from lmray.resources.hardware import Machine, freeze_gc
-from lmray.runs.marker import StoreMarker, write_marker
-from lmray.runs.storage import open_run_storage
 from lmray.scheduling.queue import to_request
-from lmray.storage.files import read_json, write_json
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.hardware import Machine, freeze_gc
+from lmray.store.metrics.events import extract_metrics, read_events
+from lmray.store.metrics.polling import polling
+from lmray.store.runs.marker import StoreMarker, write_marker
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import read_json, write_json
+from lmray.store.storage.store import open_store
 from lmray.sweep.step import advance_trial
 from lmray.train.model import free_memory
 from lmray.train.planning.prepare import PreparedTraining, hash_preparation_inputs, prepare_training

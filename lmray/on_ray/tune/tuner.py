@@ -32,7 +32,7 @@ from lmray.on_ray.private import IDLE_ACTORS, OUT_OF_MEMORY_TEXTS
 from lmray.on_ray.tune.borrowing import Borrower
 from lmray.on_ray.tune.schedulers import SizeScheduler
 from lmray.on_ray.tune.trainable import TRIAL_KEY, request_driver_node
-from lmray.runs.marker import find_unshared_error
+from lmray.store.runs.marker import find_unshared_error
 from lmray.sweep.jobs import get_train_job
 from lmray.sweep.record import Trial, is_repeat
 from lmray.sweep.search import SearchState

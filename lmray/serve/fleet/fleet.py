@@ -13,8 +13,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol, runtime_checkable
 
-from lmray.engines.base import Request, TokenEvent
 from lmray.errors import LmrayError, RemoteError
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.serve.fleet.retry import Attempts, RequestGroup
 from lmray.serve.fleet.single_flight import SingleFlightCache
 from lmray.serve.models.canaries import Canaries

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple
 
-from lmray.protocol.failures import QueueFullError
+from lmray.inference.protocol.failures import QueueFullError
 
 QUEUED_PER_SLOT = 4
 """The bound on the queue's length, per batch slot of the most replicas that a model may have."""

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.serve.fleet.rolling_update import RollingUpdater
 
 POLL_INTERVAL_S = 15.0

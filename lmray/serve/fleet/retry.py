@@ -15,8 +15,6 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from lmray.artifacts.artifact import Artifact
-from lmray.engines.base import Request
 from lmray.errors import (
     AdapterCacheFullError,
     ArtifactError,
@@ -26,8 +24,10 @@ from lmray.errors import (
     RemoteError,
     did_you_mean,
 )
+from lmray.inference.engines.base import Request
 from lmray.serve.models.canaries import Canaries, CanaryComparison, to_response_id
 from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
+from lmray.store.artifacts.artifact import Artifact
 
 MAX_ATTEMPTS = 2
 """Attempts per version when replicas die. Low, so that a request that crashes replicas does not crash all of them."""

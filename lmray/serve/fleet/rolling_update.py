@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
 from lmray.job.serve import ServeJob, SingleModelJob
-from lmray.logs import get_logger
 from lmray.serve.gpu_defaults import resolve_engine
 from lmray.serve.plan import ServePlan
 

@@ -10,16 +10,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from lmray.artifacts.artifact import ArtifactRef
-from lmray.artifacts.leases import LeaseHolder
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, LmrayError
-from lmray.logs import get_logger
 from lmray.serve.last_served import LastServed, read_last_adapters, write_last_adapters
 from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
 from lmray.serve.models.rollbacks import Rollbacks
 from lmray.serve.plan import ServePlan, list_stages, list_versions
 from lmray.serve.stage_followers import describe_following
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import ArtifactRef
+from lmray.store.artifacts.leases import LeaseHolder
+from lmray.store.storage.store import open_store
 
 POLL_S = 2.0
 REFRESH_S = 10.0

@@ -10,18 +10,18 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from lmray.artifacts.artifact import ArtifactRef, Artifacts
-from lmray.artifacts.stages import STAGES
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
 from lmray.job.serve import ServeJob
-from lmray.logs import get_logger
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup, RollingUpdater
 from lmray.serve.last_served import LastServed, write_last_served
 from lmray.serve.models.catalog import POLL_INTERVAL_S
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import parse_stage, plan_promotion
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.store.artifacts.stages import STAGES
+from lmray.store.storage.store import open_store
 
 RETRY_S = 60.0
 """Initial delay of the exponential backoff for a version that could not be prepared."""

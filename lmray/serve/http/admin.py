@@ -15,9 +15,8 @@ from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse, Response
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from lmray.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.errors import ArtifactError, LmrayError, did_you_mean
-from lmray.protocol.failures import error_body
+from lmray.inference.protocol.failures import error_body
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.routing import ModelRouter
@@ -26,7 +25,8 @@ from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.pins import Pins
 from lmray.serve.monitoring.drift import DriftDetector
 from lmray.serve.plan import ServePlan
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.store.storage.store import open_store
 
 
 class ResponseScore(BaseModel):

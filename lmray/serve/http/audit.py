@@ -8,12 +8,12 @@ from typing import Any
 
 from fastapi import FastAPI, Request
 
-from lmray.audit.log import Entry, get_default_actor
-from lmray.audit.usage import Usage
-from lmray.audit.writer import AuditWriter
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.keys import ApiKey
-from lmray.storage.store import Store
+from lmray.store.audit.log import Entry, get_default_actor
+from lmray.store.audit.usage import Usage
+from lmray.store.audit.writer import AuditWriter
+from lmray.store.storage.store import Store
 
 ADMIN_ACTIONS = {
     "/admin/adapters/{reference}/{action}": ("adapter.{action}", "{reference}"),

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from fastapi import HTTPException, Request
 
-from lmray.protocol.failures import HttpError, error_body
+from lmray.inference.protocol.failures import HttpError, error_body
 from lmray.serve.http.keyring import Keyring, StoredKeyring
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.key_store import StoredKey

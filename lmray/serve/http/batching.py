@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from lmray.engines.base import PoolingInputs, Request, TokenEvent
 from lmray.errors import CapacityError, RemoteError
+from lmray.inference.engines.base import PoolingInputs, Request, TokenEvent
 from lmray.serve.fleet.request_queue import RequestQueue
 from lmray.serve.tracing.current import CURRENT_TRACES
 

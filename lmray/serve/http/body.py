@@ -10,9 +10,9 @@ from typing import Any
 from fastapi import Request
 
 from lmray.config.endpoint import HttpLimits
-from lmray.protocol.failures import HttpError, RequestError, error_body
-from lmray.protocol.images import ImageSource
-from lmray.protocol.json_text import parse_strict_json
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
+from lmray.inference.protocol.images import ImageSource
+from lmray.inference.protocol.json_text import parse_strict_json
 
 _DATA_URL = re.compile(rb'"data:[^"]*')
 

@@ -32,7 +32,7 @@ from lmray.serve.models.tokenizers import AdapterTokenizers
 from lmray.serve.monitoring.monitor import Monitoring
 from lmray.serve.plan import ServePlan
 from lmray.serve.tokenizer_files import check_out_tokenizer
-from lmray.storage.store import Store, open_store
+from lmray.store.storage.store import Store, open_store
 
 
 @dataclass(frozen=True)

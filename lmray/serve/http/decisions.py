@@ -23,13 +23,13 @@ from jinja2 import TemplateError
 
 from lmray.data.question import PosedQuestion, Question
 from lmray.data.tokenization.decisions import DecisionPrompt, pose_question
-from lmray.engines.base import Request as EngineRequest
-from lmray.engines.base import SamplingParams, TokenEvent
 from lmray.errors import LmrayError, RemoteError
-from lmray.protocol.decisions import DecisionRequest, make_answer, match_question, rewrite_question
-from lmray.protocol.failures import RequestError, make_too_long_error
-from lmray.protocol.fields import ignored_header
-from lmray.protocol.openai import parse_request
+from lmray.inference.engines.base import Request as EngineRequest
+from lmray.inference.engines.base import SamplingParams, TokenEvent
+from lmray.inference.protocol.decisions import DecisionRequest, make_answer, match_question, rewrite_question
+from lmray.inference.protocol.failures import RequestError, make_too_long_error
+from lmray.inference.protocol.fields import ignored_header
+from lmray.inference.protocol.openai import parse_request
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup, choose_version
 from lmray.serve.http.body import parse_body, read_body

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 from fastapi import Request
 
-from lmray.protocol.failures import HttpError, error_body
+from lmray.inference.protocol.failures import HttpError, error_body
 
 T = TypeVar("T")
 MAX_READ_AHEAD = 64

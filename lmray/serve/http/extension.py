@@ -17,7 +17,7 @@ from lmray.serve.http.routing import ModelRouter
 from lmray.serve.models.team_models import TeamModels
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.plan import ServePlan
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 
 
 @dataclass(frozen=True)

@@ -16,9 +16,9 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray import __version__
 from lmray.errors import LmrayError
-from lmray.protocol.completion import Backend
-from lmray.protocol.failures import to_http_error
-from lmray.protocol.pooling import RERANK_ALIASES, ROUTES
+from lmray.inference.protocol.completion import Backend
+from lmray.inference.protocol.failures import to_http_error
+from lmray.inference.protocol.pooling import RERANK_ALIASES, ROUTES
 from lmray.serve.http.decisions import DecisionRoutes, describe_trained_question
 from lmray.serve.http.generation import GenerationRoutes
 from lmray.serve.http.intake import Intake, resolve_model

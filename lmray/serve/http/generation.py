@@ -19,15 +19,14 @@ from fastapi import Request
 from fastapi.responses import Response, StreamingResponse
 from transformers import PreTrainedTokenizerBase
 
-from lmray.engines.base import Request as EngineRequest
-from lmray.engines.base import TokenEvent
 from lmray.errors import RemoteError
-from lmray.models.vision.processor import get_image_processor
-from lmray.protocol.completion import CacheHits, CompletionBuilder, Delta, TokenizedPrompt
-from lmray.protocol.failures import RequestError
-from lmray.protocol.fields import SESSION_HEADER, ignored_header
-from lmray.protocol.filters import select_completion_filters, select_prompt_filters
-from lmray.protocol.formats import (
+from lmray.inference.engines.base import Request as EngineRequest
+from lmray.inference.engines.base import TokenEvent
+from lmray.inference.protocol.completion import CacheHits, CompletionBuilder, Delta, TokenizedPrompt
+from lmray.inference.protocol.failures import RequestError
+from lmray.inference.protocol.fields import SESSION_HEADER, ignored_header
+from lmray.inference.protocol.filters import select_completion_filters, select_prompt_filters
+from lmray.inference.protocol.formats import (
     ApiFormat,
     ChatFormat,
     CompletionFormat,
@@ -35,8 +34,9 @@ from lmray.protocol.formats import (
     make_engine_requests,
     name_session,
 )
-from lmray.protocol.images import ImageReader, ImageSource
-from lmray.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest, parse_request
+from lmray.inference.protocol.images import ImageReader, ImageSource
+from lmray.inference.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest, parse_request
+from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.body import check_text_length, parse_body, read_body
 from lmray.serve.http.disconnect import await_unless_disconnected, merge_streams

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 from fastapi import Request
 
+from lmray.inference.protocol.failures import RequestError
+from lmray.inference.protocol.fields import VERSION_HEADER
+from lmray.inference.protocol.pooling import ROUTES
 from lmray.models.pooling.spec import LABELS, PoolingTask
-from lmray.protocol.failures import RequestError
-from lmray.protocol.fields import VERSION_HEADER
-from lmray.protocol.pooling import ROUTES
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.disconnect import await_unless_disconnected
 from lmray.serve.http.origin import find_foreign_header, make_foreign_error

@@ -12,11 +12,11 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 
+from lmray.common.logs import get_logger
 from lmray.errors import ConfigError, LmrayError, RemoteError
-from lmray.logs import get_logger
 from lmray.serve.key_store import KeyStore, StoredKey
 from lmray.serve.keys import ApiKey, FileKeys, StoredKeysPlan, find_key, has_names, hash_key, parse_keys
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 
 POLL_S = 5.0
 """A change in the store applies within this time. That of a file applies once two reads in a row agree, so within

@@ -13,7 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from lmray.errors import LmrayError
-from lmray.protocol.failures import HttpError, error_body, to_http_error
+from lmray.inference.protocol.failures import HttpError, error_body, to_http_error
 from lmray.serve.http.disconnect import ClientDisconnectedError
 from lmray.serve.http.request_stats import CLIENT_CLOSED, RequestStats
 from lmray.serve.monitoring.metrics import GatewayMetrics

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 from starlette.datastructures import Headers
 
-from lmray.protocol.failures import HttpError, error_body
+from lmray.inference.protocol.failures import HttpError, error_body
 
 _HOST = re.compile(r"(?:\[(?P<v6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9.]+))(?::[0-9]{1,5})?")
 

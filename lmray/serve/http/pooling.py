@@ -10,12 +10,12 @@ import numpy as np
 from fastapi import Request
 from fastapi.responses import Response
 
-from lmray.engines.base import Request as EngineRequest
-from lmray.engines.base import TokenEvent
 from lmray.errors import LmrayError
-from lmray.protocol.fields import ignored_header
-from lmray.protocol.openai import parse_request
-from lmray.protocol.pooling import EmbeddingRequest, PoolingRequest, RerankRequest
+from lmray.inference.engines.base import Request as EngineRequest
+from lmray.inference.engines.base import TokenEvent
+from lmray.inference.protocol.fields import ignored_header
+from lmray.inference.protocol.openai import parse_request
+from lmray.inference.protocol.pooling import EmbeddingRequest, PoolingRequest, RerankRequest
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.disconnect import merge_streams

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from transformers import PreTrainedTokenizerBase
 
 from lmray.data.filters.base import TextFilter
-from lmray.protocol.completion import TokenizedPrompt
-from lmray.protocol.failures import HttpError, RequestError, error_body
-from lmray.protocol.filters import FilterChain, select_completion_filters, select_prompt_filters
-from lmray.protocol.formats import ApiFormat
+from lmray.inference.protocol.completion import TokenizedPrompt
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
+from lmray.inference.protocol.filters import FilterChain, select_completion_filters, select_prompt_filters
+from lmray.inference.protocol.formats import ApiFormat
 from lmray.serve.http.request_stats import RequestStats
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from lmray.protocol.failures import HttpError, RequestError, error_body
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.scheduling.rate_limits import (
     Lease,
     SlidingWindow,
@@ -25,7 +25,7 @@ from lmray.scheduling.rate_limits import (
 )
 from lmray.serve.keys import ApiKey
 from lmray.serve.shared import SharedDocument
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 
 MINUTE_S = 60.0
 DAY_S = 86_400.0

@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, Protocol
 
-from lmray.protocol.completion import CacheHits, Delta
-from lmray.protocol.failures import HttpError, to_http_error
-from lmray.protocol.formats import ApiFormat
-from lmray.protocol.json_text import format_json, iter_json_parts
+from lmray.inference.protocol.completion import CacheHits, Delta
+from lmray.inference.protocol.failures import HttpError, to_http_error
+from lmray.inference.protocol.formats import ApiFormat
+from lmray.inference.protocol.json_text import format_json, iter_json_parts
 from lmray.serve.http.disconnect import ClientDisconnectedError, MergedStreams
 from lmray.serve.http.middleware import CLIENT_CLOSED
 from lmray.serve.http.request_stats import RequestStats

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
+from lmray.common.logs import get_logger
 from lmray.data.filters.base import FilterMatch
-from lmray.engines.base import TokenEvent
-from lmray.logs import get_logger
+from lmray.inference.engines.base import TokenEvent
 from lmray.serve.monitoring.metrics import GatewayMetrics
 
 CLIENT_CLOSED = 499

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 from transformers import PreTrainedTokenizerBase
 
-from lmray.engines.base import Request, TokenEvent
+from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
-from lmray.logs import get_logger
+from lmray.inference.engines.base import Request, TokenEvent
+from lmray.inference.protocol.completion import Backend
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.vision.processor import ImageProcessor, get_image_processor
-from lmray.protocol.completion import Backend
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.fleet.single_flight import SingleFlightCache

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from lmray.errors import LmrayError, RemoteError, did_you_mean
-from lmray.protocol.failures import HttpError, error_body
+from lmray.inference.protocol.failures import HttpError, error_body
 from lmray.serve.http.readiness import Readiness
 from lmray.serve.http.routed_model import RoutedModel
 from lmray.serve.keys import ApiKey, get_team

@@ -10,8 +10,8 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.config.endpoint import HttpLimits
 from lmray.data.filters.base import TextFilter
+from lmray.inference.protocol.sampling_defaults import SamplingDefaults
 from lmray.models.pooling.spec import PoolingSpec
-from lmray.protocol.sampling_defaults import SamplingDefaults
 from lmray.serve.keys import ApiKey
 
 MAX_INPUTS_PER_CALL = 64

@@ -11,12 +11,12 @@ from fastapi import Request
 from fastapi.responses import Response
 from transformers import PreTrainedTokenizerBase
 
+from lmray.inference.protocol.fields import ignored_header
+from lmray.inference.protocol.formats import ChatFormat, check_token_ids
+from lmray.inference.protocol.images import ImageReader
+from lmray.inference.protocol.openai import parse_request
+from lmray.inference.protocol.tokenization import DetokenizeRequest, TokenizeChatRequest, TokenizeTextRequest
 from lmray.models.vision.processor import get_image_processor
-from lmray.protocol.fields import ignored_header
-from lmray.protocol.formats import ChatFormat, check_token_ids
-from lmray.protocol.images import ImageReader
-from lmray.protocol.openai import parse_request
-from lmray.protocol.tokenization import DetokenizeRequest, TokenizeChatRequest, TokenizeTextRequest
 from lmray.serve.http.body import check_text_length, parse_body, read_body
 from lmray.serve.http.disconnect import await_unless_disconnected
 from lmray.serve.http.intake import Intake, check_task, resolve_model

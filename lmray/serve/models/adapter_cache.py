@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
+from lmray.common.logs import get_logger
 from lmray.errors import AdapterCacheFullError, ArtifactError, LmrayError
-from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 

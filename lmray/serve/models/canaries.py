@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
-from lmray.artifacts.artifact import Artifact
-from lmray.artifacts.served import Canary
 from lmray.errors import DataError
 from lmray.scheduling.canary import RollbackRule, VersionStats, routes_to_canary
 from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
@@ -16,7 +14,9 @@ from lmray.serve.models.comparison import MAX_SCORABLE_RESPONSES as MAX_SCORABLE
 from lmray.serve.models.comparison import CanaryComparison
 from lmray.serve.models.rollbacks import Rollbacks
 from lmray.serve.shared import SYNC_INTERVAL_S
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.served import Canary
+from lmray.store.storage.store import Store
 
 RESPONSE_POLLS_S = (0.0, SYNC_INTERVAL_S / 2, SYNC_INTERVAL_S / 2, SYNC_INTERVAL_S)
 """Pauses before each look for a response that another gateway may not have synced yet."""

@@ -13,16 +13,16 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
-from lmray.artifacts.artifact import STAGES, Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.changes import RegistryFollower
-from lmray.artifacts.served import Canary, ServedAdapter
+from lmray.common.logs import get_logger
 from lmray.config import is_name
 from lmray.errors import ArtifactError
-from lmray.logs import get_logger
 from lmray.serve.models.compatibility import AdapterRequirements
 from lmray.serve.models.kept_adapters import KeptAdapters
 from lmray.serve.models.team_models import is_team_artifact
-from lmray.storage.store import KeyListing, Store
+from lmray.store.artifacts.artifact import STAGES, Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.changes import RegistryFollower
+from lmray.store.artifacts.served import Canary, ServedAdapter
+from lmray.store.storage.store import KeyListing, Store
 
 POLL_INTERVAL_S = 1.0
 """Minimum interval between polls of the store."""

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
-from lmray.logs import get_logger
+from lmray.common.logs import get_logger
 from lmray.scheduling.canary import RollbackRule, VersionStats, find_rollback_reason
 from lmray.serve.models.rollbacks import Rollbacks
 from lmray.serve.shared import SharedDocument, run_in_store_thread
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 
 Arm = Literal["current", "canary"]
 ARMS: tuple[Arm, ...] = ("current", "canary")

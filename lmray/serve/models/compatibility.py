@@ -11,16 +11,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from lmray.artifacts.artifact import ALLOWED_FILES, Artifact, ArtifactRef, Artifacts
-from lmray.engines.base import check_lora_rank
+from lmray.common.units import human_bytes
 from lmray.errors import ArtifactError
+from lmray.inference.engines.base import check_lora_rank
 from lmray.models.chat import ChatSettings, check_same_chat
 from lmray.models.rope import RopeScaling, check_same_scaling
 from lmray.models.saved import SavedBase
 from lmray.serve.models.adapter_cache import LocalAdapter
 from lmray.serve.models.team_models import is_team_artifact
-from lmray.storage.store import Store
-from lmray.units import human_bytes
+from lmray.store.artifacts.artifact import ALLOWED_FILES, Artifact, ArtifactRef, Artifacts
+from lmray.store.storage.store import Store
 
 
 @dataclass(frozen=True)

@@ -5,12 +5,12 @@ The answer comes from the store, so a process that starts after the promotion ag
 
 from __future__ import annotations
 
-from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.served import ServedAdapter
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.logs import get_logger
 from lmray.serve.last_served import list_predecessors, read_last_adapters
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.served import ServedAdapter
+from lmray.store.storage.store import Store
 
 logger = get_logger(__name__)
 

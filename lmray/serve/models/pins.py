@@ -6,7 +6,7 @@ import json
 from contextlib import suppress
 
 from lmray.errors import ArtifactError
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 
 
 class Pins:

@@ -6,12 +6,12 @@ import re
 from functools import lru_cache
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.common.logs import get_logger
 from lmray.data.question import PosedQuestion
 from lmray.errors import ArtifactError, RemoteError
-from lmray.logs import get_logger
 from lmray.models.chat import DECISION_FILE
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import Store
 
 MAX_CACHED = 1024
 _VERSION = re.compile(r"[^/@]+@[0-9a-f]{12,64}")

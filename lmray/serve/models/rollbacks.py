@@ -6,9 +6,9 @@ import json
 import time
 from contextlib import suppress
 
-from lmray.audit.log import record
 from lmray.errors import ArtifactError
-from lmray.storage.store import Store
+from lmray.store.audit.log import record
+from lmray.store.storage.store import Store
 
 
 class Rollbacks:

@@ -9,7 +9,7 @@ import re
 from dataclasses import dataclass
 from typing import Protocol
 
-from lmray.artifacts.artifact import Artifact
+from lmray.store.artifacts.artifact import Artifact
 
 PREFIX = "ft:"
 """How their names in requests begin."""

@@ -11,11 +11,11 @@ import copy
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.models.vision.processor import get_image_processor, set_image_processor
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.team_models import TeamModels
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.storage.store import Store
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

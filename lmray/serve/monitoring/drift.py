@@ -19,13 +19,13 @@ from typing import Any, Literal
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
+from lmray.common.logs import get_logger
 from lmray.config.monitor import Monitor
 from lmray.errors import DataError, LmrayError, RemoteError, did_you_mean
-from lmray.logs import get_logger
 from lmray.scheduling.drift import MetricDifference, compare
 from lmray.serve.monitoring.metrics import build_family
 from lmray.serve.shared import SYNC_TIMEOUT_S, SharedDocument, run_in_store_thread
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 
 MAX_VERSIONS = 1000
 """Baselines in a gateway's memory; the least recently used are dropped from it."""

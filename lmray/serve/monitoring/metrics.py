@@ -17,7 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from lmray.errors import LmrayError
-from lmray.metrics.names import SERVE_METRICS
+from lmray.store.metrics.names import SERVE_METRICS
 
 T = TypeVar("T", Counter, Gauge, Histogram)
 TTFT_BUCKETS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)

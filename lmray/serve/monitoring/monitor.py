@@ -14,11 +14,10 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 from transformers import PreTrainedTokenizerBase
 
+from lmray.common.logs import get_logger
 from lmray.errors import LmrayError
 from lmray.evaluate.recheck import EvaluationStatus, get_evaluation_statuses
 from lmray.job import ScheduledEvaluation
-from lmray.logs import get_logger
-from lmray.metrics.names import get_metric
 from lmray.serve.fleet.fleet import Observer, Replicas
 from lmray.serve.monitoring.drift import DriftDetector, MissedSamples
 from lmray.serve.monitoring.metrics import GatewayMetrics, build_family
@@ -26,7 +25,8 @@ from lmray.serve.monitoring.sampled import CompletionSampler, ScoringQueue
 from lmray.serve.monitoring.samples import CompletionScorer, SampleStore
 from lmray.serve.plan import ServePlan
 from lmray.serve.tracing.environment import start_tracing
-from lmray.storage.store import Store
+from lmray.store.metrics.names import get_metric
+from lmray.store.storage.store import Store
 
 READ_INTERVAL_S = 30.0
 """Interval at which the records are read again."""

@@ -14,9 +14,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from lmray.engines.base import Request, TokenEvent
+from lmray.common.logs import get_logger
 from lmray.errors import LmrayError
-from lmray.logs import get_logger
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.serve.monitoring.drift import DriftDetector
 from lmray.serve.monitoring.samples import CompletionScorer, DriftSample, SampleStore
 

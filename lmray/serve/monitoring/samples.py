@@ -23,13 +23,13 @@ from lmray.data.chat.control_tokens import decode_visible
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import split_reasoning
 from lmray.data.responses import get_response_format, read_response
-from lmray.engines.base import Request, SamplingParams
 from lmray.errors import RemoteError
-from lmray.protocol.filters import FilterChain, filter_tool_call, select_completion_filters
-from lmray.protocol.tool_formats import parse_tool_calls
-from lmray.protocol.tools_tagged import CLOSE, OPEN
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.protocol.filters import FilterChain, filter_tool_call, select_completion_filters
+from lmray.inference.protocol.tool_formats import parse_tool_calls
+from lmray.inference.protocol.tools_tagged import CLOSE, OPEN
 from lmray.serve.fleet.fleet import Replicas
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 
 MAX_CONTEXT_TOKENS = 256
 """Tokens from the end of the prompt that the perplexity uses."""

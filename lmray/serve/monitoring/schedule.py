@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
+from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.evaluate.recheck import get_evaluation_statuses, resolve_versions
 from lmray.job import EvaluateJob, ScheduledEvaluation, ServeJob
-from lmray.logs import get_logger
 
 POLL_INTERVAL_S = 10.0
 """Interval of the check for due evaluations."""

@@ -10,7 +10,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Generic, TypeVar
 
-from lmray.engines.base import TokenEvent
+from lmray.inference.engines.base import TokenEvent
 
 T = TypeVar("T")
 

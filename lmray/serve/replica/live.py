@@ -12,10 +12,10 @@ from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
-from lmray.engines.base import Engine, Request, TokenEvent
 from lmray.errors import AdapterCacheFullError, ArtifactError, LmrayError
-from lmray.logs import get_logger
+from lmray.inference.engines.base import Engine, Request, TokenEvent
 from lmray.serve.models.adapter_cache import AdapterCache, CacheLimits, LocalAdapter
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.compatibility import StoredAdapters
@@ -24,7 +24,7 @@ from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.load import ReplicaLoad
 from lmray.serve.tracing.environment import start_tracing
-from lmray.storage.store import Store, open_store
+from lmray.store.storage.store import Store, open_store
 
 logger = get_logger(__name__)
 

@@ -9,17 +9,17 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lmray.engines.base import Engine, EngineConfig, EngineLaunch, Placement
-from lmray.engines.best_available import BestAvailable
+from lmray.inference.engines.base import Engine, EngineConfig, EngineLaunch, Placement
+from lmray.inference.engines.best_available import BestAvailable
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.opened import OpenedModel
-from lmray.resources.torch_process import hide_torch_from_transformers, open_torch_process
+from lmray.scheduling.resources.torch_process import hide_torch_from_transformers, open_torch_process
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
 
 
 def needs_torch(config: EngineConfig) -> bool:
     """Whether the replica itself imports torch. A plug-in's `start` takes a model, even if it needs no weights."""
-    return config.needs_weights or not type(config).__module__.startswith("lmray.engines.")
+    return config.needs_weights or not type(config).__module__.startswith("lmray.inference.engines.")
 
 
 def start_replica(
@@ -103,9 +103,9 @@ def _resolve_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
 
 def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num_gpus: float) -> Any:
     """The model of `plan` as `config` takes it. Raises as `check_out` and `load_model`."""
-    from lmray.engines._native.loading import load_opened_model
+    from lmray.inference.engines._native.loading import load_opened_model
     from lmray.models.precision import resolve_dtype
-    from lmray.resources.cuda import select_device
+    from lmray.scheduling.resources.cuda import select_device
 
     opened = OpenedModel.from_folder(check_out(plan), plan.digest, rope_scaling=plan.rope_scaling)
     device = select_device(num_gpus)

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from itertools import chain, count
 from typing import Any, Literal, Protocol
 
-from lmray.protocol.completion import CacheHits, Delta
-from lmray.protocol.failures import HttpError
-from lmray.protocol.tokens import chat_logprobs
+from lmray.inference.protocol.completion import CacheHits, Delta
+from lmray.inference.protocol.failures import HttpError
+from lmray.inference.protocol.tokens import chat_logprobs
 from lmray.serve.responses.translation import ResponsesFormat
 
 Json = dict[str, Any]

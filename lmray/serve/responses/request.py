@@ -6,10 +6,10 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from lmray.protocol.failures import RequestError
-from lmray.protocol.fields import UnsupportedField
-from lmray.protocol.messages import Function, Items, NestedRequestModel, RequestModel
-from lmray.protocol.openai import MAX_NAME, MAX_TOOLS, NumLogprobs, Temperature
+from lmray.inference.protocol.failures import RequestError
+from lmray.inference.protocol.fields import UnsupportedField
+from lmray.inference.protocol.messages import Function, Items, NestedRequestModel, RequestModel
+from lmray.inference.protocol.openai import MAX_NAME, MAX_TOOLS, NumLogprobs, Temperature
 
 LOGPROBS = "message.output_text.logprobs"
 """The entry of `include` that asks for log-probabilities."""

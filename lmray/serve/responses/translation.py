@@ -9,10 +9,10 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from lmray.config.endpoint import HttpLimits
-from lmray.protocol.failures import RequestError
-from lmray.protocol.fields import check_unsupported_field
-from lmray.protocol.formats import ChatFormat
-from lmray.protocol.openai import ChatRequest, parse_request
+from lmray.inference.protocol.failures import RequestError
+from lmray.inference.protocol.fields import check_unsupported_field
+from lmray.inference.protocol.formats import ChatFormat
+from lmray.inference.protocol.openai import ChatRequest, parse_request
 from lmray.serve.responses.request import (
     LOGPROBS,
     UNSUPPORTED_FIELDS,

@@ -12,8 +12,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import unquote, urlsplit
 
+from lmray.common.logs import get_logger
 from lmray.errors import ConfigError
-from lmray.logs import get_logger
 
 if TYPE_CHECKING:
     from lmray.serve.tracing.spans import Tracer

@@ -31,7 +31,7 @@ from opentelemetry.trace import Span, SpanKind, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from lmray import __version__
-from lmray.engines.base import Request, TokenEvent
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.serve.models.canaries import to_response_id
 
 Stream = Callable[[Request], AsyncGenerator[TokenEvent, None]]

@@ -10,17 +10,17 @@ from typing import Any
 
 import numpy as np
 
+from lmray.components.methods.base import list_validation_metrics
+from lmray.components.tasks.base import ScoredExample, Task
 from lmray.errors import ConfigError, LmrayError
 from lmray.evaluate.confidence import NUM_RESAMPLES
 from lmray.evaluate.scores import read_scores
 from lmray.job import SweepJob
 from lmray.job.sweep import FRACTION_KEY, SEED_KEY
-from lmray.methods.base import list_validation_metrics
-from lmray.runs.archive import RESTART_HINT
-from lmray.storage.files import read_json
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.storage.files import read_json
 from lmray.sweep.curve.forecast import FLAT_FRACTION, CurveFit, Interval, fit_curve
 from lmray.sweep.record import Trial
-from lmray.tasks.base import ScoredExample, Task
 from lmray.train.example_values import read_example_values
 
 

@@ -6,18 +6,18 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from pathlib import Path
 
-from lmray.components import TASKS
+from lmray.components.methods.base import get_data_kind, list_validation_metrics
+from lmray.components.tasks.base import Task
 from lmray.config import Document, decode, dump
+from lmray.config.components import TASKS
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
-from lmray.methods.base import get_data_kind, list_validation_metrics
-from lmray.metrics.names import get_metric, is_metric
-from lmray.storage.store import run_folder
+from lmray.store.metrics.names import get_metric, is_metric
+from lmray.store.storage.store import run_folder
 from lmray.sweep.record import read_trials
 from lmray.sweep.trial_jobs import make_trial_job
 from lmray.sweep.trials import TrialStore
-from lmray.tasks.base import Task
 from lmray.train.example_values import read_example_values
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.prepare import prepare_training

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from lmray.metrics import page
-from lmray.metrics.names import get_metric
-from lmray.metrics.plots import plot_learning_curve
-from lmray.storage.files import write_atomic, write_json
+from lmray.store.metrics import page
+from lmray.store.metrics.names import get_metric
+from lmray.store.metrics.plots import plot_learning_curve
+from lmray.store.storage.files import write_atomic, write_json
 from lmray.sweep.curve.analysis import format_change
 
 

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from fastapi import Request
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import DataError
-from lmray.protocol.failures import RequestError
-from lmray.runs.listing import RUNS_FOLDER
-from lmray.runs.storage import make_run_storage
+from lmray.inference.protocol.failures import RequestError
 from lmray.serve.http.audit import audit, get_actor
-from lmray.storage.store import Store, open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.runs.listing import RUNS_FOLDER
+from lmray.store.runs.storage import make_run_storage
+from lmray.store.storage.store import Store, open_store
 from lmray.teams.console.store_routes import StoreRoutes, authorize_admin, call_store
 from lmray.teams.http.admin import TeamAdmin
 

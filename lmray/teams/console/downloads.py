@@ -15,15 +15,15 @@ from typing import Any
 from fastapi import Request
 from fastapi.responses import Response, StreamingResponse
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.common.logs import get_logger
 from lmray.config.endpoint import HttpLimits
 from lmray.config.places import cache_root
-from lmray.logs import get_logger
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.models.saved import ADAPTER_CONFIG, BASE_NAME_KEY, BASE_SOURCE_FILE
-from lmray.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.http.audit import audit
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.body import parse_body, read_body
+from lmray.store.artifacts.artifact import Artifacts
 from lmray.teams.console.team_routes import TeamRoutes, make_child_environment, parse_reader_options
 from lmray.teams.console.versions import JobRecords, find_version
 

@@ -11,13 +11,13 @@ from typing import Any
 
 from fastapi import Request
 
-from lmray.audit.recent import RecentEntries
-from lmray.audit.usage import USAGE_ACTION, read_usage
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.extension import GatewayParts
 from lmray.serve.http.page import summarize_load
 from lmray.serve.keys import LOCAL_TEAM
-from lmray.storage.store import Store
+from lmray.store.audit.recent import RecentEntries
+from lmray.store.audit.usage import USAGE_ACTION, read_usage
+from lmray.store.storage.store import Store
 from lmray.teams.console.store_routes import authorize_admin, call_store
 
 NUM_DAYS = 30

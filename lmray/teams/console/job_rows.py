@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from lmray.common.redaction import redact
 from lmray.launcher.listing import is_control_job, is_same_job, merge_jobs
 from lmray.launcher.records import FOLDER, get_record_key, get_record_name, read_records
 from lmray.launcher.resumption import explain_refusal, find_successor, get_work, select_lost
 from lmray.launcher.state import JobRecord
-from lmray.redaction import redact
-from lmray.storage.listings import PacedListing
-from lmray.storage.store import Store
+from lmray.store.storage.listings import PacedListing
+from lmray.store.storage.store import Store
 
 NUM_LATEST = 100
 """The records, and the ended submissions, that are shown whatever became of them."""

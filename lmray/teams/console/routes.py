@@ -10,13 +10,13 @@ from typing import Any
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse, RedirectResponse, Response
 
-from lmray.redaction import redact_urls
+from lmray.common.redaction import redact_urls
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.extension import GatewayParts
 from lmray.serve.http.middleware import add_error_handling
 from lmray.serve.http.page import HELPERS, STRICT_POLICY, hash_inline, make_security_headers
 from lmray.serve.monitoring.metrics import GatewayMetrics
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 from lmray.teams.console.cluster_routes import Cluster, ClusterRoutes
 from lmray.teams.console.downloads import DownloadRoutes
 from lmray.teams.console.endpoint_routes import follow_audit_log, get_endpoint, get_history

@@ -18,7 +18,7 @@ from lmray.data.cells import read_input
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
-from lmray.storage.sheets import format_csv
+from lmray.store.storage.sheets import format_csv
 from lmray.teams.console.preview import run_child
 
 MAX_ROWS = 5000

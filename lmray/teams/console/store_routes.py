@@ -13,15 +13,15 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from fastapi import Query, Request
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.overview import MainScore, find_endpoints, find_main_scores
+from lmray.common.redaction import redact_job_urls
 from lmray.errors import ArtifactError, ConfigError, RemoteError
-from lmray.protocol.failures import HttpError, RequestError, error_body
-from lmray.redaction import redact_job_urls
-from lmray.runs.index import IndexedRun, RunIndex, select_finite, sort_runs
-from lmray.runs.listing import RUNS_FOLDER, is_run_name
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.http.auth import get_auth
-from lmray.storage.store import Store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.overview import MainScore, find_endpoints, find_main_scores
+from lmray.store.runs.index import IndexedRun, RunIndex, select_finite, sort_runs
+from lmray.store.runs.listing import RUNS_FOLDER, is_run_name
+from lmray.store.storage.store import Store
 from lmray.teams.fine_tuned import ModelOwners
 
 REPORTS = ("report.html", "comparison.html")

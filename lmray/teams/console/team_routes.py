@@ -16,16 +16,15 @@ from typing import Any
 from fastapi import Request
 from pydantic import ValidationError
 
+from lmray.common.redaction import redact_urls
 from lmray.config import dump, is_name
 from lmray.config.endpoint import HttpLimits
 from lmray.config.tree import to_yaml_names
 from lmray.config.writer import to_inline_yaml
 from lmray.data.spec import READER_FIELDS
 from lmray.errors import LmrayError
+from lmray.inference.protocol.failures import HttpError, RequestError
 from lmray.job import ModelSpec
-from lmray.metrics.page import render_heading
-from lmray.protocol.failures import HttpError, RequestError
-from lmray.redaction import redact_urls
 from lmray.serve.fine_tuning_plan import FineTuningPlan
 from lmray.serve.http.audit import get_actor
 from lmray.serve.http.auth import get_auth
@@ -33,6 +32,7 @@ from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.disconnect import await_unless_disconnected
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.keys import ApiKey, get_team
+from lmray.store.metrics.page import render_heading
 from lmray.teams.console.store_routes import describe_views, read_report
 from lmray.teams.console.versions import change_production, describe_models
 from lmray.teams.fine_tuning.jobs import FineTuningJobs

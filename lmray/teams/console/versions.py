@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from lmray.artifacts.artifact import ArtifactRef, Artifacts
-from lmray.protocol.failures import HttpError, RequestError, error_body
-from lmray.runs.index import select_finite
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.keys import ApiKey, get_team
+from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
+from lmray.store.runs.index import select_finite
 from lmray.teams.fine_tuned import FineTunedModel, list_fine_tuned
 from lmray.teams.fine_tuning.record import FineTuningRecord
 from lmray.teams.records import Records

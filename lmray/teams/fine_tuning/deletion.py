@@ -6,16 +6,16 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from lmray.artifacts.artifact import Artifact, Artifacts
+from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, CapacityError
-from lmray.logs import get_logger
-from lmray.protocol.failures import HttpError, error_body
-from lmray.removal.artifacts import Removal, plan_removal, remove
-from lmray.removal.reader import StoreReader
-from lmray.removal.runs import check_runs_unneeded
-from lmray.runs.listing import RUNS_FOLDER, is_running, parse_file
-from lmray.storage.store import Store
+from lmray.inference.protocol.failures import HttpError, error_body
+from lmray.launcher.removal.artifacts import Removal, plan_removal, remove
+from lmray.launcher.removal.reader import StoreReader
+from lmray.launcher.removal.runs import check_runs_unneeded
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.runs.listing import RUNS_FOLDER, is_running, parse_file
+from lmray.store.storage.store import Store
 from lmray.teams.batch_record import BatchRecord
 from lmray.teams.fine_tuned import VERSION_DIGITS, list_fine_tuned
 from lmray.teams.fine_tuning.record import FineTuningRecord

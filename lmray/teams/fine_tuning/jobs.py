@@ -13,14 +13,14 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import ArtifactError, CheckpointError, RemoteError, did_you_mean
+from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.models.chat import match_eos_template
 from lmray.models.saved import SavedBase
-from lmray.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.fine_tuning_plan import FineTuningPlan
-from lmray.storage.files import sha256_json
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import sha256_json
 from lmray.teams.dispatcher import Repeat
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.teams.fine_tuning.record import FineTuningRecord, Validation

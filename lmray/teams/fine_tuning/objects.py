@@ -11,8 +11,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from lmray.runs.event_segments import read_event_log
-from lmray.storage.store import Store
+from lmray.store.runs.event_segments import read_event_log
+from lmray.store.storage.store import Store
 from lmray.teams.fine_tuning.record import FineTuningRecord
 from lmray.teams.fine_tuning.request import SupervisedHyperparameters
 from lmray.teams.paging import PageQuery

@@ -9,10 +9,10 @@ from typing import Any, ClassVar, Literal, Self
 
 from pydantic import BaseModel, Field
 
-from lmray.resources.spec import Resources
-from lmray.runs.listing import RUNS_FOLDER, remove_run_files
 from lmray.scheduling.queue import Placement, to_request
-from lmray.storage.store import Store
+from lmray.scheduling.resources.spec import Resources
+from lmray.store.runs.listing import RUNS_FOLDER, remove_run_files
+from lmray.store.storage.store import Store
 from lmray.teams.dispatcher import QueuedRecord
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.teams.fine_tuning.request import FineTuningRequest

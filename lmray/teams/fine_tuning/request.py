@@ -8,11 +8,11 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
+from lmray.components.rewards._grader import check_reads_sample, check_template
 from lmray.config.search import Seed
 from lmray.data.spec import Encoding, RowNumber
+from lmray.inference.protocol.failures import RequestError
 from lmray.job.fine_tuning import MethodType
-from lmray.protocol.failures import RequestError
-from lmray.rewards._grader import check_reads_sample, check_template
 from lmray.teams.request import Metadata, RequestSection
 
 Auto = Literal["auto"]

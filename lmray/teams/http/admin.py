@@ -7,7 +7,7 @@ from typing import Any
 
 from fastapi import Request
 
-from lmray.protocol.failures import HttpError, error_body
+from lmray.inference.protocol.failures import HttpError, error_body
 from lmray.serve.http.audit import audit
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.extension import GatewayParts

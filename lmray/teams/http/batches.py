@@ -8,14 +8,13 @@ from typing import Any, Literal
 from fastapi import Request
 from pydantic import BaseModel
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.errors import ArtifactError, DataError
 from lmray.generate.batch_lines import find_model_name
+from lmray.inference.protocol.failures import RequestError
+from lmray.inference.protocol.pooling import ROUTES
 from lmray.models.chat import match_eos_template
 from lmray.models.saved import SavedBase
-from lmray.protocol.failures import RequestError
-from lmray.protocol.pooling import ROUTES
 from lmray.serve.http.audit import audit, get_actor
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.body import parse_body, read_body
@@ -24,8 +23,9 @@ from lmray.serve.http.intake import check_task
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import find_merged_source
-from lmray.storage.files import sha256_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import open_store
 from lmray.teams.batch_record import (
     BatchError,
     BatchRecord,

@@ -10,8 +10,9 @@ from typing import Any
 from fastapi import FastAPI, Request
 from fastapi.responses import FileResponse, Response
 
+from lmray.common.units import human_bytes
 from lmray.config.endpoint import HttpLimits
-from lmray.protocol.failures import HttpError, error_body
+from lmray.inference.protocol.failures import HttpError, error_body
 from lmray.serve.http.audit import audit
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.flow_control import GatewayFlowControl
@@ -20,7 +21,6 @@ from lmray.teams.http.upload_form import FIELDS, UploadParser, parse_boundary
 from lmray.teams.paging import PageQuery, make_page
 from lmray.teams.service import Teams, make_in_use_error
 from lmray.teams.uploads import LIFETIME_S, CompleteRequest, UploadRequest, Uploads
-from lmray.units import human_bytes
 
 CHUNK_BYTES = 2**18
 FORM_BYTES = 2**14

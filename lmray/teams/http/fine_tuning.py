@@ -8,14 +8,14 @@ from typing import Any
 from fastapi import Request
 
 from lmray.config.endpoint import HttpLimits
-from lmray.protocol.failures import RequestError
+from lmray.inference.protocol.failures import RequestError
 from lmray.serve.http.audit import audit, get_actor
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.extension import GatewayParts
 from lmray.serve.http.intake import resolve_model
 from lmray.serve.http.routing import ModelRouter
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 from lmray.teams.dispatcher import Repeat
 from lmray.teams.fine_tuning.deletion import delete_version
 from lmray.teams.fine_tuning.jobs import FineTuningJobs

@@ -9,7 +9,7 @@ from typing import Any, BinaryIO
 from python_multipart.exceptions import FormParserError
 from python_multipart.multipart import MultipartParser, parse_options_header
 
-from lmray.protocol.failures import RequestError
+from lmray.inference.protocol.failures import RequestError
 from lmray.teams.files import choose_suffix
 
 PURPOSES = ("fine-tune", "batch")

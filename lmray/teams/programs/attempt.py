@@ -13,8 +13,8 @@ from typing import Any, Generic
 from lmray.launcher.state import JobRecord
 from lmray.launcher.tracker import JobTracker
 from lmray.preflight import FindMachines
-from lmray.runs.storage import make_run_storage
-from lmray.storage.store import open_store
+from lmray.store.runs.storage import make_run_storage
+from lmray.store.storage.store import open_store
 from lmray.teams.dispatcher import Q
 from lmray.teams.files import Files
 from lmray.teams.records import Records, get_team_folder

@@ -13,15 +13,15 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from lmray.audit.usage import Usage, close_job_usage
 from lmray.config.endpoint import HttpLimits
 from lmray.errors import LmrayError
 from lmray.generate.batch_lines import RequestLine, make_output_line, read_lines
 from lmray.generate.shards import OutputRow, ShardStore
 from lmray.launcher.state import JobRecord, explain
-from lmray.runs.listing import remove_run
-from lmray.runs.storage import make_run_storage
-from lmray.storage.store import open_store, read_all
+from lmray.store.audit.usage import Usage, close_job_usage
+from lmray.store.runs.listing import remove_run
+from lmray.store.runs.storage import make_run_storage
+from lmray.store.storage.store import open_store, read_all
 from lmray.teams.batch_record import BatchError, BatchRecord, RequestCounts
 from lmray.teams.files import FileRecord
 from lmray.teams.programs.attempt import LOCK_WAIT_S, BaseAttempt

@@ -14,23 +14,23 @@ from typing import Any
 
 from filelock import FileLock
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.usage import Usage, close_job_usage
+from lmray.common.logs import get_logger
+from lmray.common.units import human_bytes
 from lmray.config.places import cache_root
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import JobRecord, explain
-from lmray.logs import get_logger
 from lmray.preflight import FindMachines
-from lmray.runs.storage import make_run_storage
-from lmray.storage.files import sha256_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.audit.usage import Usage, close_job_usage
+from lmray.store.runs.storage import make_run_storage
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import open_store
 from lmray.teams.files import FileRecord
 from lmray.teams.fine_tuning.objects import METRIC_NAMES, read_steps, select_metrics
 from lmray.teams.fine_tuning.record import FineTuningRecord, JobError, Validation
 from lmray.teams.programs.attempt import LOCK_WAIT_S, BaseAttempt
 from lmray.teams.programs.inputs import JobInputs
 from lmray.teams.programs.validate import validate
-from lmray.units import human_bytes
 
 logger = get_logger(__name__)
 VALIDATION_TIMEOUT_S = 1800.0

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from lmray.common.redaction import redact_urls
 from lmray.config.places import cache_root
 from lmray.data.bad_rows import SKIP_OPTION
-from lmray.redaction import redact_urls
-from lmray.storage.store import Store
+from lmray.store.storage.store import Store
 from lmray.teams.files import Files
 from lmray.teams.fine_tuning.record import FineTuningRecord
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import psutil
 
+from lmray.common.units import human_bytes, human_seconds
 from lmray.errors import CapacityError
 from lmray.launcher.signals import handle_signals
-from lmray.metrics.polling import polling
-from lmray.units import human_bytes, human_seconds
+from lmray.store.metrics.polling import polling
 
 MAX_MEMORY_FRACTION = 0.5
 """The memory limit, as a fraction of the machine's memory. Files that are mapped, such as weights, do not count."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from lmray.errors import LmrayError, RemoteError
 from lmray.preflight import FindMachines, check_training
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from lmray.teams.fine_tuning.record import FineTuningRecord, JobError, Validation
 from lmray.teams.programs.inputs import JobInputs
 from lmray.teams.programs.limits import limit_resources

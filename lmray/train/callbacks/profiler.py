@@ -7,9 +7,9 @@ import warnings
 
 from torch.profiler import ProfilerActivity, profile, schedule
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import Result, RunContext
-from lmray.heartbeat import HEARTBEAT
-from lmray.storage.files import write_atomic
+from lmray.store.storage.files import write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 
 WARMUP_STEPS = 2

@@ -9,16 +9,16 @@ from typing import Any
 
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.components.methods._masking import Masking
+from lmray.components.methods.base import MethodCallback
+from lmray.components.optim.base import use_averaged_weights
+from lmray.components.pruning.one_shot import OneShot
 from lmray.config import dump
 from lmray.context import RunContext
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.errors import DivergenceError
-from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
-from lmray.methods._masking import Masking
-from lmray.methods.base import MethodCallback
-from lmray.optim.base import use_averaged_weights
-from lmray.pruning.one_shot import OneShot
 from lmray.train import shared
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.loss_monitor import raise_divergence

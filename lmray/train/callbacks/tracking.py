@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
+from lmray.components.trackers.base import TrackedRun, Tracker, TrackerSession
 from lmray.context import Result
-from lmray.logs import get_logger
-from lmray.metrics.events import extract_metrics, read_events
-from lmray.metrics.names import FINAL_PREFIX, rename_scores
-from lmray.metrics.progress import EventTail
-from lmray.storage.files import write_json
-from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
+from lmray.store.metrics.events import extract_metrics, read_events
+from lmray.store.metrics.names import FINAL_PREFIX, rename_scores
+from lmray.store.metrics.progress import EventTail
+from lmray.store.storage.files import write_json
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 
 logger = get_logger(__name__)

@@ -14,9 +14,9 @@ from contextlib import contextmanager
 import torch
 from torch.optim.swa_utils import get_ema_multi_avg_fn, get_swa_multi_avg_fn
 
+from lmray.components.sharding._state import to_local, trained_weights
+from lmray.components.sharding.base import ParallelModel
 from lmray.job.train import WeightAveraging
-from lmray.sharding._state import to_local, trained_weights
-from lmray.sharding.base import ParallelModel
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 
 

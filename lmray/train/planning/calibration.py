@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any
 
+from lmray.components.methods._pruning import PruningMethod
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.methods._pruning import PruningMethod
 from lmray.models.shape import ModelShape
-from lmray.runs.archive import RESTART_HINT
+from lmray.store.runs.archive import RESTART_HINT
 from lmray.train.planning.data_facts import count_sequences
 from lmray.train.planning.prepare import PreparedTraining
 

@@ -11,6 +11,8 @@ from typing import Any, NotRequired, TypedDict, cast
 
 import numpy as np
 
+from lmray.common.units import human_count
+from lmray.components.rewards._grader import Grader
 from lmray.config import dump
 from lmray.config.plugins import get_plugin
 from lmray.data.bad_rows import SkippedRows
@@ -23,15 +25,13 @@ from lmray.data.spec import ConcatMode
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
+from lmray.inference.protocol.tool_formats import get_tool_format
 from lmray.job import TrainJob
 from lmray.models.loading.load import read_stop_token_ids
-from lmray.protocol.tool_formats import get_tool_format
-from lmray.rewards._grader import Grader
 from lmray.train.planning.generation import GenerationWork
 from lmray.train.planning.label_facts import LabelFacts
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.unknown_tokens import describe_unknown_tokens
-from lmray.units import human_count
 
 PERCENTILES = {"tokens_median": 50, "tokens_p90": 90, "tokens_p95": 95, "tokens_p99": 99, "tokens_max": 100}
 MAX_DROPPED_FRACTION = 0.05

@@ -14,6 +14,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from lmray.common.units import human_bytes
+from lmray.components.sharding.base import Sharding
 from lmray.config.places import store_place
 from lmray.context import RunContext
 from lmray.job import TrainJob
@@ -21,13 +23,11 @@ from lmray.models.loading.hub_models import count_download, count_shards, make_d
 from lmray.models.loading.load import load_config
 from lmray.models.precision import get_stored_dtype
 from lmray.models.shape import DTYPE_BYTES, ModelShape
-from lmray.resources.disk import DiskNeed, check_disk, count_bytes, is_same_file_system
-from lmray.resources.hardware import Machine
-from lmray.runs.checkpoints import MAX_CHECKPOINTS, checkpoint_name
-from lmray.sharding.base import Sharding
-from lmray.storage.files import LARGE_BYTES
-from lmray.storage.store import run_folder
-from lmray.units import human_bytes
+from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes, is_same_file_system
+from lmray.scheduling.resources.hardware import Machine
+from lmray.store.runs.checkpoints import MAX_CHECKPOINTS, checkpoint_name
+from lmray.store.storage.files import LARGE_BYTES
+from lmray.store.storage.store import run_folder
 
 SHRINK_HINT = "train an adapter, or with a smaller optimizer state (`train.optim`)"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import chain
 
 from lmray.data.caching.examples import deduplicate
-from lmray.episodes.check import check_row_tools, try_reset
 from lmray.evaluate.episodes import EpisodeTarget, check_episode_task, find_episode_task
+from lmray.inference.episodes.check import check_row_tools, try_reset
 from lmray.job import TrainJob
 from lmray.train.planning.prepare import PreparedTraining
 

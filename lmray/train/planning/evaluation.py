@@ -6,26 +6,26 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from lmray.common.units import human_bytes
+from lmray.components.sharding.base import Sharding
+from lmray.components.tasks.base import Task
+from lmray.components.tasks.retention import Retention
 from lmray.data.tokenization.decisions import get_input
-from lmray.engines._native.slot_core import check_layer_types
-from lmray.engines.vllm import Vllm
 from lmray.errors import CapacityError, ConfigError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.decisions import DecisionTarget, check_decisions_fit
 from lmray.evaluate.engine import check_engine_length
 from lmray.evaluate.lengths import find_limit_warning, measure_lengths
+from lmray.inference.engines._native.slot_core import check_layer_types
+from lmray.inference.engines.vllm import Vllm
 from lmray.job import TrainJob
 from lmray.models.loading.load import load_empty_model
 from lmray.models.rope import get_max_positions
 from lmray.models.shape import ModelShape
-from lmray.resources.hardware import Machine, get_worker_memory
-from lmray.sharding.base import Sharding
-from lmray.tasks.base import Task
-from lmray.tasks.retention import Retention
+from lmray.scheduling.resources.hardware import Machine, get_worker_memory
 from lmray.train.planning.data_facts import count_held_out
 from lmray.train.planning.generation import GenerationWork, count_generation_work
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.units import human_bytes
 
 
 def needs_forward_only(task: Task) -> bool:

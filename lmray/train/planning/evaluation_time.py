@@ -9,8 +9,8 @@ from lmray.evaluate.prepare import PreparedEvaluation, measure_target_lengths
 from lmray.job import EvaluateJob
 from lmray.models.precision import choose_common_dtype
 from lmray.models.shape import read_shape
-from lmray.resources.capacity import find_eligible_nodes
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.capacity import find_eligible_nodes
+from lmray.scheduling.resources.hardware import Machine
 from lmray.train.planning.duration import count_forward_flops
 from lmray.train.planning.generation import count_generation_work, estimate_generation_seconds
 from lmray.train.planning.preflight import choose_efficiency, get_speed_fraction

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypedDict
 
-from lmray.engines.base import EngineConfig
 from lmray.evaluate.lengths import Lengths
+from lmray.inference.engines.base import EngineConfig
 from lmray.job import EvaluateArgs
 from lmray.models.shape import ModelShape
 from lmray.train.planning.duration import VECTOR_EFFICIENCY, Efficiency, count_forward_flops, estimate_seconds

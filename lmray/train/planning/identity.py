@@ -10,9 +10,9 @@ from lmray.config import dump_for_run_key
 from lmray.errors import ArtifactError
 from lmray.job import TrainJob
 from lmray.job.train import TrainArgs
-from lmray.runs.archive import RESTART_HINT
-from lmray.runs.resume_check import check_same_plan
-from lmray.storage.files import read_json, sha256_json
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.resume_check import check_same_plan
+from lmray.store.storage.files import read_json, sha256_json
 from lmray.train.planning.calibration import check_same_calibration, resume_calibration
 from lmray.train.planning.judges import hash_judges
 from lmray.train.planning.prepare import UNKNOWN, PreparedTraining

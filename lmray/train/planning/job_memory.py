@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from lmray.components.tasks.base import Task
 from lmray.data.batching import batch
 from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.job import TrainJob
 from lmray.models.kernels.attention import SDPA
 from lmray.models.kernels.length_buckets import round_up_to_bucket
 from lmray.models.shape import ModelShape
-from lmray.resources.hardware import Machine
-from lmray.tasks.base import Task
+from lmray.scheduling.resources.hardware import Machine
 from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.kernels import emulates_bfloat16, has_flash_kernel
 from lmray.train.planning.memory import (

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from lmray.components.tasks._judge.config import JudgeConfig
+from lmray.components.tasks._judge.plan import find_judges, hash_judge, plan_judge
 from lmray.job import TrainJob
 from lmray.models.precision import choose_common_dtype
-from lmray.resources.hardware import Machine, get_worker_memory
-from lmray.tasks._judge.config import JudgeConfig
-from lmray.tasks._judge.plan import find_judges, hash_judge, plan_judge
+from lmray.scheduling.resources.hardware import Machine, get_worker_memory
 
 
 def hash_judges(job: TrainJob) -> dict[str, str]:

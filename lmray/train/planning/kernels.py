@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
+from lmray.components.methods.base import get_data_kind
+from lmray.components.sharding.base import Sharding
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.methods.base import get_data_kind
 from lmray.models.kernels.attention import FLEX, SDPA, VARLEN, has_varlen_attention
 from lmray.models.kernels.packing_support import FLASH, PackingSupport
 from lmray.models.shape import ModelShape
-from lmray.resources.hardware import Machine
-from lmray.sharding.base import Sharding
+from lmray.scheduling.resources.hardware import Machine
 
 GPU_ATTENTION = {
     VARLEN: "its kernels need a GPU",

@@ -16,14 +16,14 @@ from dataclasses import dataclass, replace
 import numpy as np
 import psutil
 
+from lmray.components.sharding.base import Sharding
 from lmray.data.batching import batch
 from lmray.data.batching.concat_chunk import ChunkedDataset
-from lmray.engines.native import MAX_OFFLINE_PREFILL_TOKENS
+from lmray.inference.engines.native import MAX_OFFLINE_PREFILL_TOKENS
 from lmray.models.loading.quantization import NF4_BLOCK_SIZE
+from lmray.models.ops.distillation import NUM_CHUNK_COPIES, get_distillation_chunk_rows
+from lmray.models.ops.linear_cross_entropy import get_chunk_rows
 from lmray.models.shape import DTYPE_BYTES, AdaptedLinear, ModelShape
-from lmray.ops.distillation import NUM_CHUNK_COPIES, get_distillation_chunk_rows
-from lmray.ops.linear_cross_entropy import get_chunk_rows
-from lmray.sharding.base import Sharding
 
 FLOAT32_BYTES = DTYPE_BYTES["float32"]
 HEAP_OVERHEAD = 0.5
@@ -92,7 +92,7 @@ class PlannedBatch:
     """Workers that share each sequence."""
     lacks_flash: bool = False
     """SDPA runs on a GPU without its flash kernel, so keys and values are repeated for every query head; see
-    `lmray.ops.efficient_attention`."""
+    `lmray.models.ops.efficient_attention`."""
     emulates_bfloat16: bool = False
     """It computes in bfloat16 on a GPU that has no attention kernel for that, so attention runs in float32."""
     dora: bool = False

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from lmray.adapters.base import Adapter, TargetRule
+from lmray.common.units import human_count
+from lmray.components.adapters.base import Adapter, TargetRule
 from lmray.data.batching.batch import PackedDataset
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -14,7 +15,6 @@ from lmray.models.loading.quantization import get_bnb_type
 from lmray.models.shape import ModelShape
 from lmray.train.planning.duration import count_image_flops
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.units import human_count
 
 
 @dataclass(frozen=True)

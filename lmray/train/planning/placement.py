@@ -9,16 +9,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from lmray.common.units import human_bytes
+from lmray.components.sharding.base import ModelNeeds, Sharding
+from lmray.components.sharding.ddp import Ddp
+from lmray.components.sharding.fsdp2 import Fsdp2
 from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import TrainJob
 from lmray.models.kernels.packing_support import PADDING_FREE
 from lmray.models.shape import DTYPE_BYTES, ModelShape
-from lmray.resources.capacity import distribute_workers
-from lmray.resources.hardware import Machine, get_worker_memory
-from lmray.sharding.base import ModelNeeds, Sharding
-from lmray.sharding.ddp import Ddp
-from lmray.sharding.fsdp2 import Fsdp2
+from lmray.scheduling.resources.capacity import distribute_workers
+from lmray.scheduling.resources.hardware import Machine, get_worker_memory
 from lmray.train.planning import steps
 from lmray.train.planning.evaluation import check_evaluation_fits
 from lmray.train.planning.job_memory import estimate_job_memory, find_largest_batch, make_memory_settings
@@ -26,7 +27,6 @@ from lmray.train.planning.kernels import choose_kernels
 from lmray.train.planning.memory import USABLE_FRACTION, PlannedBatch, count_state_bytes, estimate_memory
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.task_validation import check_task_sharding
-from lmray.units import human_bytes
 
 Change = dict[str, Any]
 """Job settings by dotted path."""

@@ -10,17 +10,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, NotRequired, TypedDict, cast
 
-from lmray.adapters.base import TargetRule
+from lmray.common.libraries import assume_installed
+from lmray.common.units import human_bytes, human_count
+from lmray.components.adapters.base import TargetRule
 from lmray.config import dump
 from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.job import TrainJob
-from lmray.libraries import assume_installed
 from lmray.models.kernels.attention import PACKED_ATTENTION
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
-from lmray.resources.capacity import find_eligible_nodes
-from lmray.resources.hardware import Machine, describe_machines, get_local_machine
 from lmray.scheduling.queue import Cluster, NodeSpec
+from lmray.scheduling.resources.capacity import find_eligible_nodes
+from lmray.scheduling.resources.hardware import Machine, describe_machines, get_local_machine
 from lmray.train.planning.calibration import (
     choose_calibration_rows,
     describe_calibration,
@@ -72,7 +73,6 @@ from lmray.train.planning.task_validation import (
     plan_task_generation,
 )
 from lmray.train.planning.warnings import find_warnings
-from lmray.units import human_bytes, human_count
 
 
 class ModelFacts(TypedDict):

@@ -10,7 +10,7 @@ from lmray.job import TrainJob
 from lmray.models.architectures import get_architecture
 from lmray.models.loading.load import load_config
 from lmray.models.precision import choose_common_dtype
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 from lmray.train.planning.prepare import PreparedTraining
 
 RESUMED_REASON = "as at the start of the run"

@@ -7,17 +7,18 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
+from lmray.common.units import human_bytes, human_seconds
 from lmray.data.images.reader import TakesImages
 from lmray.errors import CapacityError, ConfigError, LmrayError, Problem
 from lmray.job import EvaluateArgs, Resources, TrainJob
 from lmray.models.loading.source import find_job_model
-from lmray.resources.capacity import (
+from lmray.scheduling.resources.capacity import (
     check_worker_capacity,
     choose_cpus_per_worker,
     count_fitting_workers,
     find_eligible_nodes,
 )
-from lmray.resources.hardware import Machine, get_worker_memory
+from lmray.scheduling.resources.hardware import Machine, get_worker_memory
 from lmray.train.planning.disk import check_planned_disk
 from lmray.train.planning.duration import (
     EFFICIENCY,
@@ -32,7 +33,6 @@ from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
 from lmray.train.planning.placement import get_host_memory
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import read_job_examples
-from lmray.units import human_bytes, human_seconds
 
 SMALLER_MODEL = "use a smaller model, `model.dtype: bfloat16`, or a machine with more memory"
 

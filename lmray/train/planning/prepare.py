@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lmray.components.methods.base import DataKind, get_data_kind
+from lmray.components.rewards._episodes import check_environment_rewards
 from lmray.config import dump
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedDataset, make_unpacked, pack
@@ -38,12 +40,11 @@ from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.table import NO_INDICES, ImageCounts, TokenTable, count_images
 from lmray.data.tokenization.tokenize import TokenizedData
-from lmray.episodes.chat import FEATURES
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.evaluator import check_tasks, reads_answers
 from lmray.evaluate.retention import check_retention
+from lmray.inference.episodes.chat import FEATURES
 from lmray.job import TrainJob
-from lmray.methods.base import DataKind, get_data_kind
 from lmray.models.kernels.packing_support import PackingSupport, probe_packing_support
 from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_not_prequantized
@@ -53,8 +54,7 @@ from lmray.models.pooling.pooler import Pooler
 from lmray.models.pooling.spec import check_no_prompts
 from lmray.models.rope import check_positions, uses_dynamic_rope
 from lmray.models.vision.processor import get_image_processor
-from lmray.rewards._episodes import check_environment_rewards
-from lmray.storage.files import sha256_json
+from lmray.store.storage.files import sha256_json
 from lmray.train.initial_adapter import check_initial_adapter
 from lmray.train.planning.kernels import check_packing_support
 from lmray.train.planning.pooling import prepare_pooling

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from lmray.components.methods._pruning import PruningMethod
 from lmray.job import TrainJob
-from lmray.methods._pruning import PruningMethod
 from lmray.models.architectures import format_release, get_architecture
 from lmray.models.shape import ModelShape
 

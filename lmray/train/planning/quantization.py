@@ -5,9 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import cast
 
+from lmray.components.methods._pruning import PruningMethod
+from lmray.components.pruning.structure import find_structure
+from lmray.components.tasks.loss import Loss
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import TrainJob
-from lmray.methods._pruning import PruningMethod
 from lmray.models.exporting.compressed_tensors import (
     CALIBRATED_SCHEMES,
     SCHEMES,
@@ -20,8 +22,6 @@ from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_architecture
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program
 from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_compressed_tensors
-from lmray.pruning.structure import find_structure
-from lmray.tasks.loss import Loss
 from lmray.train.planning.prepare import PreparedTraining
 
 WHERE = "output.quantize"

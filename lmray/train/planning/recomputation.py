@@ -9,12 +9,12 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from lmray.common.units import human_bytes
 from lmray.job import TrainJob
 from lmray.models.kernels.attention import SDPA, VARLEN
-from lmray.resources.hardware import get_worker_memory
+from lmray.scheduling.resources.hardware import get_worker_memory
 from lmray.train.planning.memory import estimate_kept_attention_bytes
 from lmray.train.planning.placement import Placement, Planner
-from lmray.units import human_bytes
 
 KEPT_PART = "attention"
 """The part of a plan's memory that the kept outputs take. A plan that keeps none lacks it."""

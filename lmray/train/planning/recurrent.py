@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from lmray.job import TrainJob
 from lmray.models.architectures import get_architecture
 from lmray.models.kernels.recurrent import SCAN_PACKAGES
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 
 INSTALL = {
     "fla": ("flash-linear-attention", "pip install 'lmray[gpu]'"),

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from lmray.components.methods.base import get_data_kind
+from lmray.components.tasks.base import Task
+from lmray.components.tasks.judge import Judge
 from lmray.config.plugins import get_plugin
 from lmray.data.base import Example
 from lmray.job import TrainJob
-from lmray.methods.base import get_data_kind
-from lmray.tasks.base import Task
-from lmray.tasks.judge import Judge
 
 
 def select_references(job: TrainJob, examples: Sequence[Example]) -> Sequence[Example]:

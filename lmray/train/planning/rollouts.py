@@ -6,15 +6,15 @@ import math
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from lmray.engines.base import EngineConfig
-from lmray.engines.vllm import Vllm
+from lmray.common.units import human_bytes
+from lmray.components.methods.grpo import UPDATES_PER_ROUND, Grpo
 from lmray.errors import CapacityError, ConfigError
+from lmray.inference.engines.base import EngineConfig
+from lmray.inference.engines.vllm import Vllm
 from lmray.job import TrainJob
-from lmray.methods.grpo import UPDATES_PER_ROUND, Grpo
 from lmray.models.loading.load import load_empty_model
 from lmray.models.shape import ModelShape
-from lmray.resources.hardware import Machine, get_worker_memory
-from lmray.units import human_bytes
+from lmray.scheduling.resources.hardware import Machine, get_worker_memory
 
 MAX_WEIGHT_FRACTION = 0.7
 """The part of its GPUs' memory that a rollout worker's weights should take at most, to leave room for the KV cache."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from lmray.adapters.base import Adapter, TargetRule
+from lmray.components.adapters.base import Adapter, TargetRule
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -21,7 +21,7 @@ from lmray.models.kinds import get_model_kind
 from lmray.models.loading.source import ResolvedModel
 from lmray.models.shape import ModelShape, read_shape
 from lmray.models.vision.spec import VisionSpec
-from lmray.storage.files import sha256_json
+from lmray.store.storage.files import sha256_json
 from lmray.train.initial_adapter import check_initial_weights
 from lmray.train.planning.prepare import PreparedTraining
 

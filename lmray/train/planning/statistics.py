@@ -10,7 +10,7 @@ import numpy as np
 
 from lmray.data.caching.row_locations import NO_ROW
 from lmray.data.tokenization.table import TokenTable
-from lmray.storage.files import sha256_json
+from lmray.store.storage.files import sha256_json
 from lmray.train.planning.prepare import PreparedTraining
 
 NUM_BINS = 20

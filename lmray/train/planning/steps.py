@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import re
 
+from lmray.components.methods.base import get_data_kind
+from lmray.components.sharding.base import Sharding
+from lmray.components.sharding.fsdp2 import Fsdp2, check_separate_experts_supported
 from lmray.errors import ConfigError
 from lmray.job import TrainArgs, TrainJob
-from lmray.methods.base import get_data_kind
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.chat import ChatSettings, is_template_name
 from lmray.models.loading.quantization import check_bitsandbytes
 from lmray.models.shape import ModelShape
-from lmray.sharding.base import Sharding
-from lmray.sharding.fsdp2 import Fsdp2, check_separate_experts_supported
 
 QUANTIZATION_LABELS = {
     "nf4": "nf4 with double quantization in the linear layers, frozen",

@@ -8,20 +8,20 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean
 
+from lmray.components.sharding.base import Sharding
+from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.retrieval import Retrieval
 from lmray.config.plugins import get_plugin
 from lmray.data.base import Example
 from lmray.data.retrieval import get_query, list_searched_texts, read_corpus
-from lmray.engines._native.slot_core import check_layer_types
 from lmray.errors import ConfigError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.lengths import measure_lengths
+from lmray.inference.engines._native.slot_core import check_layer_types
 from lmray.job import EvaluateArgs, TrainJob
 from lmray.job.best_metric import FIELD, find_sharding_obstacle
-from lmray.metrics.names import get_metric
 from lmray.models.shape import ModelShape
-from lmray.sharding.base import Sharding
-from lmray.tasks.base import ScoredExample, Task
-from lmray.tasks.retrieval import Retrieval
+from lmray.store.metrics.names import get_metric
 from lmray.train.planning.data_facts import count_held_out
 from lmray.train.planning.duration import count_forward_flops, count_validations
 from lmray.train.planning.generation import GenerationWork, count_generation_work

@@ -6,17 +6,17 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from lmray.common.units import human_bytes, human_count
+from lmray.components.methods.base import TeacherConfig
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import TrainJob
-from lmray.methods.base import TeacherConfig
 from lmray.models.loading.load import load_config, load_tokenizer
 from lmray.models.loading.quantization import check_bitsandbytes, check_not_prequantized
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import get_max_positions
 from lmray.models.saved import CONFIG, GGUF_CONFIGS
 from lmray.models.shape import ModelShape, read_shape
-from lmray.storage.files import read_json, sha256_json
-from lmray.units import human_bytes, human_count
+from lmray.store.storage.files import read_json, sha256_json
 
 FIELD = "method.teacher.source"
 OTHER_VOCABULARY_HINT = "use a teacher of the student's family, or train `method: sft` on text that this teacher wrote"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from lmray.components.sharding.base import Sharding
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.models.loading.bucket_models import CHECKSUMS, find_remote_file
 from lmray.models.loading.hub_models import list_shards
 from lmray.models.loading.source import ResolvedModel
-from lmray.sharding.base import Sharding
 from lmray.train.planning.calibration import find_calibration_warnings
 from lmray.train.planning.data_facts import DataFacts, find_data_warnings
 from lmray.train.planning.label_facts import find_label_warnings

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from lmray.common.logs import get_logger
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.logs import get_logger
-from lmray.resources.hardware import freeze_gc
+from lmray.scheduling.resources.hardware import freeze_gc
 from lmray.train.planning.data_facts import count_sequences
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.schedule import compute_schedule

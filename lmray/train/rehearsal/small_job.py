@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+from lmray.components.methods.base import get_data_kind
 from lmray.config import dump
-from lmray.episodes.args import EpisodeArgs
+from lmray.inference.episodes.args import EpisodeArgs
 from lmray.job import TrainJob
 from lmray.job.base import GgufType
-from lmray.methods.base import get_data_kind
 
 Tree = dict[str, Any]
 """A job, or a section of one, as JSON."""

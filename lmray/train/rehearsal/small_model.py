@@ -14,12 +14,12 @@ from typing import Any
 import psutil
 import torch
 
+from lmray.common.units import human_count
 from lmray.errors import CapacityError
 from lmray.models.loading.load import load_config, load_empty_model, make_model
 from lmray.models.pooling.spec import PoolingTask
-from lmray.resources.hardware import read_total_memory
-from lmray.storage.files import write_json
-from lmray.units import human_count
+from lmray.scheduling.resources.hardware import read_total_memory
+from lmray.store.storage.files import write_json
 
 MAX_PARAMETERS = 100 * 10**6
 BYTES_PER_PARAMETER = 32

@@ -24,8 +24,8 @@ from typing import Literal
 from lmray.context import LocalContext
 from lmray.errors import CapacityError, DataError, LmrayError, OutOfMemoryError
 from lmray.job import TrainJob
-from lmray.resources.hardware import is_out_of_memory
-from lmray.storage.retry import Retry
+from lmray.scheduling.resources.hardware import is_out_of_memory
+from lmray.store.storage.retry import Retry
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
 from lmray.train.program import train
 from lmray.train.rehearsal.small_job import MODEL, NUM_ROWS, NUM_STEPS, ROWS, Tree, make_row

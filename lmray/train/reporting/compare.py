@@ -12,11 +12,11 @@ from typing import Any
 
 import yaml
 
-from lmray.artifacts.evaluations import is_score
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.page import render_completions
-from lmray.metrics.names import METRICS, get_metric
-from lmray.metrics.page import (
+from lmray.store.artifacts.evaluations import is_score
+from lmray.store.metrics.names import METRICS, get_metric
+from lmray.store.metrics.page import (
     Cell,
     number_cell,
     render_heading,
@@ -25,8 +25,8 @@ from lmray.metrics.page import (
     render_paragraph,
     render_table,
 )
-from lmray.metrics.plots import Curve, extract_series, plot_comparison
-from lmray.storage.files import write_atomic
+from lmray.store.metrics.plots import Curve, extract_series, plot_comparison
+from lmray.store.storage.files import write_atomic
 from lmray.train.record import RunRecord
 from lmray.train.reporting.report import MAX_SHOWN_PROMPTS, format_with_unit
 

@@ -9,15 +9,16 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from lmray.common.units import human_bytes, human_count, human_seconds
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.headline import choose_headline_metric, render_headline
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, select_table_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
-from lmray.metrics.events import read_events
-from lmray.metrics.names import get_metric, is_metric
-from lmray.metrics.page import (
+from lmray.store.metrics.events import read_events
+from lmray.store.metrics.names import get_metric, is_metric
+from lmray.store.metrics.page import (
     Cell,
     number_cell,
     render_cards,
@@ -29,13 +30,12 @@ from lmray.metrics.page import (
     render_stacked_bar,
     render_table,
 )
-from lmray.metrics.plots import SECONDARY_METRICS, extract_series, plot_lengths, plot_losses, plot_metric
-from lmray.metrics.pruning_plots import find_freeze_step, plot_retained, plot_search
-from lmray.storage.files import write_atomic
+from lmray.store.metrics.plots import SECONDARY_METRICS, extract_series, plot_lengths, plot_losses, plot_metric
+from lmray.store.metrics.pruning_plots import find_freeze_step, plot_retained, plot_search
+from lmray.store.storage.files import write_atomic
 from lmray.train.out_of_memory import describe_oom
 from lmray.train.planning.statistics import MAX_FILES
 from lmray.train.record import DATA, RunRecord, read_record
-from lmray.units import human_bytes, human_count, human_seconds
 
 MAX_SHOWN_PROMPTS = 8
 MAX_ROW_LIST_CHARS = 400

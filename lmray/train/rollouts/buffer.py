@@ -23,6 +23,8 @@ from typing import Any
 
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
 from lmray.data.base import Example
 from lmray.data.batching.batch import Batch, PackedSequence
 from lmray.data.batching.sampler import ShuffleSampler
@@ -31,10 +33,8 @@ from lmray.data.chat.contents import get_digest
 from lmray.errors import ConfigError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.thumbnails import save_thumbnails
-from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
-from lmray.logs import get_logger
-from lmray.storage.files import sha256_json, write_atomic
+from lmray.store.storage.files import sha256_json, write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.example_values import ExampleValues
 from lmray.train.micro_batches import MicroBatchCollator

@@ -17,24 +17,24 @@ from typing import Any
 
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.common.logs import get_logger
+from lmray.components.methods.base import RolloutConfig
+from lmray.components.rewards._episodes import score_episodes
+from lmray.components.rewards.base import RewardInput
 from lmray.context import RunContext
 from lmray.data.base import Example
 from lmray.data.caching.digests import hash_tokenizer_input
 from lmray.data.chat.contents import list_images
 from lmray.data.responses import Response, decode_output, read_response
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines.base import SampledCompletion, SamplingInput, SamplingParams
-from lmray.episodes.episode import Episode, check_broken
-from lmray.episodes.loop import EpisodeRequest
-from lmray.episodes.monitor import ToolMonitor
-from lmray.heartbeat import HEARTBEAT
+from lmray.inference.engines.base import SampledCompletion, SamplingInput, SamplingParams
+from lmray.inference.episodes.episode import Episode, check_broken
+from lmray.inference.episodes.loop import EpisodeRequest
+from lmray.inference.episodes.monitor import ToolMonitor
 from lmray.job import TrainJob
-from lmray.logs import get_logger
-from lmray.methods.base import RolloutConfig
 from lmray.models.loading.load import get_stop_token_ids
-from lmray.rewards._episodes import score_episodes
-from lmray.rewards.base import RewardInput
-from lmray.storage.files import sha256_json
+from lmray.store.storage.files import sha256_json
 from lmray.train.checkpoint import save_weights
 from lmray.train.interrupts import StepAbortedError, throttle
 from lmray.train.policy import Policy

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import RemoteSampler, Result, RunContext
-from lmray.heartbeat import HEARTBEAT
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.interrupts import StepAbortedError
 

@@ -17,8 +17,8 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 
 from lmray.data.base import Example
-from lmray.episodes.episode import Episode
 from lmray.evaluate.completions import CompletionRecord
+from lmray.inference.episodes.episode import Episode
 from lmray.train.rollouts.collector import RolloutCollector, Rollouts
 
 EPISODES = "episodes"

@@ -14,7 +14,7 @@ from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.chat.contents import list_images
 from lmray.data.tokenization.table import IGNORED, TokenizedExample
-from lmray.episodes.episode import Row
+from lmray.inference.episodes.episode import Row
 from lmray.train.rollouts.collector import Rollouts
 
 

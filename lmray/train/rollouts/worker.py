@@ -10,18 +10,18 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
 
-from lmray.engines._gather import CompleteFn, complete_on, gather_or_cancel
-from lmray.engines._native.loading import load_opened_model
-from lmray.engines._remote.timing import MAX_TOKEN_S
-from lmray.engines.base import Placement, Request, SampledCompletion, SamplingInput
-from lmray.episodes.episode import Episode
-from lmray.episodes.loop import EpisodeRequest, EpisodeRunner
+from lmray.components.rewards._episodes import list_environment_scorers
+from lmray.inference.engines._gather import CompleteFn, complete_on, gather_or_cancel
+from lmray.inference.engines._native.loading import load_opened_model
+from lmray.inference.engines._remote.timing import MAX_TOKEN_S
+from lmray.inference.engines.base import Placement, Request, SampledCompletion, SamplingInput
+from lmray.inference.episodes.episode import Episode
+from lmray.inference.episodes.loop import EpisodeRequest, EpisodeRunner
 from lmray.job import TrainJob
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.source import find_job_model
-from lmray.resources.hardware import limit_onednn_cache
-from lmray.rewards._episodes import list_environment_scorers
+from lmray.scheduling.resources.hardware import limit_onednn_cache
 
 
 @dataclass(frozen=True)

@@ -64,7 +64,7 @@ PATCHES = {
     "lmray.scheduling.preemption": shorten_min_run,
     "lmray.scheduling.autoscaling": shorten_downscale_delay,
     "lmray.on_ray.train.driver": patch_driver,
-    "lmray.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
+    "lmray.scheduling.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
     "lmray.on_ray.resources": lambda module: setattr(module, "_check_gpus", lambda *_, **__: None),
 }
 

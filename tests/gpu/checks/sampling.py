@@ -10,8 +10,8 @@ import torch
 from checks.step import SYNC_WARNING
 from place import Place
 
-from lmray.engines.base import Request, SamplingParams
-from lmray.engines.native import Native
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.engines.native import Native
 from lmray.models.loading.load import load_model
 
 NUM_SEQUENCES, NUM_TOKENS = 128, 8

@@ -17,7 +17,7 @@ import torch
 from place import WORDS, NotHereError, Place, curve
 
 from lmray.context import Result
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.listening import free_port
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.group import torchrun_context

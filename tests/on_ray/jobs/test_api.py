@@ -12,7 +12,7 @@ import lmray
 from lmray.errors import RemoteError
 from lmray.on_ray.jobs.client import connect, start_job
 from lmray.on_ray.jobs.submission import Run
-from lmray.storage.target import SavedCluster, save_cluster
+from lmray.store.storage.target import SavedCluster, save_cluster
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until

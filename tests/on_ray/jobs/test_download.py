@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 from lmray.config import dump
 from lmray.errors import RemoteError
 from lmray.on_ray.jobs import download
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 from lmray.testing.waiting import wait_until
 

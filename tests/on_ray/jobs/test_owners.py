@@ -9,13 +9,13 @@ import sys
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.log import AuditLog
 from lmray.launcher.input_files import format_job
 from lmray.on_ray.jobs.client import connect
 from lmray.on_ray.jobs.submission import Run
-from lmray.runs.listing import list_runs
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.audit.log import AuditLog
+from lmray.store.runs.listing import list_runs
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_token_of_other_tests")]

@@ -20,7 +20,7 @@ from lmray.on_ray.jobs import resume
 from lmray.on_ray.jobs.resume import resume_job, resume_lost_jobs
 from lmray.on_ray.runtime_env import use_runtime_env
 from lmray.scheduling.queue import HAD_TURN_KEY, ResourceRequest, parse_request
-from lmray.storage.file_store import FileStore
+from lmray.store.storage.file_store import FileStore
 
 LONG_AGO = 1.7e9
 

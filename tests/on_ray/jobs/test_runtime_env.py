@@ -28,8 +28,8 @@ from lmray.on_ray.runtime_env import (
 )
 from lmray.on_ray.serve import remote
 from lmray.scheduling.queue import Cluster, ResourceRequest
-from lmray.storage.store import open_store
-from lmray.storage.target import SavedCluster, save_cluster
+from lmray.store.storage.store import open_store
+from lmray.store.storage.target import SavedCluster, save_cluster
 from lmray.testing.jobs import tiny_job
 from tests.architecture.cli_page import walk_commands
 

@@ -20,22 +20,22 @@ import requests
 import yaml
 
 import lmray
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode, dump
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import PipelineJob, ServeJob, TrainJob
 from lmray.launcher.listing import find_stored_job
 from lmray.launcher.state import explain
-from lmray.metrics.events import read_events
 from lmray.on_ray.jobs import client as job_client
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_jobs, resolve_api_url
 from lmray.on_ray.jobs.submission import Run, find, last_result, list_jobs, submission_stem, submit
-from lmray.runner.in_process import run_in_process
-from lmray.runs.checkpoints import list_committed
 from lmray.scheduling.queue import ResourceRequest, parse_request
-from lmray.storage.files import MANIFEST, write_atomic
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_events
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.files import MANIFEST, write_atomic
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until

@@ -16,8 +16,6 @@ import torch
 from peft import PeftModel
 from ray.serve._private.logging_utils import get_serve_logs_dir
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.evaluations import Evaluations
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import CapacityError
 from lmray.job import ServeJob
@@ -25,7 +23,9 @@ from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.on_ray.serve.endpoint import serve
 from lmray.serve.client import list_models, stream_chat
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Evaluations
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.listening import free_port, is_reset
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder

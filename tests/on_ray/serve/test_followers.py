@@ -5,12 +5,12 @@ import json
 
 import pytest
 
-from lmray.engines.base import LOOPBACK, Placement
-from lmray.engines.vllm import Vllm
+from lmray.inference.engines.base import LOOPBACK, Placement
+from lmray.inference.engines.vllm import Vllm
 from lmray.job import ServeJob
 from lmray.on_ray.serve import followers
 from lmray.serve.prepare import prepare_endpoint
-from tests.unit.engines import vllm_command
+from tests.unit.inference.engines import vllm_command
 
 pytestmark = pytest.mark.integration
 

@@ -8,13 +8,13 @@ import pytest
 from lmray.on_ray.serve.endpoint import serve
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, resident_by_process
-from tests.unit.engines.llama_server import find_llama_cpp, list_servers
+from tests.unit.inference.engines.llama_server import find_llama_cpp, list_servers
 from tests.unit.serve.stored_jobs import keep_version, make_job
 
 NAME, MAX_TOKENS = "adapter-0", 32
 
 
-@pytest.mark.slow  # tests/unit/engines/test_llama_cpp.py has quick twins
+@pytest.mark.slow  # tests/unit/inference/engines/test_llama_cpp.py has quick twins
 def test_promotion_loses_no_request_and_a_dead_server_is_replaced(ray_cluster, tmp_path):
     engine = {"name": "llama_cpp", "gguf_type": "f32", "max_length": 256, "programs": find_llama_cpp()}
     job = make_job(tmp_path, (NAME,), **{"engine": engine, "autoscaling.max_replicas": 1})

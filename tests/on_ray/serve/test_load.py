@@ -11,12 +11,12 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from lmray.audit.log import AuditLog
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray.serve.endpoint import serve
 from lmray.scheduling.autoscaling import PRESETS
-from lmray.storage.store import open_store
+from lmray.store.audit.log import AuditLog
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, kill_replica, replica_actors, resident_by_process, resident_bytes

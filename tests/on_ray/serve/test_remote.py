@@ -14,7 +14,6 @@ import psutil
 import pytest
 import yaml
 
-from lmray.audit.log import AuditLog
 from lmray.cli import main
 from lmray.config import dump
 from lmray.job import ServeJob
@@ -22,7 +21,8 @@ from lmray.on_ray.jobs.client import connect, query_dashboard
 from lmray.on_ray.jobs.submission import find, list_jobs
 from lmray.on_ray.serve.remote import list_endpoints
 from lmray.on_ray.serve_state import SERVE_PATH
-from lmray.storage.store import open_store
+from lmray.store.audit.log import AuditLog
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask

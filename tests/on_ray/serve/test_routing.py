@@ -23,9 +23,9 @@ from ray.serve._private.request_router.common import PendingRequest
 from ray.serve.exceptions import BackPressureError
 from ray.serve.request_router import RunningReplica
 
-from lmray.engines.base import Request, SamplingParams, TokenEvent
-from lmray.engines.openai import Openai
 from lmray.errors import CapacityError, RemoteError
+from lmray.inference.engines.base import Request, SamplingParams, TokenEvent
+from lmray.inference.engines.openai import Openai
 from lmray.job import ServeJob
 from lmray.models.vision.image import Image
 from lmray.on_ray.serve import pending_loads

@@ -18,7 +18,6 @@ import yaml
 from peft import PeftModel
 from ray import serve as ray_serve
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model, load_tokenizer
@@ -28,7 +27,8 @@ from lmray.on_ray.private import read_serve_details
 from lmray.on_ray.serve.endpoint import serve
 from lmray.on_ray.serve_state import list_endpoints
 from lmray.scheduling.autoscaling import PRESETS
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.testing.waiting import wait_until

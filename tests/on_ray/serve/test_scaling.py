@@ -16,8 +16,8 @@ from ray.serve import autoscaling_policy
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 from ray.serve.schema import DeploymentStatus
 
-from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.errors import RemoteError
+from lmray.inference.engines.base import Request, SamplingParams, TokenEvent
 from lmray.on_ray import private
 from lmray.on_ray.serve import applications, deployments
 from lmray.on_ray.serve.controller import count_cold_start_replicas

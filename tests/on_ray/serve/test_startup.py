@@ -32,7 +32,7 @@ job, plan = pickle.loads(Path(sys.argv[1]).read_bytes())
 assert "transformers" not in sys.modules, "the driver"
 
 from fastapi.testclient import TestClient
-from lmray.engines.base import TokenEvent
+from lmray.inference.engines.base import TokenEvent
 from lmray.teams.app import build_gateway_app
 
 class Replicas:

@@ -13,8 +13,6 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ApplicationStatus
 
 import lmray
-from lmray.artifacts.leases import list_served_versions
-from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
 from lmray.launcher.records import RESUMES_KEY
@@ -25,7 +23,9 @@ from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.serve import applications, endpoint, phases, preflight
 from lmray.on_ray.serve.endpoint import Service
 from lmray.serve.fleet import stages
-from lmray.storage.store import open_store
+from lmray.store.artifacts.leases import list_served_versions
+from lmray.store.audit.log import AuditLog
+from lmray.store.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.on_ray.serve.fake_cluster import FakeApplication, FakeCluster
 from tests.unit.serve.deployments import merging_job, serving_of, with_models

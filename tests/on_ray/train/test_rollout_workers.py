@@ -16,12 +16,12 @@ from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.on_ray.reservation import list_bundles
 from lmray.on_ray.train import rollout_workers
 from lmray.on_ray.train.driver import train
-from lmray.resources.spec import Resources
 from lmray.scheduling.queue import to_request, to_rollout_request
+from lmray.scheduling.resources.spec import Resources
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder
 from lmray.train.rollouts.worker import RemoteEpisodeRequest
-from tests.unit.episodes.environments import make_request
+from tests.unit.inference.episodes.environments import make_request
 
 METHOD = {"name": "grpo", "num_questions": 4, "num_generations": 4, "max_completion_length": 6}
 

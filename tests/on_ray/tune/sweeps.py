@@ -10,10 +10,10 @@ from types import SimpleNamespace
 from ray.tune.search import Searcher
 
 from lmray.context import Result
-from lmray.metrics.events import EventLog, read_events
 from lmray.on_ray.tune.searchers import make_proposer
 from lmray.on_ray.tune.tuner import ReplayScheduler, SearchCallback, TrialSearcher
-from lmray.storage.files import write_json
+from lmray.store.metrics.events import EventLog, read_events
+from lmray.store.storage.files import write_json
 from lmray.sweep.program import run_sweep
 from lmray.sweep.step import advance_trial
 

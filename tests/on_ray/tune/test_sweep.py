@@ -18,16 +18,16 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tensorboard.plugins.hparams.metadata import SESSION_START_INFO_TAG, parse_session_start_info_plugin_data
 
 import lmray
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode, dump
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, OutOfMemoryError
 from lmray.job import SweepJob, load
-from lmray.metrics.events import read_attempts, read_events
 from lmray.on_ray.tune.driver import sweep
 from lmray.programs import run_program
-from lmray.storage.files import write_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store
 from lmray.sweep.record import read_trials
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until

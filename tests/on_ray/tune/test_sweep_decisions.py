@@ -9,11 +9,11 @@ import shutil
 import pytest
 from ray.tune.stopper import TimeoutStopper
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import DataError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import load
-from lmray.storage.files import write_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store
 from lmray.sweep.jobs import check_sweep, make_trial_job
 from lmray.sweep.program import read_finished_result
 from lmray.sweep.record import read_trials

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import LmrayError
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.overview import describe_sweep
 from lmray.sweep.record import mark_failed, read_trials
 from lmray.sweep.search import SearchState

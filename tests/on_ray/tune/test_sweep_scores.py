@@ -8,7 +8,7 @@ import pytest
 
 from lmray.job import SweepJob
 from lmray.programs import open_local_context, run_program
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.sweep.record import read_trials
 from lmray.testing.jobs import tiny_job, write_jsonl
 from tests.on_ray.tune.sweeps import InProcess

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import OBJECTS, Artifacts
 from lmray.errors import DataError, LmrayError
-from lmray.metrics.events import read_events
-from lmray.runs.storage import make_run_storage, open_run_storage
-from lmray.storage.file_store import FileStore
-from lmray.storage.files import MANIFEST, write_json
-from lmray.storage.retry import Retry
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import OBJECTS, Artifacts
+from lmray.store.metrics.events import read_events
+from lmray.store.runs.storage import make_run_storage, open_run_storage
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.files import MANIFEST, write_json
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import open_store
 from lmray.sweep.estimate import estimate_sweep_disk
 from lmray.sweep.overview import SweepFollower, describe_sweep, promote_trial
 from lmray.sweep.record import Trial

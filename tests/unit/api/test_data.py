@@ -14,13 +14,13 @@ import pytest
 import lmray
 from lmray.api.data import iterate_rows
 from lmray.api.jobs import read_job
+from lmray.api.runner.gc import GarbageCollection
 from lmray.data.readers.class_names import read_class_names
 from lmray.data.readers.sources import open_source
 from lmray.errors import ArtifactError, DataError
 from lmray.launcher.job_files import JOB_FILE, get_files_prefix
 from lmray.on_ray.jobs.data_upload import plan_snapshot_upload
-from lmray.runner.gc import GarbageCollection
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from tests.support.job_records import save
 
 ROWS = [{"prompt": "赤?", "completion": "red"}, {"prompt": "two\nlines", "completion": "blue"}]

@@ -43,7 +43,7 @@ def test_run_takes_a_path_or_a_dict_also_in_a_running_loop(monkeypatch):
         assert asyncio.get_running_loop() is loop
         return results
 
-    monkeypatch.setattr("lmray.runner.run.run", lambda job, **options: asyncio.run(launch(job)))
+    monkeypatch.setattr("lmray.api.runner.run.run", lambda job, **options: asyncio.run(launch(job)))
     results = asyncio.run(cell())
     assert [Result("succeeded", "")] * 2 == pickle.loads(pickle.dumps(results))
     assert list(map(dump, jobs)) == [dump(lmray.load(DEMO))] * 2

@@ -8,13 +8,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import lmray
 from lmray.api.location import Location
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.log import ACTOR_VARIABLE
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError, ContextLengthError, DataError
 from lmray.evaluate.completions import read_completions
-from lmray.storage.store import open_store, run_folder
-from lmray.storage.target import SavedCluster, save_cluster
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.audit.log import ACTOR_VARIABLE
+from lmray.store.storage.store import open_store, run_folder
+from lmray.store.storage.target import SavedCluster, save_cluster
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder

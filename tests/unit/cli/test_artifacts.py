@@ -7,8 +7,8 @@ import json
 import pytest
 import yaml
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 
 
 @pytest.fixture(params=["folder", "bucket"])

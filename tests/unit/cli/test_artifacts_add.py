@@ -14,7 +14,7 @@ from lmray.cli.chat_backends import open_local_backend
 from lmray.context import LocalContext
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.program import evaluate
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 
 

@@ -9,10 +9,10 @@ import pytest
 import yaml
 from huggingface_hub import constants
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.models.exporting.export import export
 from lmray.models.loading.source import find_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.unit.models.hub import TOKEN, standing_in

@@ -8,10 +8,10 @@ import json
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.log import AuditLog, Entry, to_key
-from lmray.audit.usage import Usage, close_usage, make_usage_entry, save_usage
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.audit.log import AuditLog, Entry, to_key
+from lmray.store.audit.usage import Usage, close_usage, make_usage_entry, save_usage
+from lmray.store.storage.store import open_store
 
 
 @pytest.fixture

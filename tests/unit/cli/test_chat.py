@@ -12,11 +12,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
-from lmray.engines._native.worker import NativeEngine
-from lmray.engines.base import Request
 from lmray.errors import CapacityError
+from lmray.inference.engines._native.worker import NativeEngine
+from lmray.inference.engines.base import Request
 from lmray.models.loading import load
 from lmray.models.loading.source import find_model
 from lmray.models.rope import RopeScaling
@@ -24,7 +23,8 @@ from lmray.serve import client
 from lmray.serve.client import ChatDelta
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import ApiKey
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend
@@ -299,7 +299,7 @@ def test_local_model(cli, tiny_model):
 
 
 def test_unusable_gpu_is_reported_and_cpu_is_used(cli, tiny_model, monkeypatch, tmp_path):
-    monkeypatch.setattr("lmray.resources.cuda.DEVICES", tmp_path)
+    monkeypatch.setattr("lmray.scheduling.resources.cuda.DEVICES", tmp_path)
     (tmp_path / "nvidia0").touch()
     result = cli("chat", tiny_model, "hello", "--max-tokens", "4")
     assert result.code == 0 and result.out and "pip install torch==" in result.err

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job
 
 

@@ -7,14 +7,14 @@ import socket
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.components import COMPONENT_TYPES
+from lmray.api.runner.checks import check_engines
+from lmray.config.components import COMPONENT_TYPES
 from lmray.job import load
 from lmray.models.loading.source import find_model
-from lmray.resources.hardware import Machine
-from lmray.runner.checks import check_engines
-from lmray.storage.files import write_json
-from lmray.storage.store import open_store, run_folder
+from lmray.scheduling.resources.hardware import Machine
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 from lmray.train.planning.plan import make_plan
@@ -92,7 +92,7 @@ def test_missing_gpu_exits_2(cli, train_file, monkeypatch):
 
 
 def test_unusable_gpu_error_has_install_hint(cli, train_file, monkeypatch, tmp_path):
-    monkeypatch.setattr("lmray.resources.cuda.DEVICES", tmp_path)
+    monkeypatch.setattr("lmray.scheduling.resources.cuda.DEVICES", tmp_path)
     (tmp_path / "nvidia0").touch()
     monkeypatch.setattr("torch.version.cuda", None)
     for command in (("check", train_file, "resources.gpus_per_worker=1"), ("doctor",)):
@@ -103,7 +103,9 @@ def test_unusable_gpu_error_has_install_hint(cli, train_file, monkeypatch, tmp_p
 
 def test_oversized_weights_fail_and_other_memory_warns(cli, train_file, monkeypatch):
     def machine(memory: int) -> None:
-        monkeypatch.setattr("lmray.resources.hardware.get_local_machine", lambda: Machine("small", 2, 0, memory))
+        monkeypatch.setattr(
+            "lmray.scheduling.resources.hardware.get_local_machine", lambda: Machine("small", 2, 0, memory)
+        )
 
     machine(10_000)
     result = cli("check", train_file)

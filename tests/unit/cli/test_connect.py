@@ -13,7 +13,7 @@ import lmray
 from lmray.errors import RemoteError
 from lmray.on_ray.jobs import client, cluster_version, command
 from lmray.on_ray.runtime_env import resolve_runtime_env
-from lmray.storage.target import LOCAL_DASHBOARD, TOKEN_VARIABLES, SavedCluster, get_cluster_file, save_cluster
+from lmray.store.storage.target import LOCAL_DASHBOARD, TOKEN_VARIABLES, SavedCluster, get_cluster_file, save_cluster
 from tests.unit.cli.test_remote import URL, cluster  # noqa: F401  a fixture
 
 

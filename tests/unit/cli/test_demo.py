@@ -8,7 +8,7 @@ from lmray.cli import demo
 from lmray.context import Result
 from lmray.errors import ConfigError
 from lmray.evaluate.completions import CompletionRecord, completions_path, save_completions
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 
 

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts, get_checkout_folder
-from lmray.audit.log import AuditLog
+from lmray.api.runner import downloads
 from lmray.errors import RemoteError
 from lmray.job import load
 from lmray.launcher.input_files import format_job
@@ -17,11 +16,12 @@ from lmray.launcher.job_files import save_job_files
 from lmray.launcher.records import save_record
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.on_ray.jobs.data_upload import copy_uploads, plan_upload
-from lmray.runner import downloads
-from lmray.runs.event_segments import name_segment
-from lmray.runs.layout import list_foreign_files
-from lmray.storage.files import folder_digests
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts, get_checkout_folder
+from lmray.store.audit.log import AuditLog
+from lmray.store.runs.event_segments import name_segment
+from lmray.store.runs.layout import list_foreign_files
+from lmray.store.storage.files import folder_digests
+from lmray.store.storage.store import open_store
 from lmray.sweep.outcome import keep_uploads
 from lmray.testing.tiny import tiny_adapter_folder
 from tests.unit.cli import test_remote
@@ -54,7 +54,7 @@ def test_a_download_equals_the_export_on_the_cluster(cli, cluster, adapter):
 
 def test_a_merge_above_the_limit_is_refused_before_it_starts(cli, cluster, adapter, monkeypatch):
     monkeypatch.setattr(downloads, "MAX_DOWNLOAD_BYTES", adapter.num_bytes)
-    monkeypatch.setattr("lmray.runner.export.export_to_folder", None)
+    monkeypatch.setattr("lmray.api.runner.export.export_to_folder", None)
 
     refused = cli("artifacts", "export", "faq", "mine", "--address", URL)
 

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 
 import pytest
 
-import lmray.runner.run
+import lmray.api.runner.run
 from lmray.context import LocalContext
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import KEY
 from lmray.on_ray import evaluate as on_ray
-from lmray.runs.storage import open_run_storage, pull_run_folder
-from lmray.storage.store import run_folder
+from lmray.store.runs.storage import open_run_storage, pull_run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.tiny import tiny_adapter_folder
 
 
@@ -27,7 +27,7 @@ def local_jobs(monkeypatch, tmp_path):
         jobs.append(job)
         return evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
 
-    monkeypatch.setattr(lmray.runner.run, "run", run)
+    monkeypatch.setattr(lmray.api.runner.run, "run", run)
     return jobs
 
 
@@ -136,6 +136,6 @@ def test_interrupted_evaluation_exits_130(cli, monkeypatch, tiny_data):
     def interrupted(job, **options):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(lmray.runner.run, "run", interrupted)
+    monkeypatch.setattr(lmray.api.runner.run, "run", interrupted)
     output = cli("evaluate", "base", "--model", "smollm2-135m", "--tasks", "loss", "--data", tiny_data)
     assert output.code == 130 and "comparison" not in output.err

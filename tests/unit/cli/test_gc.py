@@ -6,15 +6,15 @@ import json
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.leases import LeaseHolder
-from lmray.audit.log import AuditLog
 from lmray.cli import gc
 from lmray.config.places import cache_root
 from lmray.launcher.job_files import save_log
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.leases import LeaseHolder
+from lmray.store.audit.log import AuditLog
+from lmray.store.storage.store import open_store
 from tests.support.job_records import save
-from tests.unit.storage.test_cache_gc import age, end_process
+from tests.unit.store.storage.test_cache_gc import age, end_process
 
 
 @pytest.fixture

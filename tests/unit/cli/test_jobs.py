@@ -19,8 +19,8 @@ from lmray.launcher.job_files import save_log
 from lmray.launcher.listing import list_resumable
 from lmray.launcher.records import RESUMES_KEY, get_record_name, make_record, save_record
 from lmray.launcher.state import DriverAttempt, JobRecord
-from lmray.metrics.progress_state import ProgressState
-from lmray.storage.file_store import FileStore
+from lmray.store.metrics.progress_state import ProgressState
+from lmray.store.storage.file_store import FileStore
 
 
 def record(id="run-1", status="RUNNING", **fields):

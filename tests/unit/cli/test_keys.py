@@ -10,7 +10,7 @@ import pytest
 from lmray.cli import keys as module
 from lmray.serve.key_store import KeyStore
 from lmray.serve.keys import ApiKey, hash_key
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 
 CREATE = ("keys", "create", "app", "--endpoint", "faq")
 OPTIONS = (

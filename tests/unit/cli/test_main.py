@@ -11,12 +11,12 @@ import sys
 import pytest
 
 import lmray
-import lmray.runner.run
+import lmray.api.runner.run
 from lmray.cli import run as run_commands
 from lmray.cli.output import format_table
 from lmray.context import Result
 from lmray.errors import CapacityError, RemoteError
-from lmray.metrics.counter import ProgressCounter
+from lmray.store.metrics.counter import ProgressCounter
 
 pytestmark = pytest.mark.integration
 
@@ -81,7 +81,7 @@ def test_json_error_is_one_object_on_stdout(cli, train_file):
 
 @pytest.fixture
 def runner(monkeypatch):
-    """Replaces `lmray.runner.run.run`, and returns the jobs that it is called with."""
+    """Replaces `lmray.api.runner.run.run`, and returns the jobs that it is called with."""
 
     def put(outcome):
         calls = []
@@ -93,7 +93,7 @@ def runner(monkeypatch):
                 raise outcome
             return outcome
 
-        monkeypatch.setattr(lmray.runner.run, "run", run)
+        monkeypatch.setattr(lmray.api.runner.run, "run", run)
         return calls
 
     return put

@@ -15,13 +15,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.cli.new import find_stdout_file
 from lmray.data.question import PosedQuestion
 from lmray.errors import ArtifactError
 from lmray.job import load
 from lmray.models.loading.source import find_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 from tests.pooling_models import make_rows, save_model
@@ -73,7 +73,7 @@ FILES = {
 @pytest.fixture(autouse=True)
 def _quick(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for module in ("lmray.train.scaffold", "lmray.resources.hardware"):
+    for module in ("lmray.train.scaffold", "lmray.scheduling.resources.hardware"):
         monkeypatch.setattr(f"{module}.measure_flops", lambda *_, **__: 1e12)
 
 

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
 from lmray.context import LocalContext
 from lmray.data.provenance import make_provenance
 from lmray.data.retrieval import read_retrieval_examples
 from lmray.data.spec import DataSpec
 from lmray.job import load
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from tests.pooling_models import make_rows, save_model
 
@@ -24,7 +24,7 @@ DOCUMENTS = "my docs: #1"
 @pytest.fixture(autouse=True)
 def _files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for module in ("lmray.train.scaffold", "lmray.resources.hardware"):
+    for module in ("lmray.train.scaffold", "lmray.scheduling.resources.hardware"):
         monkeypatch.setattr(f"{module}.measure_flops", lambda *_, **__: 1e12)
     write_jsonl(Path("faq.jsonl"), [{"Frage": f"{index // 2}?", "Antwort": "yes"} for index in range(60)])
     Path("tickets.csv").write_text("id,text\n1,70?\n2,71?\n3,72?\n", encoding="utf-8")

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 import typer
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.leases import LeaseHolder
-from lmray.audit.log import AuditLog
 from lmray.context import Result
 from lmray.on_ray.jobs import submission
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.leases import LeaseHolder
+from lmray.store.audit.log import AuditLog
+from lmray.store.storage.store import open_store
 from tests.support.owners import add_run, add_version
 from tests.unit.cli.test_remote import URL, cluster  # noqa: F401
 
@@ -70,7 +70,7 @@ def started(monkeypatch):
         names.append(job.name)
         return SimpleNamespace(id="id", client=None, status=lambda: "pending")
 
-    monkeypatch.setattr("lmray.runner.run.run", run)
+    monkeypatch.setattr("lmray.api.runner.run.run", run)
     monkeypatch.setattr("lmray.on_ray.jobs.cluster_version.fetch_version", lambda client: None)
     monkeypatch.setattr(submission, "submit", submit)
     return names

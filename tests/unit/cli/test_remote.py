@@ -11,14 +11,14 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.log import AuditLog, record
 from lmray.cli import on_cluster
 from lmray.context import Result
 from lmray.on_ray.jobs import command
-from lmray.resources.hardware import Machine
 from lmray.scheduling import queue
-from lmray.storage.store import open_store
+from lmray.scheduling.resources.hardware import Machine
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.audit.log import AuditLog, record
+from lmray.store.storage.store import open_store
 from tests.architecture.cli_page import walk_commands
 
 URL = "http://head:8265"

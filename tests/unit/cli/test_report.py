@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lmray.storage.store import open_store, run_folder
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from tests.unit.teams.console.test_view_costs import buckets, fill_store  # noqa: F401
 

@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
 from lmray.cli.retraining import choose_next_name
 from lmray.config import dump
 from lmray.context import Result
 from lmray.data.new_labels import find_new_labels
 from lmray.job import load
 from lmray.launcher.command_line import CommandLine
-from lmray.removal.run_files import list_kept_files
-from lmray.runner.in_process import run_in_process
-from lmray.storage.files import folder_digests, write_json
-from lmray.storage.store import open_store, run_folder
+from lmray.launcher.removal.run_files import list_kept_files
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import folder_digests, write_json
+from lmray.store.storage.store import open_store, run_folder
 from lmray.train.planning.plan import make_plan
 from tests.support.sweeps import SerialEngine
 
@@ -37,7 +37,7 @@ def read_commands(text: str) -> list[list[str]]:
 @pytest.fixture
 def generated(cli, tiny_model, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("lmray.runner.run.run", lambda job, **options: run_in_process(job))
+    monkeypatch.setattr("lmray.api.runner.run.run", lambda job, **options: run_in_process(job))
     write_tickets(60)
     Path("my job.yaml").write_text(cli("new", "train", "tickets.csv", "--model", tiny_model).out)
     return "my job.yaml"

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.storage.files import write_lock
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_lock
+from lmray.store.storage.store import open_store
 
 
 @pytest.fixture(params=["folder", "bucket"])

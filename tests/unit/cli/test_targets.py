@@ -11,8 +11,8 @@ import pytest
 from lmray.cli import targets
 from lmray.cli.retraining import describe_finished_federation, make_checked_command
 from lmray.job import load
-from lmray.storage.store import open_store
-from lmray.storage.target import LOCAL_DASHBOARD, SavedCluster, forget_cluster, save_cluster
+from lmray.store.storage.store import open_store
+from lmray.store.storage.target import LOCAL_DASHBOARD, SavedCluster, forget_cluster, save_cluster
 from tests.architecture.cli_page import walk_commands
 from tests.unit.cli.test_remote import URL, cluster  # noqa: F401  a fixture
 

@@ -10,10 +10,10 @@ import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
+from lmray.api.runner import select
 from lmray.cli import main, ui
 from lmray.cli.new import DEFAULT_MODEL
-from lmray.runner import select
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port, listening
 
 

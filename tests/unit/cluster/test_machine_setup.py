@@ -9,7 +9,7 @@ import subprocess
 import pytest
 import yaml
 
-from lmray.engines._vllm.installation import REQUIREMENT
+from lmray.inference.engines._vllm.installation import REQUIREMENT
 from tests.unit.cluster.manifests import KUBERAY
 
 CLUSTER = KUBERAY.parent

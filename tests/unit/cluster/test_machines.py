@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 import lmray
-from lmray.engines._vllm.installation import REQUIREMENT as VLLM_REQUIREMENT
+from lmray.inference.engines._vllm.installation import REQUIREMENT as VLLM_REQUIREMENT
 from tests.unit.cluster.manifests import KUBERAY
 
 CLUSTER = KUBERAY.parent

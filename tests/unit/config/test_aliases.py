@@ -5,6 +5,9 @@ from functools import partial
 
 import pytest
 
+from lmray.components.methods._teacher import OnPolicy
+from lmray.components.methods.grpo import Grpo
+from lmray.components.methods.sft import Sft
 from lmray.config import Document, dump, dump_for_run_key, with_overrides
 from lmray.config.tree import merge
 from lmray.errors import ConfigError
@@ -12,10 +15,7 @@ from lmray.federate.flower.policy import SiteLimits
 from lmray.job import KINDS, decode_job
 from lmray.job.federate import Planning, Protection
 from lmray.job.space import value_of, with_values
-from lmray.methods._teacher import OnPolicy
-from lmray.methods.grpo import Grpo
-from lmray.methods.sft import Sft
-from lmray.resources.spec import Resources
+from lmray.scheduling.resources.spec import Resources
 
 BASE = {"kind": "train", "name": "a", "model": {"source": "m"}, "data": {"train": [{"source": "d.jsonl"}]}}
 BASE |= {"adapter": "lora", "sharding": "auto"}

@@ -11,7 +11,6 @@ import pytest
 from pydantic import Field, ValidationError
 
 import lmray
-from lmray.components import MAPPINGS, ComponentType
 from lmray.config import (
     Component,
     ComponentConfig,
@@ -24,6 +23,7 @@ from lmray.config import (
     set_value,
     with_overrides,
 )
+from lmray.config.components import MAPPINGS, ComponentType
 from lmray.data.base import Mapping
 from lmray.errors import ConfigError
 from lmray.job import KINDS, TrainJob

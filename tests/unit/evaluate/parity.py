@@ -12,7 +12,7 @@ from lmray.context import LocalContext
 from lmray.evaluate.completions import read_completions
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 
 
 def run(job: EvaluateJob, scratch: Path) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -11,7 +11,7 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForImageTextToText
 
 from lmray.models.vision.processor import load_processor
-from lmray.storage.files import sha256_file
+from lmray.store.storage.files import sha256_file
 from lmray.testing.families import make_image_bytes
 from lmray.testing.jobs import write_jsonl
 

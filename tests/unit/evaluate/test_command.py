@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.command import EvaluateCommand, make_job
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
 

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 import sacrebleu
 
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.bleu import Bleu
+from lmray.components.tasks.exact_match import ExactMatch
+from lmray.components.tasks.loss import Loss
+from lmray.components.tasks.macro_f1 import MacroF1
 from lmray.data.base import Example
 from lmray.evaluate.confidence import compute_deltas, reference_label
-from lmray.tasks.base import ScoredExample
-from lmray.tasks.bleu import Bleu
-from lmray.tasks.exact_match import ExactMatch
-from lmray.tasks.loss import Loss
-from lmray.tasks.macro_f1 import MacroF1
 
 EXPECTED = [
     "the red house stands there",

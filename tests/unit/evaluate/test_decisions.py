@@ -9,6 +9,8 @@ import pytest
 from scipy.special import log_softmax, softmax
 from sklearn.metrics import f1_score, log_loss
 
+from lmray.components.tasks.accuracy import Accuracy
+from lmray.components.tasks.decision import Decision
 from lmray.data.base import DataRow
 from lmray.data.mappings.decision import Decision as DecisionMapping
 from lmray.data.question import PosedQuestion, get_fold
@@ -17,9 +19,7 @@ from lmray.evaluate.completions import CompletionRecord, completions_path, read_
 from lmray.evaluate.decision_report import describe_threshold, list_coverage, render_decisions
 from lmray.evaluate.decisions import calibrate, fit_temperature
 from lmray.evaluate.evaluator import check_tasks
-from lmray.runs.layout import list_foreign_files
-from lmray.tasks.accuracy import Accuracy
-from lmray.tasks.decision import Decision
+from lmray.store.runs.layout import list_foreign_files
 from lmray.testing.contracts import EXAMPLE
 
 LABELS = ("a", "b", "c")

@@ -5,21 +5,21 @@ from __future__ import annotations
 import pytest
 
 from lmray.config import Document, decode
-from lmray.engines.base import SamplingParams
-from lmray.engines.native import Native
-from lmray.engines.openai import Openai
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.evaluate import program
 from lmray.evaluate.engine import EngineRunner
+from lmray.inference.engines.base import SamplingParams
+from lmray.inference.engines.native import Native
+from lmray.inference.engines.openai import Openai
 from lmray.job import EvaluateJob
 from lmray.models.loading.opened import OpenedModel
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder
-from tests.unit.engines.vllm_server import NAME, VllmServer
 from tests.unit.evaluate.parity import assert_same_results, run
 from tests.unit.evaluate.plain_vision import write_image_rows
+from tests.unit.inference.engines.vllm_server import NAME, VllmServer
 
 RETENTION = {"name": "retention", "max_length": 24, "max_sequences": 2}
 NATIVE = {"name": "native", "max_length": 200, "max_batch_size": 3}

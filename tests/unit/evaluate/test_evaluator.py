@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from lmray.adapters.prefix_tuning import PrefixTuning
-from lmray.adapters.prompt_tuning import PromptTuning
+from lmray.components.adapters.prefix_tuning import PrefixTuning
+from lmray.components.adapters.prompt_tuning import PromptTuning
 from lmray.data.base import Example
 from lmray.data.batching.batch import pack
 from lmray.data.tokenization.tokenize import IGNORED, encode, encode_prompt, tokenize_example

@@ -23,8 +23,8 @@ from lmray.evaluate.thumbnails import MAX_SIDE, save_thumbnails
 from lmray.job import EvaluateJob
 from lmray.models.vision.image import read_image
 from lmray.models.vision.inputs import ImageInputs
-from lmray.storage.files import write_json
-from lmray.storage.store import run_folder
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import run_folder
 from lmray.testing.families import PROCESSORS, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from tests.unit.evaluate.plain_vision import (

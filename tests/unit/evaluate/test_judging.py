@@ -9,6 +9,8 @@ import pytest
 from safetensors.torch import load_file, save_file
 from sklearn.metrics import cohen_kappa_score
 
+from lmray.api.runner.checks import check_evaluate, check_synthesize
+from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError
@@ -16,16 +18,14 @@ from lmray.evaluate import evaluator
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import count_votes, write_sheet
 from lmray.job import EvaluateJob, FederateJob
-from lmray.runner.checks import check_evaluate, check_synthesize
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder
 from lmray.train.planning.plan import make_plan
 from lmray.train.reporting.report import write_report
+from tests.unit.components.tasks.judge_server import judge, running_judge  # noqa: F401
 from tests.unit.generate.teacher import Teacher, make_job, read_rows
-from tests.unit.tasks.judge_server import judge, running_judge  # noqa: F401
 
 # ruff: noqa: F811
 

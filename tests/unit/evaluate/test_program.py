@@ -6,8 +6,6 @@ import json
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.log import AuditLog
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError, DataError
@@ -17,7 +15,9 @@ from lmray.evaluate.prepare import prepare_evaluation
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.result_cache import ResultCache
 from lmray.job import EvaluateJob
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.audit.log import AuditLog
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.support.owners import add_run

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.evaluations import Evaluations, Scores
 from lmray.cli.run import EXIT_CODES
 from lmray.config import Document, decode
 from lmray.context import LocalContext
@@ -17,7 +15,9 @@ from lmray.evaluate import program
 from lmray.evaluate.recheck import check_regressions, get_evaluation_statuses, resolve_versions
 from lmray.job import EvaluateJob, load
 from lmray.models.loading.source import find_model
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Evaluations, Scores
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.tiny import tiny_adapter_folder
 
 PRODUCTION = Path(__file__).parents[3] / "configs/evaluate/production.yaml"
@@ -157,7 +157,7 @@ def test_evaluation_is_due_without_a_recent_record(job, register, monkeypatch):
     def due(now: float, **changes) -> bool:
         return any(one.is_due(interval_s=100.0, now=now) for one in get_evaluation_statuses(job(**changes), now=now))
 
-    monkeypatch.setattr("lmray.artifacts.evaluations.time.time", lambda: 1000.0)
+    monkeypatch.setattr("lmray.store.artifacts.evaluations.time.time", lambda: 1000.0)
     assert due(1000.0), "never evaluated"
     find_regressions(job(), 2.0)
     assert [due(now) for now in (1000.0, 1099.9, 1100.0)] == [False, False, True]
@@ -174,7 +174,7 @@ def test_evaluation_is_due_without_a_recent_record(job, register, monkeypatch):
 def test_record_from_the_future_is_ignored(job, register, monkeypatch):
     register(1)
     for made in (1e6, 1000.0):
-        monkeypatch.setattr("lmray.artifacts.evaluations.time.time", lambda made=made: made)
+        monkeypatch.setattr("lmray.store.artifacts.evaluations.time.time", lambda made=made: made)
         find_regressions(job(), 2.0)
         (one,) = get_evaluation_statuses(job(), now=1000.0)
         assert (one.last and one.last.time) == (1000.0 if made == 1000.0 else None)

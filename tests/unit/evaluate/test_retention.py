@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
+from lmray.components.tasks.retention import Retention
 from lmray.context import LocalContext
 from lmray.data.base import Example
 from lmray.errors import ConfigError, DataError
@@ -13,7 +14,6 @@ from lmray.evaluate.evaluator import EvalData, evaluate_model
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import check_retention, tokenize_retention
-from lmray.tasks.retention import Retention
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 

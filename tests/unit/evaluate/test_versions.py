@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
 from lmray.data.question import Question
 from lmray.data.tokenization.decisions import pose_question
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 pytestmark = pytest.mark.slow

@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from lmray.common.libraries import list_installed
 from lmray.config import Document, decode, dump
 from lmray.federate.aggregation import make_aggregation_mode
 from lmray.federate.jobs import evaluate_at_sites, get_site_place, make_eval_job, make_site_job
@@ -14,9 +15,8 @@ from lmray.federate.prepare import prepare_federation
 from lmray.federate.program import run_federation
 from lmray.federate.site_worker import SiteWorker
 from lmray.job import FederateJob
-from lmray.libraries import list_installed
-from lmray.resources.hardware import Machine
-from lmray.runs.storage import open_run_storage
+from lmray.scheduling.resources.hardware import Machine
+from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 
 MACHINE = Machine("here", 2, 0, 8 * 2**30, flops_per_s={"float32": 1e9}, libraries=list_installed())

@@ -6,16 +6,16 @@ import pytest
 import torch
 from safetensors.torch import save
 
-from lmray.adapters.lora import Lora
-from lmray.aggregators.base import SiteUpdate
-from lmray.aggregators.fedavg import Fedavg
-from lmray.aggregators.ffa import Ffa
-from lmray.aggregators.stack import Stack
+from lmray.components.adapters.lora import Lora
+from lmray.components.aggregators.base import SiteUpdate
+from lmray.components.aggregators.fedavg import Fedavg
+from lmray.components.aggregators.ffa import Ffa
+from lmray.components.aggregators.stack import Stack
 from lmray.federate.aggregation import FactorAggregation, ProductAggregation, SiteUpload
 from lmray.federate.messages import TrainRequest
 from lmray.models.lora_delta import CONFIG, WEIGHTS, compute_delta_norm, deserialize_deltas
-from lmray.ops.low_rank_mean import LowRank
-from lmray.storage.files import write_json
+from lmray.models.ops.low_rank_mean import LowRank
+from lmray.store.storage.files import write_json
 
 OUTPUTS, INPUTS, LAYER = 12, 20, "model.layers.0.q_proj"
 RANKS = {"north": (2, 8.0, 300.0), "south": (5, 10.0, 100.0), "west": (3, 3.0, 50.0)}

@@ -9,7 +9,7 @@ import pytest
 from lmray.errors import ConfigError
 from lmray.models.kinds import find_parts
 from lmray.testing.families import tiny_family_folder, write_image_rows
-from tests.unit.adapters.parts import load_with_peft
+from tests.unit.components.adapters.parts import load_with_peft
 
 pytestmark = pytest.mark.slow
 

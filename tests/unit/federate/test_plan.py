@@ -29,7 +29,7 @@ from lmray.federate.program import make_train_request
 from lmray.federate.record import SiteState, read_rounds
 from lmray.job import Planning
 from lmray.models.loading import quantization
-from lmray.ops.low_rank_mean import LowRank
+from lmray.models.ops.low_rank_mean import LowRank
 from lmray.train.planning.plan import make_plan
 from tests.unit.federate.conftest import MACHINE
 

@@ -17,7 +17,7 @@ from lmray.federate.plan import SitePlan
 from lmray.federate.prepare import _list_memory_savings
 from lmray.federate.program import make_train_request
 from lmray.federate.record import SiteState
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 
 
 @pytest.fixture

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import torch
 
-from lmray.aggregators.base import SiteUpdate
+from lmray.components.aggregators.base import SiteUpdate
 from lmray.errors import ConfigError
 from lmray.federate.prepare import check_aggregator
 from lmray.federate.privacy import compute_epsilon, compute_noisy_mean
 from lmray.job import Privacy
-from lmray.ops.low_rank_mean import LowRank
+from lmray.models.ops.low_rank_mean import LowRank
 
 
 def delta_of(spent: float, noise: float, rounds: int) -> float:

@@ -18,7 +18,7 @@ from lmray.federate.messages import SecureMean, TrainRequest
 from lmray.federate.plan import SitePlan
 from lmray.federate.program import check_initial_adapter, read_finished_result, run_federation
 from lmray.federate.record import read_rounds
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from tests.unit.federate.clock import Clock
 from tests.unit.federate.toy import OUTPUTS, KilledError, Toy, make_setup
 

@@ -10,14 +10,14 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
 from lmray.federate import site_worker
 from lmray.federate.jobs import make_site_job
 from lmray.federate.record import read_rounds
 from lmray.models.tensors import load_tree
 from lmray.pipeline.rescoring import make_evaluation, read_scores, score_version
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import curve, run_here
 
 

@@ -16,7 +16,7 @@ from lmray.federate.program import run_federation
 from lmray.federate.record import read_rounds
 from lmray.federate.weights import MAX_AMPLIFICATION, cap_rows, list_fractions, weight_products
 from lmray.models.lora_delta import CONFIG, PREFIX, WEIGHTS, parse_factors, scale_factors
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from tests.unit.federate.toy import INPUTS, LAYER, OUTPUTS, Toy, make_setup
 
 RANK = 4

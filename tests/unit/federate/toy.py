@@ -8,12 +8,12 @@ from threading import Event
 import torch
 from safetensors.torch import load, save
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
 from lmray.federate.messages import TrainResult
 from lmray.federate.plan import SiteCapacity
 from lmray.federate.setup import FederationSetup
 from lmray.models.lora_delta import WEIGHTS, deserialize_deltas, parse_factors, scale_factors
-from lmray.ops.low_rank_mean import LowRank, truncate_rank
+from lmray.models.ops.low_rank_mean import LowRank, truncate_rank
 
 LAYER, OUTPUTS, INPUTS = "model.layers.0.q_proj", 12, 16
 

@@ -7,13 +7,13 @@ import pytest
 
 from lmray.errors import ConfigError, DataError
 from lmray.generate.plan import make_plan, output_folder, prepare_generation
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.testing.families import PROCESSORS, make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import tiny_generate_job
 from lmray.testing.listening import listening
-from tests.unit.engines.vllm_server import NAME, VllmServer
 from tests.unit.evaluate.plain_vision import IMAGES, PlainModel, list_digests, save_adapter, write_image_rows
 from tests.unit.generate.conftest import parts, rows_of, texts_of
+from tests.unit.inference.engines.vllm_server import NAME, VllmServer
 
 
 @pytest.mark.parametrize("family", ["idefics3", pytest.param("qwen3_vl", marks=pytest.mark.slow)])

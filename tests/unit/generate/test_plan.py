@@ -8,14 +8,14 @@ from contextlib import closing
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, LmrayError
 from lmray.generate.plan import check_can_start, make_plan, output_folder, prepare_generation
 from lmray.generate.program import generate_in_process
 from lmray.generate.worker import GenerateWorker
 from lmray.models.loading.source import find_model
-from lmray.storage.files import write_json
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 

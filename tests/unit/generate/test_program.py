@@ -12,23 +12,23 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines._native.worker import NativeEngine
-from lmray.engines.native import generate as engine_generate
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError
 from lmray.generate import worker as worker_module
 from lmray.generate.plan import make_plan, output_folder, prepare_generation
 from lmray.generate.program import generate_in_process, load_finished_result
 from lmray.generate.worker import GenerateWorker
-from lmray.metrics.events import read_events
+from lmray.inference.engines._native.worker import NativeEngine
+from lmray.inference.engines.native import generate as engine_generate
 from lmray.models.loading.load import load_model
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, write_jsonl
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
 from tests.support.kills import Killed
-from tests.unit.engines.remote import Scripted, chunk
-from tests.unit.engines.vllm_server import NAME
 from tests.unit.generate.conftest import QUESTIONS, parts, rows_of, texts_of
+from tests.unit.inference.engines.remote import Scripted, chunk
+from tests.unit.inference.engines.vllm_server import NAME
 
 DRAWN = {"sampling__temperature": 1.0, "sampling__n": 2, "sampling__seed": 7}
 
@@ -243,7 +243,7 @@ def test_engine_failure_fails_the_run(job, run, monkeypatch):
         raise self._error
         yield
 
-    monkeypatch.setattr("lmray.engines._native.worker.NativeEngine.submit", submit)
+    monkeypatch.setattr("lmray.inference.engines._native.worker.NativeEngine.submit", submit)
     with pytest.raises(LmrayError, match="a step failed"):
         run(job())
     assert parts(job()) == {}
@@ -306,7 +306,7 @@ def test_truncated_stream_is_a_row_error(job, run, monkeypatch):
         return
         yield
 
-    monkeypatch.setattr("lmray.engines._native.worker.NativeEngine.submit", submit)
+    monkeypatch.setattr("lmray.inference.engines._native.worker.NativeEngine.submit", submit)
     run(job())
     assert {row["error"] for row in rows_of(job())} == {"the completion ended prematurely"}
 

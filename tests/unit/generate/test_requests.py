@@ -9,13 +9,13 @@ import pytest
 from openai.types import Completion
 from openai.types.chat import ChatCompletion
 
-from lmray.engines._native.worker import NativeEngine
 from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.generate import responder
 from lmray.generate.plan import PLAN, prepare_generation
 from lmray.generate.requests import RequestFile
+from lmray.inference.engines._native.worker import NativeEngine
 from lmray.job.generate import BatchRequests
-from lmray.storage.store import open_store, run_folder
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 from tests.unit.generate.conftest import QUESTIONS, parts, rows_of, texts_of

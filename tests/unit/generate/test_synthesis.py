@@ -15,6 +15,9 @@ from fastapi import Response
 from PIL import Image
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from lmray.api.runner.checks import check_synthesize
+from lmray.api.runner.in_process import run_in_process
+from lmray.components.tasks.rouge import Rouge
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.data.base import Example
@@ -26,11 +29,8 @@ from lmray.generate.filters import SimilarityIndex
 from lmray.generate.plan import make_plan, make_sampling_params, output_folder, prepare_generation
 from lmray.job import PipelineJob
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.runner.checks import check_synthesize
-from lmray.runner.in_process import run_in_process
-from lmray.storage.files import write_json
-from lmray.storage.store import run_folder
-from lmray.tasks.rouge import Rouge
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_tokenizer

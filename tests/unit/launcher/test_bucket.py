@@ -13,9 +13,9 @@ import pytest
 import yaml
 
 from lmray.config import dump
-from lmray.metrics.events import read_events
-from lmray.storage.files import MANIFEST
-from lmray.storage.store import open_store, run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.files import MANIFEST
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_generate_job, tiny_job
 from lmray.testing.waiting import wait_until
 

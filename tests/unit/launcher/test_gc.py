@@ -13,7 +13,7 @@ from lmray.launcher.job_files import get_files_prefix, list_input_keys, restore_
 from lmray.launcher.records import get_record_key, get_record_name
 from lmray.launcher.resumption import select_lost
 from lmray.launcher.state import JobFiles, JobRecord
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from lmray.teams.gc import list_ids_in_use, list_watched_submissions
 from tests.support.job_records import save
 

@@ -14,7 +14,7 @@ from lmray.job import decode_job, load
 from lmray.launcher.job_files import INPUTS_FOLDER, list_input_keys, restore_job_files, save_job
 from lmray.launcher.state import JobRecord
 from lmray.pipeline.resolve import compute_step_key
-from lmray.storage.file_store import FileStore
+from lmray.store.storage.file_store import FileStore
 
 RECORD = JobRecord("job", 1.0)
 

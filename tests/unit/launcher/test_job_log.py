@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from lmray.common.redaction import redact
 from lmray.launcher import job_log
 from lmray.launcher.job_log import JobLog, read_log_file
-from lmray.redaction import redact
 
 
 def test_a_long_log_keeps_whole_lines_of_both_ends(tmp_path, monkeypatch):

@@ -7,6 +7,7 @@ from functools import partial, reduce
 
 import pytest
 
+from lmray.api.runner.run import _note_unused_preemptible
 from lmray.config import dump
 from lmray.config.annotations import dump_for_run_key
 from lmray.errors import ConfigError
@@ -29,7 +30,6 @@ from lmray.launcher.supervisor import Call, supervise
 from lmray.launcher.tracker import JobTracker
 from lmray.on_ray.jobs import queue
 from lmray.on_ray.jobs.requeue import supervise_with_requeues
-from lmray.runner.run import _note_unused_preemptible
 from lmray.scheduling.queue import ResourceRequest, parse_request
 
 STOPPED = Returned({"status": "stopped"})

@@ -7,8 +7,8 @@ import pytest
 from lmray.errors import CapacityError
 from lmray.launcher import resources
 from lmray.launcher.resources import make_gpu_variables, resolve_resources
-from lmray.resources.hardware import Machine
-from lmray.resources.spec import Resources
+from lmray.scheduling.resources.hardware import Machine
+from lmray.scheduling.resources.spec import Resources
 from lmray.testing.jobs import tiny_job
 
 
@@ -17,7 +17,7 @@ def test_worker_uses_the_containers_cpu_quota(tiny_model, tiny_data, tmp_path, m
     if limit is not None:
         (tmp_path / "cpu.max").write_text(limit)
     monkeypatch.setattr(resources, "CPU_QUOTA_FILE", tmp_path / "cpu.max")
-    monkeypatch.setattr("lmray.resources.hardware.get_local_machine", lambda: Machine("here", 8, 0, 2**36))
+    monkeypatch.setattr("lmray.scheduling.resources.hardware.get_local_machine", lambda: Machine("here", 8, 0, 2**36))
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store")
     assert resolve_resources(job).resources.cpus_per_worker == cores
     with pytest.raises(CapacityError, match="do not fit"):

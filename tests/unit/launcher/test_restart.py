@@ -7,16 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner import run as runner
 from lmray.context import Result
 from lmray.errors import ArtifactError, DataError
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.supervisor import Call, supervise
 from lmray.launcher.tracker import JobTracker, reporting_to
-from lmray.runner import run as runner
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
+from tests.unit.launcher.removal.test_references import add_model_run, register
 from tests.unit.launcher.test_job_files import make_job
-from tests.unit.removal.test_references import add_model_run, register
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from lmray.launcher.state import (
     explain,
     transition,
 )
-from lmray.metrics.progress_state import ProgressState
+from lmray.store.metrics.progress_state import ProgressState
 
 RETRIES, DIED = 2, "ended by SIGKILL"
 NEW = JobRecord("job", 0.0, retries=RETRIES)

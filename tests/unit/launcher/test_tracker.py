@@ -6,16 +6,16 @@ import errno
 
 import pytest
 
+from lmray.common.logs import get_logger
 from lmray.errors import DataError
 from lmray.launcher import tracker as module
 from lmray.launcher.job_files import read_log, restore_job_files
 from lmray.launcher.listing import read_stored_jobs
 from lmray.launcher.state import JobFiles, Resolved, Returned, Waiting
 from lmray.launcher.tracker import JobTracker, describe_job, track_unless_supervised
-from lmray.logs import get_logger
 from lmray.scheduling.queue import ResourceRequest
-from lmray.storage.file_store import FileStore
-from lmray.storage.store import open_store
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.store import open_store
 from lmray.testing.waiting import wait_until
 
 DONE = Returned({"status": "succeeded", "run": ""})

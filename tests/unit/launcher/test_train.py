@@ -16,8 +16,8 @@ from lmray.errors import CapacityError
 from lmray.launcher.listing import read_stored_jobs
 from lmray.launcher.local.train import train
 from lmray.launcher.state import explain
-from lmray.metrics.events import read_attempts, read_events
-from lmray.storage.store import open_store, run_folder
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from tests.unit.launcher.drivers import inject_into_driver
 
@@ -26,8 +26,8 @@ import os, signal, sys, threading
 
 def disturbed():
     from lmray.launcher.supervised import SupervisedProcess
-    from lmray.methods import sft
-    from lmray.heartbeat import HEARTBEAT
+    from lmray.components.methods import sft
+    from lmray.common.heartbeat import HEARTBEAT
     real = sft.sft_loss
 
     def loss(model, batch):
@@ -95,7 +95,7 @@ def test_command_accepts_restart_and_its_old_name(job, tmp_path, monkeypatch, fl
         restarts.append(restart)
         return Result("succeeded", run="")
 
-    monkeypatch.setattr("lmray.runner.run.run", launch)
+    monkeypatch.setattr("lmray.api.runner.run.run", launch)
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job("store"))), encoding="utf-8")
     with pytest.raises(SystemExit) as caught:
         main(["run", str(tmp_path / "job.yaml"), *flags])

@@ -7,9 +7,9 @@ import json
 import pytest
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lmray.adapters.lora import Lora
-from lmray.engines._native import decoder
+from lmray.components.adapters.lora import Lora
 from lmray.errors import ArtifactError
+from lmray.inference.engines._native import decoder
 from lmray.models.architectures import ARCHITECTURES, get_architecture, list_model_types, render_support_matrix
 from lmray.models.exporting.gguf_writer import check_architecture
 from lmray.models.kernels import fused, liger

@@ -12,7 +12,7 @@ import transformers
 from peft import LoraConfig, PeftModel, get_peft_model
 from peft.tuners import adalora, ia3, lora
 
-from lmray.libraries import import_bitsandbytes
+from lmray.common.libraries import import_bitsandbytes
 from lmray.models import peft_internals, transformers_internals
 from lmray.models.layers import enable_gradient_checkpointing
 from lmray.models.loading.load import load_model

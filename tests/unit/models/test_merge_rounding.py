@@ -11,16 +11,16 @@ import torch
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
-from lmray.adapters.ia3 import Ia3
-from lmray.adapters.lora import Lora
-from lmray.artifacts.artifact import Artifacts
 from lmray.cli import main
+from lmray.components.adapters.ia3 import Ia3
+from lmray.components.adapters.lora import Lora
 from lmray.models import merge_rounding
 from lmray.models.exporting.export import export
 from lmray.models.loading import lazy_model, merge_to_disk, source
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 GENTLE = 3e-5

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from lmray.errors import ArtifactError
-from lmray.metrics.progress_state import ignore_progress
 from lmray.models import probe_comparison
 from lmray.models.loading.load import load_model
 from lmray.models.probe import Probe, ProbeRow, compute_outputs
 from lmray.models.saved import SavedModel
+from lmray.store.metrics.progress_state import ignore_progress
 
 
 def test_a_models_own_sensitivity_excuses_rounding_and_no_more(tiny_model, monkeypatch):

@@ -13,7 +13,6 @@ import torch
 from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.cli.artifacts import app
 from lmray.errors import ArtifactError, CapacityError
 from lmray.evaluate.loss import held_out_loss
@@ -21,7 +20,8 @@ from lmray.models.loading.source import open_saved_model
 from lmray.models.probe import Probe
 from lmray.models.registration import Candidate, verify_model
 from lmray.models.saved import SavedModel
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.families import tiny_family_folder, write_image_rows
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train import final_evaluation, program

@@ -14,7 +14,6 @@ import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, GPT2Config, LlamaConfig
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError
@@ -26,7 +25,8 @@ from lmray.models.loading.load import load_model
 from lmray.models.rope import RopeScaling, check_positions, check_same_scaling, get_max_positions
 from lmray.models.spec import ModelSpec
 from lmray.serve.prepare import prepare_endpoint
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_config, tiny_model_folder
 from lmray.train.planning.plan import make_plan

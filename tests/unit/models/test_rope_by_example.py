@@ -12,10 +12,10 @@ from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM
 
 from lmray.data.batching.batch import collate, make_unpacked, pack
 from lmray.data.tokenization.table import TokenizedExample
-from lmray.engines.base import Request, SamplingParams
-from lmray.engines.native import Native
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import example_losses
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.engines.native import Native
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.models.loading.load import load_model, make_model
 from lmray.models.loading.sharded_load import DeferredModel

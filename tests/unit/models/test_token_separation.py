@@ -8,7 +8,7 @@ from lmray.errors import RemoteError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.models.token_separation import measure_separations
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from tests.support.base_model import untrained_model_folder
 from tests.unit.models.hub import standing_in
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode
 from lmray.context import LocalContext, Result
 from lmray.job import PipelineJob
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 
 MODEL = {"source": "smollm2-135m"}
 DATA = {"train": [{"source": "pypi:x"}], "eval": {"split": 0.1}}

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.storage.files import write_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store
+from tests.unit.launcher.removal.test_references import register
 from tests.unit.pipeline.conftest import TRAIN
-from tests.unit.removal.test_references import register
 
 
 def test_export_waits_until_its_folder_is_no_staged_adapters_base(fake, make, tmp_path):

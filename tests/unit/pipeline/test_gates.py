@@ -5,9 +5,9 @@ from itertools import count
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import CapacityError
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 
 GATE = ["eval.exact_match >= production.eval.exact_match"]

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from lmray.artifacts.leases import LeaseHolder
-from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import ServeJob
-from lmray.runs.archive import RESTART_HINT
-from lmray.runs.listing import find_run
 from lmray.serve.first_promotion import initialize_stages
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.leases import LeaseHolder
+from lmray.store.audit.log import AuditLog
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.listing import find_run
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.waiting import wait_until
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
 from lmray.config import dump
 from lmray.context import LocalContext
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
 from lmray.context import LocalContext
 from lmray.pipeline.program import StepExecutor, pipeline
-from lmray.runner.in_process import run_in_process
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.train.record import read_record
 from lmray.train.reporting.compare import RunComparison
 from tests.unit.pipeline.conftest import PROMOTE, TRAIN

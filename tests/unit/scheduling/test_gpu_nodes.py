@@ -16,10 +16,10 @@ from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray import auto_gpus
 from lmray.on_ray.cluster_state import to_node_spec
 from lmray.on_ray.jobs.queue import QueuePosition
-from lmray.resources.capacity import choose_cpus_per_worker
 from lmray.scheduling.admission import QueuedJob, QueueState, find_wait
 from lmray.scheduling.endpoints import Endpoint, Replica
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, explain_misfit, parse_request
+from lmray.scheduling.resources.capacity import choose_cpus_per_worker
 from tests.architecture.source import ROOT
 
 GIB = 2**30

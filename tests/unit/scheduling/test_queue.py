@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 import lmray.scheduling.queue
 from lmray.config import dump, dump_for_run_key
 from lmray.job import PipelineJob, ServeJob, load
-from lmray.resources.capacity import choose_cpus_per_worker
 from lmray.scheduling.queue import (
     Cluster,
     NodeSpec,
@@ -25,6 +24,7 @@ from lmray.scheduling.queue import (
     find_wait_reason,
     parse_request,
 )
+from lmray.scheduling.resources.capacity import choose_cpus_per_worker
 
 
 def request_of(cpus, gpus=0, *, workers=1, max_workers=None):

@@ -7,8 +7,8 @@ import struct
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
-from lmray.engines.base import FinishReason, Request, TokenEvent, TokenLogprob
 from lmray.errors import LmrayError
+from lmray.inference.engines.base import FinishReason, Request, TokenEvent, TokenLogprob
 from lmray.models.pooling.spec import PoolingSpec
 
 STOP, LETTER_A = 2, 67

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-from lmray.storage.file_store import FileStore
+from lmray.store.storage.file_store import FileStore
 
 
 class FlakyStore(FileStore):

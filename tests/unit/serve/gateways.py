@@ -8,7 +8,7 @@ from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.kept_adapters import KeptAdapters
 from lmray.serve.plan import ServePlan
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 
 OTHER_BASE = {"source": "other", "digest": "e" * 64}
 

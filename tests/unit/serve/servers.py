@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lmray.engines.base import Request
-from lmray.engines.native import Native
+from lmray.inference.engines.base import Request
+from lmray.inference.engines.native import Native
 from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
 from lmray.serve.keys import ApiKey
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import httpx
 
-from lmray.artifacts.artifact import Artifact
-from lmray.artifacts.served import ServedAdapter
-from lmray.engines.base import Request, TokenEvent
 from lmray.errors import LmrayError
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.models.loading.source import find_model
 from lmray.serve.http.build import ModelReplicas
 from lmray.serve.plan import ServePlan
+from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.served import ServedAdapter
 from lmray.teams.app import build_endpoint_app
 from lmray.testing.tiny import tiny_model_folder
 from tests.unit.serve.stores import SmallStore, plan_of

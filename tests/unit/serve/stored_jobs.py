@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 

@@ -7,13 +7,13 @@ import json
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.served import AdapterCache, ServedAdapter
-from lmray.engines.base import Capabilities, Request, TokenEvent
+from lmray.inference.engines.base import Capabilities, Request, TokenEvent
 from lmray.serve.keys import ApiKey
 from lmray.serve.models.compatibility import AdapterRequirements
 from lmray.serve.plan import ServePlan
-from lmray.storage.file_store import FileStore
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.served import AdapterCache, ServedAdapter
+from lmray.store.storage.file_store import FileStore
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 FIT = AdapterRequirements("tiny", BASE["digest"], None, max_adapter_bytes=10_000)

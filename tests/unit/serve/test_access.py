@@ -8,7 +8,7 @@ from lmray.errors import ConfigError, RemoteError
 from lmray.serve.access import check_access
 from lmray.serve.key_store import KeyStore
 from lmray.serve.keys import count_keys, requires_key
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from tests.unit.serve.stored_keys import make_job, make_key
 
 

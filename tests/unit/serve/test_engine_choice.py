@@ -9,10 +9,9 @@ import pytest
 from peft import LoraConfig, get_peft_model
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.engines import vllm
-from lmray.engines._vllm.installation import Installation
 from lmray.errors import CapacityError, ConfigError
+from lmray.inference.engines import vllm
+from lmray.inference.engines._vllm.installation import Installation
 from lmray.job import ServeJob, TrainJob, load
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
@@ -20,7 +19,8 @@ from lmray.scheduling.queue import NodeSpec
 from lmray.serve import prepare
 from lmray.serve.engine_choice import Availability
 from lmray.serve.later_adapters import sample_later_adapters
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan

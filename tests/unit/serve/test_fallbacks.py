@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError, CapacityError, CheckpointError, RemoteError
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
@@ -19,7 +18,8 @@ from lmray.serve.fleet.stages import record_last_served
 from lmray.serve.last_served import LastServed, read_last_served, write_last_adapters
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import plan_promotion, prepare_models
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.unit.serve.deployments import FakeDeployments, merging_job, serving_of, with_models
 

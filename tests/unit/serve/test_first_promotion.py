@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.job import ServeJob
 from lmray.serve.first_promotion import assume_first_versions, initialize_stages
+from lmray.store.artifacts.artifact import Artifacts
 from tests.unit.serve.stores import SmallStore
 
 

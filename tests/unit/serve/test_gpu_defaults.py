@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.engines._vllm.defaults import GIB
+from lmray.inference.engines._vllm.defaults import GIB
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.gpu_defaults import describe_defaults, list_possible_gpus, resolve_job
 from lmray.serve.prepare import prepare_models
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 H100 = {"gpus_per_worker": 1, "accelerator_type": "H100"}

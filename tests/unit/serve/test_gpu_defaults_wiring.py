@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from lmray.api.runner.checks import check_serve
 from lmray.config import dump, dump_for_run_key
-from lmray.engines._vllm.compile_cache import prepare_compile_cache
-from lmray.engines._vllm.defaults import GIB, list_open_fields
+from lmray.inference.engines._vllm.compile_cache import prepare_compile_cache
+from lmray.inference.engines._vllm.defaults import GIB, list_open_fields
 from lmray.job import ServeJob
 from lmray.on_ray.jobs.submission import submission_stem
-from lmray.resources.hardware import Machine
-from lmray.runner.checks import check_serve
+from lmray.scheduling.resources.hardware import Machine
 from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.prepare import prepare_models
-from lmray.storage.cache_gc import survey_cache
+from lmray.store.storage.cache_gc import survey_cache
 from lmray.testing.listening import free_port
 from tests.unit.serve.test_gpu_defaults import make_job
 
@@ -32,7 +32,7 @@ def test_open_fields_stay_open_in_a_stored_job_whose_id_does_not_change():
 def test_replicas_get_what_check_prints(tiny_model, monkeypatch):
     job = make_job(tiny_model, http={"port": free_port()})
     machines = [Machine("node", 8, 1, 99 * GIB, 79 * GIB, gpu_bfloat16=True)]
-    monkeypatch.setattr("lmray.runner.checks.find_machines", lambda **_: machines)
+    monkeypatch.setattr("lmray.api.runner.checks.find_machines", lambda **_: machines)
     report = check_serve(job, cluster=False, examples=0)
     [group] = EndpointState(job, prepare_models(job), {"": 1}).list_groups()
     assert report.value["engine_defaults"].items() <= dump(group.job.engine).items()

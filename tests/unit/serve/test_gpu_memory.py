@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from transformers import Qwen3Config
 
-from lmray.engines._native import memory
-from lmray.engines._vllm.defaults import Gpu
-from lmray.engines.native import Native
 from lmray.errors import CapacityError
+from lmray.inference.engines._native import memory
+from lmray.inference.engines._vllm.defaults import Gpu
+from lmray.inference.engines.native import Native
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_empty_model, load_model
 from lmray.scheduling.queue import NodeSpec

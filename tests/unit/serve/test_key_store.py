@@ -7,11 +7,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from lmray.audit.log import AuditLog
 from lmray.errors import ArtifactError, ConfigError
 from lmray.serve.key_store import KeyStore
 from lmray.serve.keys import hash_key
-from lmray.storage.store import open_store
+from lmray.store.audit.log import AuditLog
+from lmray.store.storage.store import open_store
 from tests.unit.serve.stored_keys import make_key
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.data.filters import base as filters
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job import ServeJob
@@ -22,7 +21,8 @@ from lmray.serve.access import check_port
 from lmray.serve.plan import PlannedDraft, check_out, check_out_engine
 from lmray.serve.prepare import prepare_endpoint, prepare_models
 from lmray.serve.summary import describe_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 

@@ -9,14 +9,14 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.artifacts.artifact import Artifact
-from lmray.artifacts.leases import LeaseHolder
-from lmray.artifacts.served import ServedAdapter
 from lmray.models.loading.source import find_model
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.plan import UnmergedModel
 from lmray.serve.promotion_warnings import list_promotion_warnings
+from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.leases import LeaseHolder
+from lmray.store.artifacts.served import ServedAdapter
 from tests.pooling_models import save_model
 from tests.unit.serve.stores import SmallStore, plan_of
 

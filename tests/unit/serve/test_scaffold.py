@@ -8,10 +8,9 @@ import pytest
 import yaml
 from peft import LoraConfig, get_peft_model
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
-from lmray.engines._vllm.installation import Installation
 from lmray.errors import ArtifactError, ConfigError
+from lmray.inference.engines._vllm.installation import Installation
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
@@ -26,7 +25,8 @@ from lmray.serve.key_store import KeyStore, StoredKey
 from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.serve.summary import describe_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.on_ray.test_serve_state import details, endpoint

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.checks import check_serve
 from lmray.config import Document
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import ServeJob, decode_job, load
-from lmray.runner.checks import check_serve
 from lmray.serve.prepare import prepare_endpoint, prepare_models
 from lmray.serve.summary import describe_total
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.errors import ArtifactError
 from lmray.models.chat import ChatSettings
 from lmray.serve.stage_followers import list_followers
+from lmray.store.artifacts.served import Canary, ServedAdapter
 from tests.unit.serve.gateways import Gateway
 from tests.unit.serve.stores import SmallStore, plan_of
 

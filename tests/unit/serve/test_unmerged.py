@@ -9,8 +9,6 @@ import pytest
 import yaml
 from peft import LoraConfig, get_peft_model
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.audit.log import record
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
@@ -20,7 +18,9 @@ from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.stages import StageFollower, record_last_served
 from lmray.serve.prepare import plan_promotion, prepare_models
 from lmray.serve.scaffold import scaffold_serve_job
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.audit.log import record
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.unit.serve.deployments import FakeDeployments
 

@@ -14,26 +14,26 @@ import pytest
 from peft import LoraConfig, get_peft_model
 
 from lmray.config.places import cache_root
-from lmray.engines.base import Placement, Request, SamplingParams, check_adapter_loaded
 from lmray.errors import ArtifactError, RemoteError
+from lmray.inference.engines.base import Placement, Request, SamplingParams, check_adapter_loaded
 from lmray.job import ServeJob
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading.load import load_model
 from lmray.models.vision.processor import NUMPY_PROCESSORS
-from lmray.resources import torch_process
+from lmray.scheduling.resources import torch_process
 from lmray.serve.plan import should_hide_torch
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.start import prepare_launch
-from lmray.storage.cache_use import list_in_use, mark_in_use
-from lmray.storage.files import write_json
+from lmray.store.storage.cache_use import list_in_use, mark_in_use
+from lmray.store.storage.files import write_json
 from lmray.testing.families import PROCESSORS, make_image_bytes, tiny_family_folder
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.pooling_models import save_model
-from tests.unit.engines import vllm_command
-from tests.unit.engines.families import make_image, make_inputs, make_request
-from tests.unit.engines.llama_server import find_llama_cpp
-from tests.unit.engines.vllm_server import NAME, VllmServer
+from tests.unit.inference.engines import vllm_command
+from tests.unit.inference.engines.families import make_image, make_inputs, make_request
+from tests.unit.inference.engines.llama_server import find_llama_cpp
+from tests.unit.inference.engines.vllm_server import NAME, VllmServer
 from tests.unit.models.exporting.test_gguf_writer import TOKENIZER
 from tests.unit.serve.stored_jobs import make_job
 from tests.unit.serve.without_torch import ask_gateways, ask_launches, ask_replica, call_without_torch

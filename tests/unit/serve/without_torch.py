@@ -9,8 +9,8 @@ from importlib import import_module
 
 from fastapi.testclient import TestClient
 
-from lmray.engines.base import Placement, TokenEvent, TokenLogprob
-from lmray.resources.torch_process import hide_torch_from_transformers
+from lmray.inference.engines.base import Placement, TokenEvent, TokenLogprob
+from lmray.scheduling.resources.torch_process import hide_torch_from_transformers
 from lmray.serve.plan import should_hide_torch
 from lmray.serve.replica.start import start_replica
 
@@ -68,7 +68,7 @@ def ask_replica(plan, config, adapter, request):
 
 
 def ask_launches(launches, adapter, request):
-    import_module("lmray.engines._llama_cpp.start")
+    import_module("lmray.inference.engines._llama_cpp.start")
     return [ask_engine(launch.start(), adapter, request) for launch in launches]
 
 

@@ -12,7 +12,7 @@ import yaml
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job.graph import list_metrics
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.sweep.inputs import name_inputs
 from lmray.sweep.jobs import check_sweep, make_trial_job
 from lmray.sweep.record import read_trials

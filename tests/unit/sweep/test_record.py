@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.metrics.events import EventLog
-from lmray.metrics.progress_state import EtaEstimator
+from lmray.store.metrics.events import EventLog
+from lmray.store.metrics.progress_state import EtaEstimator
 from lmray.sweep.outcome import write_outcome
 from lmray.sweep.pareto import rank_trials
 from lmray.sweep.program import render_progress_table, summarize_progress

@@ -6,12 +6,14 @@ import pytest
 import yaml
 
 from lmray.cli.run_report import read_report
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.exact_match import ExactMatch
 from lmray.config import dump, dump_for_run_key
 from lmray.errors import ConfigError
 from lmray.evaluate.scores import save_scores
 from lmray.job.graph import list_metrics
-from lmray.storage.files import write_json
-from lmray.storage.store import open_store, run_folder
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.outcome import log_outcome
 from lmray.sweep.record import Trial, open_trial, read_trials
 from lmray.sweep.report import render_summary
@@ -19,8 +21,6 @@ from lmray.sweep.rungs import explain_no_rungs
 from lmray.sweep.summary import Summary, summarize_sweep
 from lmray.sweep.trial_jobs import make_trial_job
 from lmray.sweep.uncertainty import compare_trials
-from lmray.tasks.base import ScoredExample
-from lmray.tasks.exact_match import ExactMatch
 
 SCORE = "eval.exact_match"
 TASKS = {"evaluate__tasks": ["loss", "exact_match", "f1"]}

@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.job.space import value_of
-from lmray.storage.files import write_json
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.baseline import describe_gain
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.jobs import check_sweep, inherit_calibration

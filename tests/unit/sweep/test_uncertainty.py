@@ -11,8 +11,10 @@ import numpy as np
 import pytest
 from scipy.stats import ttest_rel
 
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.exact_match import ExactMatch
 from lmray.evaluate.scores import save_scores
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.sweep.answer import describe_answer, list_caveats
 from lmray.sweep.margin import Margin, PairedScores, judge_trials
 from lmray.sweep.outcome import write_outcome
@@ -20,8 +22,6 @@ from lmray.sweep.pareto import pick_best, rank_trials
 from lmray.sweep.record import Trial
 from lmray.sweep.retention import plan_retention
 from lmray.sweep.uncertainty import Resampled, add_verdicts, compare_trials, compute_interval, resample_losses
-from lmray.tasks.base import ScoredExample
-from lmray.tasks.exact_match import ExactMatch
 
 RANK, RATE, COUNT = "adapter.r", "train.learning_rate", 40
 SPACE = {RANK: {"choice": [2, 4, 8]}, RATE: {"loguniform": [1e-3, 1e-1]}}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.models.registration import PROBE_FILE
 from lmray.programs import open_local_context, run_program
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.weights import verify_trial
 from lmray.testing.jobs import tiny_job
 from tests.support.sweeps import SerialEngine
@@ -42,7 +42,7 @@ def test_a_trial_in_a_bucket_is_compared_on_another_machine(make, tiny_model, ti
         run_program(trial, context)
     monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "other"))
     with monkeypatch.context() as patch:
-        patch.setattr("lmray.resources.disk._read_space", lambda folder: (0, 1))
+        patch.setattr("lmray.scheduling.resources.disk._read_space", lambda folder: (0, 1))
         assert verify_trial(sweep, "001").difference is None
         assert not list((tmp_path / "other").rglob("*.safetensors"))
     assert verify_trial(sweep, "001").difference == pytest.approx(0, abs=1e-5)

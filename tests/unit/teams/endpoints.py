@@ -16,7 +16,7 @@ import openai
 from fastapi import FastAPI
 
 from lmray.config import Document
-from lmray.engines.base import Request, TokenEvent
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.job import ServeJob, decode_job
 from lmray.serve.http.build import ModelReplicas
 from lmray.serve.plan import ServePlan

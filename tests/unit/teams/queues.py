@@ -18,7 +18,7 @@ from lmray.context import LocalContext
 from lmray.errors import LmrayError
 from lmray.job import load
 from lmray.launcher.state import Event, JobRecord, Launched
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from lmray.teams.fine_tuning.record import PROGRAM, FineTuningRecord
 from lmray.teams.programs.attempt import BaseAttempt
 from lmray.teams.programs.fine_tune import fine_tune

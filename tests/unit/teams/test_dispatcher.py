@@ -8,9 +8,9 @@ from typing import ClassVar
 import pytest
 
 from lmray.errors import RemoteError
-from lmray.protocol.failures import HttpError, RequestError
+from lmray.inference.protocol.failures import HttpError, RequestError
 from lmray.scheduling.queue import ResourceRequest
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from lmray.teams.dispatcher import HELD_BACK, MAX_LOST_ATTEMPTS, MAX_WAITING, Dispatcher, QueuedRecord, Repeat
 from lmray.teams.queue import Submission
 from lmray.teams.records import Records

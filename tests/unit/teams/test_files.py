@@ -9,8 +9,8 @@ import time
 import openai
 import pytest
 
-from lmray.protocol.failures import HttpError
-from lmray.storage.store import open_store
+from lmray.inference.protocol.failures import HttpError
+from lmray.store.storage.store import open_store
 from lmray.teams.files import ORPHAN_AFTER_S, FileRecord, Files
 from lmray.testing.waiting import wait_until
 from tests.unit.teams.endpoints import make_job, serve_here

@@ -7,11 +7,11 @@ import threading
 
 import pytest
 
-from lmray.artifacts.served import ServedAdapter
 from lmray.errors import ArtifactError, DataError, RemoteError
 from lmray.serve.models import catalog
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.models.team_models import is_team_artifact
+from lmray.store.artifacts.served import ServedAdapter
 from lmray.teams import fine_tuned_catalog
 from lmray.teams.fine_tuned import FineTunedModel, list_fine_tuned
 from lmray.teams.fine_tuned_catalog import FineTunedCatalog

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.serve.key_store import KeyStore
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from tests.unit.serve.stored_keys import make_key
 from tests.unit.teams.endpoints import JOBS, make_job, serve_here
 from tests.unit.teams.queues import FakeQueue

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from lmray.adapters.base import Adapter
-from lmray.artifacts.artifact import Artifacts
+from lmray.components.adapters.base import Adapter
 from lmray.errors import ConfigError
 from lmray.models.loading.source import find_model
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.train.planning.plan import make_plan

@@ -9,10 +9,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from lmray.components.methods.grpo import Grpo
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
-from lmray.methods.grpo import Grpo
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.planning.plan import make_plan
 from tests.rollout_workers import LocalRolloutWorker

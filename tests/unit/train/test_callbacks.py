@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from lmray.context import LocalContext
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
 from lmray.train import interrupts, trainer
 from lmray.train.callbacks.base import TrainerCallback

@@ -7,13 +7,13 @@ import torch
 from peft import AutoPeftModelForCausalLM, PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, ConfigError
-from lmray.metrics.events import read_events
 from lmray.models.loading.adapters import find_adapter
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_base, find_model
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from tests.support.base_model import base_model_folder
 

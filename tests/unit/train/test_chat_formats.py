@@ -6,23 +6,23 @@ import json
 
 import pytest
 
+from lmray.components.tasks._judge.config import JudgeConfig
+from lmray.components.tasks._judge.engine import find_judge_model
 from lmray.config import Document, decode
 from lmray.data.base import Example
 from lmray.data.tokenization.tokenize import encode
-from lmray.engines._native.worker import NativeEngine
-from lmray.engines.base import SampledCompletion, TokenEvent, TokenLogprob
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.completions import generate_completions
 from lmray.evaluate.evaluator import tokenize_choices
 from lmray.evaluate.prepare import prepare_evaluation
 from lmray.generate.plan import make_plan, prepare_generation
 from lmray.generate.program import generate, generate_in_process
+from lmray.inference.engines._native.worker import NativeEngine
+from lmray.inference.engines.base import SampledCompletion, TokenEvent, TokenLogprob
 from lmray.job import EvaluateArgs, EvaluateJob, ServeJob
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.summary import describe_model
-from lmray.storage.store import run_folder
-from lmray.tasks._judge.config import JudgeConfig
-from lmray.tasks._judge.engine import find_judge_model
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_jsonl
 from lmray.train.planning.data_facts import find_data_warnings, summarize_data
 from lmray.train.planning.prepare import prepare_training

@@ -14,12 +14,12 @@ from safetensors.torch import load_file
 
 from lmray.context import LocalContext
 from lmray.errors import CheckpointError, DivergenceError
-from lmray.metrics.events import EventLog, read_events
-from lmray.runs import checkpoints
-from lmray.runs.checkpoints import list_committed
-from lmray.storage.files import verify_manifest, write_json
-from lmray.storage.retry import Retry
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import EventLog, read_events
+from lmray.store.runs import checkpoints
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.files import verify_manifest, write_json
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
 from lmray.train import loss_monitor, program

@@ -10,15 +10,15 @@ import torch
 from peft import PeftModel
 from safetensors.torch import load_file
 
+from lmray.components.methods.reward import Reward
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, CapacityError
-from lmray.methods.reward import Reward
 from lmray.models.loading import lazy_model, merge_to_disk
 from lmray.models.loading.classifier import add_score_head, load_classifier
 from lmray.models.loading.load import load_model
-from lmray.runs.checkpoints import checkpoint_name, list_names
-from lmray.storage.files import folder_digests, make_temporary_path
-from lmray.storage.store import run_folder
+from lmray.store.runs.checkpoints import checkpoint_name, list_names
+from lmray.store.storage.files import folder_digests, make_temporary_path
+from lmray.store.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
@@ -162,7 +162,7 @@ def test_wrong_merge_is_refused(tiny_model, tiny_data, tmp_path, monkeypatch, ki
     assert list_names(run_folder(job))[-1] == checkpoint_name(job.train.max_steps)
 
 
-@pytest.mark.parametrize("module", ["my_plugin", "lmray.methods.new_method"])
+@pytest.mark.parametrize("module", ["my_plugin", "lmray.components.methods.new_method"])
 def test_own_finalizer_is_used_wherever_it_is_defined(monkeypatch, module):
     assert not Reward().has_own_conversion
     monkeypatch.setattr(Reward.finalizer, "__module__", module)

@@ -11,7 +11,7 @@ import pytest
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.in_process import run_in_process
 from lmray.data.question import PosedQuestion, Question, get_fold
 from lmray.data.tokenization.decisions import pose_question
 from lmray.errors import DataError
@@ -20,11 +20,11 @@ from lmray.evaluate.completions import read_completions
 from lmray.job import EvaluateJob, ServeJob
 from lmray.models.exporting.export import export
 from lmray.models.loading.source import find_model
-from lmray.runner.in_process import run_in_process
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store, run_folder
 from lmray.teams.app import build_gateway_app
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan

@@ -8,9 +8,9 @@ from safetensors.torch import save_file
 
 from lmray.context import LocalContext
 from lmray.errors import CapacityError
-from lmray.resources.hardware import Machine
-from lmray.runs.checkpoints import list_committed
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.hardware import Machine
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.checkpoint import _load_rng_state
 from lmray.train.planning.plan import make_plan

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from lmray.methods.raft import Raft
-from lmray.storage.store import run_folder
+from lmray.components.methods.raft import Raft
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 
 ADALORA = {"adapter": {"name": "adalora", "init_r": 4, "target_r": 2, "tfinal": 1}}

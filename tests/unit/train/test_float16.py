@@ -13,8 +13,8 @@ from torch.amp.grad_scaler import GradScaler
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DivergenceError
 from lmray.models import precision
-from lmray.resources.hardware import Machine
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.hardware import Machine
+from lmray.store.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train import policy

@@ -8,14 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from lmray.components.rewards.base import RewardInput
+from lmray.components.rewards.python import Python
 from lmray.context import LocalContext
 from lmray.data.base import Example
 from lmray.data.chat.contents import IMAGE_MARK
 from lmray.errors import DataError
 from lmray.models.vision.image import read_image
-from lmray.rewards.base import RewardInput
-from lmray.rewards.python import Python
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.planning.prepare import prepare_training

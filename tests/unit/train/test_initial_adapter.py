@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ConfigError
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train.planning.plan import make_plan
 

@@ -8,11 +8,11 @@ import json
 import pytest
 from safetensors.torch import load_file
 
+from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import LocalContext
-from lmray.heartbeat import HEARTBEAT
-from lmray.metrics.events import read_events
-from lmray.runs.checkpoints import list_committed
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import interrupts
 from lmray.train.interrupts import InterruptCheck, StepAbortedError

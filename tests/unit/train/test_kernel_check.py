@@ -12,8 +12,8 @@ import pytest
 from lmray.context import LocalContext
 from lmray.models.kernels.attention import FLEX, VARLEN, has_varlen_attention
 from lmray.models.kernels.packing_support import AttentionTraits
-from lmray.storage.retry import Retry
-from lmray.storage.store import run_folder
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.group import torchrun_context
 from lmray.train.kernel_check import check_kernels

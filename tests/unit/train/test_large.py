@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 
 import lmray
 from lmray.job.space import with_values
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 from lmray.sweep.estimate import find_largest_trial
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer

@@ -14,17 +14,17 @@ import pytest
 import torch
 
 import lmray
-from lmray.engines._footprint import estimate_footprint
+from lmray.api.runner.checks import check_evaluate
 from lmray.errors import CapacityError, ConfigError
+from lmray.inference.engines._footprint import estimate_footprint
 from lmray.models.kinds import get_model_kind
 from lmray.models.loading.load import load_tokenizer
-from lmray.resources import disk
-from lmray.resources.hardware import Machine
-from lmray.runner.checks import check_evaluate
+from lmray.scheduling.resources import disk
+from lmray.scheduling.resources.hardware import Machine
 from lmray.serve.gpu_defaults import resolve_job
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.testing.families import PROCESSORS, tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
@@ -234,7 +234,7 @@ def test_the_evaluation_of_70b_fits_four_gpus_with_vllm_only(load, tmp_path, mon
     data = f"data={{train: [{{source: {rows}}}], eval: {{split: 0.2, by: null}}, max_length: 4096}}"
     tasks = "evaluate.tasks=[loss, exact_match]"
     job = lmray.load(CONFIGS / "evaluate/vllm-70b.yaml", data, tasks, "targets=[{label: base}]")
-    monkeypatch.setattr("lmray.runner.checks.find_machines", lambda **_: make_nodes("H100", gpus=8))
+    monkeypatch.setattr("lmray.api.runner.checks.find_machines", lambda **_: make_nodes("H100", gpus=8))
     report = check_evaluate(job, cluster=False, examples=0)
     assert report.value["memory_bytes"]["weights"] == 2 * 70_553_706_496 // 4 and not report.value["warnings"]
     with pytest.raises(CapacityError, match=r"the weights alone(.|\n)*evaluate.engine=vllm"):

@@ -8,8 +8,8 @@ import pytest
 
 from lmray.context import LocalContext
 from lmray.data.batching.sampler import ShuffleSampler
-from lmray.metrics.events import read_events
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.record import read_record

@@ -11,9 +11,9 @@ from safetensors.torch import load_file
 from lmray.errors import ConfigError, DivergenceError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainArgs
-from lmray.metrics.events import read_events
-from lmray.runs import checkpoints
-from lmray.storage.store import run_folder
+from lmray.store.metrics.events import read_events
+from lmray.store.runs import checkpoints
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import trainer as loops
 from lmray.train.callbacks.base import TrainerControl, TrainerState

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts, record_key
 from lmray.pipeline.gates import evaluate_gates
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts, record_key
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.method_scores import hash_method_score
 

@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM
 from lmray.data.batching.batch import collate
 from lmray.errors import ConfigError
 from lmray.models.kernels.lm_loss import supervised_loss
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training

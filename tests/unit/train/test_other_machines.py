@@ -11,8 +11,8 @@ import torch
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
 from lmray.models.precision import choose_common_dtype, get_compute_dtype
-from lmray.resources.hardware import Machine, describe_machines
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.hardware import Machine, describe_machines
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train import program
 from lmray.train.planning.identity import load_stored_plan

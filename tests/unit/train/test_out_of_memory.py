@@ -17,10 +17,10 @@ from lmray.context import LocalContext
 from lmray.errors import ConfigError, OutOfMemoryError
 from lmray.evaluate import evaluator
 from lmray.job import Resources
-from lmray.metrics.events import read_events
-from lmray.resources.hardware import is_out_of_memory
-from lmray.storage.retry import Retry
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.hardware import is_out_of_memory
+from lmray.store.metrics.events import read_events
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import final_evaluation, model, out_of_memory, program
 from lmray.train import trainer as loops

@@ -16,7 +16,7 @@ from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import DataError, DivergenceError
 from lmray.models.kernels.length_buckets import round_up_to_bucket
 from lmray.models.loading.load import get_pad_token_id
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import micro_batches
 from lmray.train import trainer as loops

@@ -10,8 +10,8 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from lmray.context import LocalContext
-from lmray.resources.peak_flops import find_gpu_flops, get_peak_flops
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.peak_flops import find_gpu_flops, get_peak_flops
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import trainer
 from lmray.train.callbacks.base import TrainerCallback

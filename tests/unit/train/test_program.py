@@ -4,13 +4,13 @@ import weakref
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, CapacityError, CheckpointError, ConfigError, DataError
 from lmray.evaluate import evaluator as measuring
-from lmray.metrics.events import read_attempts, read_events
 from lmray.models.loading.load import load_model
-from lmray.runs import checkpoints
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.runs import checkpoints
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import final_evaluation, program

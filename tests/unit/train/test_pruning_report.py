@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.reporting.report import write_report
 from tests.support.pruned import make_mask_log, make_pruning_events

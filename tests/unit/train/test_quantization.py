@@ -10,20 +10,20 @@ import pytest
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.export import find_gguf_sequences
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job import SweepJob
-from lmray.metrics.events import read_events
-from lmray.metrics.progress_state import ignore_progress
 from lmray.models.exporting import export as export_module
 from lmray.models.exporting.compressed_tensors import PYTHON_VARIABLE, write_compressed
 from lmray.models.exporting.export import export
 from lmray.models.exporting.gguf_writer import write_gguf
-from lmray.runner.export import find_gguf_sequences
-from lmray.storage.files import write_json
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_events
+from lmray.store.metrics.progress_state import ignore_progress
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.record import read_trials
 from lmray.sweep.sampler import sample_next_values
 from lmray.sweep.search import SearchState

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
+from lmray.components.methods.base import list_validation_metrics
 from lmray.job.sweep import get_default_objectives
-from lmray.methods.base import list_validation_metrics
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.example_values import read_example_values

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lmray.context import LocalContext
-from lmray.engines.base import SamplingParams
 from lmray.errors import ConfigError
+from lmray.inference.engines.base import SamplingParams
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.planning.plan import make_plan
 from lmray.train.rollouts.worker import RolloutSampler, split_requests

@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.api.runner.run import run
 from lmray.job import EvaluateJob, Target, TrainJob
-from lmray.metrics.events import read_events
 from lmray.programs import open_local_context, run_program
-from lmray.runner.run import run
-from lmray.runs import bucket_storage
-from lmray.runs.storage import open_run_storage
-from lmray.storage.bucket_store import BucketStore
-from lmray.storage.files import MANIFEST
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_events
+from lmray.store.runs import bucket_storage
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.bucket_store import BucketStore
+from lmray.store.storage.files import MANIFEST
+from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.jobs import localize_timing_job
 from lmray.sweep.record import read_trial
 from lmray.sweep.weights import locate_result

@@ -7,8 +7,8 @@ import pytest
 
 from lmray.config import is_name
 from lmray.job import load
-from lmray.storage.files import write_json
-from lmray.storage.store import run_folder
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.train.planning.plan import make_plan
 from lmray.train.scaffold import choose_eval_split, choose_max_length, choose_schedule, derive_name, scaffold_train_job

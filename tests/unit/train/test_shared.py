@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from lmray.pruning import one_shot
-from lmray.storage.store import run_folder
+from lmray.components.pruning import one_shot
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import model
 from lmray.train.shared import sharing

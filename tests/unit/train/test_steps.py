@@ -10,7 +10,7 @@ import pytest
 import torch
 from transformers import modeling_utils
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
 from lmray.data.batching.batch import collate
 from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import ConfigError

@@ -8,15 +8,15 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from lmray.components.sharding.fsdp2 import Fsdp2
+from lmray.components.tasks.chrf import Chrf
 from lmray.config import dump
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DivergenceError
 from lmray.evaluate.decisions import read_distributed_logprobs
-from lmray.metrics.progress import RunProgress
-from lmray.resources.hardware import get_local_machine
-from lmray.sharding.fsdp2 import Fsdp2
-from lmray.storage.store import run_folder
-from lmray.tasks.chrf import Chrf
+from lmray.scheduling.resources.hardware import get_local_machine
+from lmray.store.metrics.progress import RunProgress
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, write_jsonl
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import preflight

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from lmray.components.trackers import base
+from lmray.components.trackers.tensorboard import Tensorboard
 from lmray.errors import ConfigError
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.trackers import base
-from lmray.trackers.tensorboard import Tensorboard
 from lmray.train.callbacks import tracking
 from lmray.train.planning.plan import make_plan
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmray.context import LocalContext
-from lmray.runs.storage import open_run_storage
+from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.program import train
 

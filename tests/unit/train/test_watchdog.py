@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from lmray.common.heartbeat import HEARTBEAT, Heartbeat
 from lmray.context import LocalContext
 from lmray.errors import CheckpointError, ConfigError
-from lmray.heartbeat import HEARTBEAT, Heartbeat
 from lmray.job import TrainJob
-from lmray.storage.retry import Retry
-from lmray.storage.store import run_folder
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train.group import collective_timeout
 from lmray.train.planning.plan import make_plan

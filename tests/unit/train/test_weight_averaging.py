@@ -10,7 +10,7 @@ from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
 from lmray.job import FederateJob
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.planning.plan import make_plan
 from lmray.train.program import train

@@ -6,8 +6,8 @@ import pytest
 
 from lmray.errors import ConfigError
 from lmray.preflight import check_training
-from lmray.storage import files
-from lmray.storage.store import run_folder
+from lmray.store.storage import files
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train.example_values import read_example_values
 

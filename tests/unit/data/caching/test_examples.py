@@ -26,7 +26,7 @@ from lmray.data.tokenization.cache import tokenize_cached
 from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import CapacityError, DataError
-from lmray.storage.files import sha256_json
+from lmray.store.storage.files import sha256_json
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 

@@ -13,7 +13,7 @@ from lmray.data.tokenization.table import IGNORED
 from lmray.data.tokenization.tokenize import encode_prompt, tokenize_all
 from lmray.errors import DataError
 from lmray.models.templates.chatml import Chatml
-from lmray.storage.wheels import fetch_wheel
+from lmray.store.storage.wheels import fetch_wheel
 from lmray.testing.tiny import tiny_tokenizer
 
 pytestmark = pytest.mark.slow

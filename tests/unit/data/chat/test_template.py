@@ -18,9 +18,9 @@ from lmray.data.chat.template import (
 from lmray.data.mappings.messages import Messages
 from lmray.data.tokenization.tokenize import IGNORED, encode_prompt, tokenize_all
 from lmray.errors import DataError
-from lmray.protocol.formats import ChatFormat
-from lmray.protocol.openai import ChatRequest
-from lmray.protocol.tool_formats import TOOL_FORMATS, parse_tool_calls
+from lmray.inference.protocol.formats import ChatFormat
+from lmray.inference.protocol.openai import ChatRequest
+from lmray.inference.protocol.tool_formats import TOOL_FORMATS, parse_tool_calls
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 
 LONG = {"max_length": 100_000, "over_long": "error"}

@@ -2,11 +2,11 @@ import json
 
 import pytest
 
+from lmray.components.tasks.json_match import JsonMatch
 from lmray.data.base import DataRow
 from lmray.data.mappings.bfcl import Bfcl
 from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
-from lmray.tasks.json_match import JsonMatch
 
 QUESTION = {
     "id": "q1",

@@ -8,6 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from lmray.components.tasks.json_match import JsonMatch
 from lmray.config import dump
 from lmray.data.base import DataRow
 from lmray.data.examples import read_examples
@@ -18,7 +19,6 @@ from lmray.data.mappings.messages import Messages
 from lmray.data.spec import DataSource, DataSpec, EvalData
 from lmray.errors import DataError
 from lmray.evaluate.task_choice import choose_tasks
-from lmray.tasks.json_match import JsonMatch
 
 ASK = {"role": "user", "content": "Hello?"}
 REPLY = {"role": "assistant", "content": "Hi."}

@@ -11,7 +11,7 @@ import pytest
 
 from lmray.data.readers.downloads import download
 from lmray.errors import ConfigError, DataError
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ import pytest
 from lmray.data.mappings.columns import Columns
 from lmray.data.readers.sources import find_files, open_source
 from lmray.errors import ArtifactError, DataError
-from lmray.storage import wheels
+from lmray.store.storage import wheels
 
 
 def test_folders_and_globs_are_read_in_order(tmp_path):

@@ -11,7 +11,6 @@ import torch
 from peft import LoraConfig, PeftConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.models.chat import DEFAULT_CHAT, ChatSettings
 from lmray.models.exporting import adapter_base
 from lmray.models.exporting.compressed_tensors import copy_metadata
@@ -21,8 +20,9 @@ from lmray.models.importing.add import import_artifact
 from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.source import find_model, open_saved_model
 from lmray.models.saved import SavedBase, SavedModel
-from lmray.runs.layout import list_foreign_files
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.runs.layout import list_foreign_files
+from lmray.store.storage.store import open_store
 from lmray.testing.families import tiny_family_folder
 
 pytestmark = pytest.mark.integration

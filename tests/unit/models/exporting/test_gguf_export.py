@@ -11,8 +11,7 @@ import gguf
 import pytest
 import torch
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.components import TEMPLATES
+from lmray.config.components import TEMPLATES
 from lmray.errors import ArtifactError, CapacityError
 from lmray.models.exporting import fidelity
 from lmray.models.exporting.export import export
@@ -26,9 +25,10 @@ from lmray.models.exporting.modelfile import (
     render_modelfile,
 )
 from lmray.models.loading.source import find_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import CHATML, tiny_adapter_folder, tiny_model_folder, tiny_tokenizer
-from tests.unit.engines.llama_server import find_llama_cpp
+from tests.unit.inference.engines.llama_server import find_llama_cpp
 
 
 @pytest.fixture(scope="module")

@@ -23,15 +23,15 @@ from transformers import (
     Qwen3Config,
 )
 
-from lmray.artifacts.artifact import Artifacts
+from lmray.components.pruning.structure import find_structure
 from lmray.errors import ArtifactError
 from lmray.models.exporting.export import export
 from lmray.models.exporting.gguf_writer import interleave_rope_rows, write_gguf
 from lmray.models.loading.source import find_model
-from lmray.pruning.structure import find_structure
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import CHATML, tiny_adapter_folder
-from tests.unit.pruning.models import save
+from tests.unit.components.pruning.models import save
 
 TEXTS = [
     "関数を呼ぶ前に、引数を1234個 数えます。",

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.models.exporting.card import find_public_model, format_data_name
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 
 SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MODELS = {

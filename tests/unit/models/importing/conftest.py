@@ -5,11 +5,11 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.models.importing.add import import_artifact
 from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.adapter_folder import read_adapter_folder
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 
 
 @pytest.fixture

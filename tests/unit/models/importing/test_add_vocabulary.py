@@ -7,7 +7,6 @@ import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError
 from lmray.models.importing.add import import_artifact
@@ -15,7 +14,8 @@ from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.adapters import find_adapter
 from lmray.models.loading.load import load_model, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import find_base, find_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_model_folder
 
 QUESTION = [{"role": "user", "content": "Price of <sku>?"}]

@@ -9,7 +9,7 @@ import torch
 from transformers import AttentionInterface
 
 from lmray.models.kernels.attention import SDPA, attend_sdpa
-from lmray.ops import efficient_attention
+from lmray.models.ops import efficient_attention
 
 T4 = 7
 H100 = 9

@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM, BitNetConfig, LlamaConfig, MixtralConfig, Qwen3Config
 from transformers.models.llama import modeling_llama
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
 from lmray.errors import ConfigError
 from lmray.models.kernels.liger import LigerKernels, find_unsupported_reason
 

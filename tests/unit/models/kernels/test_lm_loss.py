@@ -31,7 +31,7 @@ from transformers import (
     Qwen3ForCausalLM,
 )
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
 from lmray.models.kernels.head import find_linear_head
 from lmray.models.kernels.lm_loss import (
     IGNORE_INDEX,
@@ -40,7 +40,7 @@ from lmray.models.kernels.lm_loss import (
     supervised_loss,
     supervised_losses,
 )
-from lmray.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
+from lmray.models.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
 from lmray.train.policy import disable_adapter
 
 SHAPE = {

@@ -8,13 +8,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.artifacts.artifact import Artifacts, BucketFolder
 from lmray.errors import ArtifactError
 from lmray.launcher.preamble import TrainPreamble
 from lmray.models.loading.hub_models import SINGLE, fetch_weights, read_headers
 from lmray.models.loading.source import find_model
-from lmray.storage.files import folder_digests, sha256_file
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts, BucketFolder
+from lmray.store.storage.files import folder_digests, sha256_file
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import curve, run_here, tiny_job
 
 
@@ -120,7 +120,7 @@ def test_a_gguf_file_is_converted_like_a_local_one(bucket, tiny_model, tmp_path,
 
 
 def test_a_changed_small_file_keeps_the_downloaded_weights(url, tiny_model, node, monkeypatch):
-    monkeypatch.setattr("lmray.storage.files.LARGE_BYTES", 0)
+    monkeypatch.setattr("lmray.store.storage.files.LARGE_BYTES", 0)
     node("worker")
     before = find_model(url).folder
     open_store(url).put("generation_config.json", b"{}")
@@ -136,7 +136,7 @@ def test_a_changed_small_file_keeps_the_downloaded_weights(url, tiny_model, node
 
 @pytest.mark.parametrize("is_loaded_first", [False, True])
 def test_loading_and_a_checkout_share_the_weights(bucket, tiny_model, node, monkeypatch, is_loaded_first):
-    monkeypatch.setattr("lmray.storage.files.LARGE_BYTES", 0)
+    monkeypatch.setattr("lmray.store.storage.files.LARGE_BYTES", 0)
     artifacts = Artifacts(open_store(bucket))
     artifact = artifacts.register("base", tiny_model, kind="model", base={})
     node("worker")

@@ -11,7 +11,6 @@ import pytest
 import torch
 from huggingface_hub import constants
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import decode_job
@@ -21,11 +20,12 @@ from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.loading.source import find_model
 from lmray.models.shape import read_shape
-from lmray.resources import disk
+from lmray.scheduling.resources import disk
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
-from lmray.storage.files import sha256_file, sha256_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import sha256_file, sha256_json
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan

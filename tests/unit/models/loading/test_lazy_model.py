@@ -10,13 +10,13 @@ from peft import IA3Config, LNTuningConfig, LoraConfig, get_peft_model
 from safetensors.torch import load_file, save_file
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.lora import Lora
 from lmray.models.exporting import fidelity
 from lmray.models.exporting.gguf_writer import write_gguf
 from lmray.models.loading import lazy_model
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
-from lmray.storage.files import folder_digests
+from lmray.store.storage.files import folder_digests
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 

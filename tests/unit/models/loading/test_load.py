@@ -6,9 +6,9 @@ import pytest
 import torch
 from transformers import PreTrainedModel
 
-from lmray.engines._native.loading import load_model_for_engine
-from lmray.engines.native import Native
 from lmray.errors import ArtifactError
+from lmray.inference.engines._native.loading import load_model_for_engine
+from lmray.inference.engines.native import Native
 from lmray.models.kinds import CausalLm
 from lmray.models.loading.load import has_template, load_model
 

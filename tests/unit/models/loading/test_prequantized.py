@@ -14,6 +14,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, BitsAndBytesConfig
 from transformers.quantizers import quantizer_mxfp4
 
+from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.generate.plan import prepare_generation
@@ -21,13 +22,12 @@ from lmray.job import GenerateJob
 from lmray.models.loading import classifier
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
-from lmray.runner.in_process import run_in_process
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 from tests.gpu.mxfp4 import set_quantization, write_mxfp4_model
-from tests.unit.engines import vllm_command
+from tests.unit.inference.engines import vllm_command
 
 pytestmark = pytest.mark.integration
 ENGINES = ("native", "vllm", "llama_cpp")

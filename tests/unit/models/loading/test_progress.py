@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.models.exporting.export import export
 from lmray.models.loading.source import find_model
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
 MERGING = ["running the unmerged model", "checking the merged model", "writing weights"]

@@ -18,7 +18,7 @@ from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reas
 from lmray.models.loading.sharded_nf4 import ShardedNf4Linear
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.rope import RopeScaling
-from lmray.storage.files import folder_digests
+from lmray.store.storage.files import folder_digests
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.tiny import tiny_model_folder
 from tests.families import FAMILIES

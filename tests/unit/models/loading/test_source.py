@@ -6,7 +6,6 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.exporting.export import export
@@ -15,8 +14,9 @@ from lmray.models.loading import source
 from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import find_model
 from lmray.models.precision import mixed_precision, resolve_dtype
-from lmray.storage.files import sha256_file
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import sha256_file
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.train.planning.plan import make_plan

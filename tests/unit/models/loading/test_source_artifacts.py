@@ -9,12 +9,12 @@ import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.models.exporting.export import export
 from lmray.models.loading.source import ResolvedModel, find_model
-from lmray.storage.files import sha256_json
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.support.kills import Killed, file_operations
 

@@ -11,14 +11,14 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from lmray.adapters.full import Full
+from lmray.components.adapters.full import Full
+from lmray.components.pruning.depth import drop_layers
 from lmray.models.exporting import compressed_tensors
 from lmray.models.loading import lazy_model, weight_files
 from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.loading.merge_to_disk import write_merged
 from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.models.loading.weight_files import ModelWriter, save_model
-from lmray.pruning.depth import drop_layers
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
 
 FIELD = "num_nextn_predict_layers"

@@ -11,12 +11,13 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config.endpoint import HttpLimits
-from lmray.engines._pooling import PoolingEngine
-from lmray.engines.base import PoolingInputs, Request, SamplingParams
-from lmray.engines.pooling import Pooling
 from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError
+from lmray.inference.engines._pooling import PoolingEngine
+from lmray.inference.engines.base import PoolingInputs, Request, SamplingParams
+from lmray.inference.engines.pooling import Pooling
+from lmray.inference.protocol.failures import RequestError
+from lmray.inference.protocol.pooling import EmbeddingRequest, RerankRequest
 from lmray.job import ServeJob
 from lmray.models.exporting.export import export
 from lmray.models.importing.add import import_artifact
@@ -24,11 +25,10 @@ from lmray.models.importing.folder import ImportRequest, find_content
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.layout import MODULES, SETTINGS
-from lmray.protocol.failures import RequestError
-from lmray.protocol.pooling import EmbeddingRequest, RerankRequest
 from lmray.serve.prepare import prepare_models
 from lmray.serve.replica.start import start_engine
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here
 from lmray.train.planning.prepare import prepare_training
 from tests.pooling_models import copy_with, load_theirs, make_job, make_rows, save_model

@@ -9,17 +9,17 @@ import torch
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoConfig, AutoModel
 
-from lmray.engines._vllm import launch
-from lmray.engines.base import Placement
-from lmray.engines.vllm import Vllm
 from lmray.errors import ArtifactError, ConfigError
+from lmray.inference.engines._vllm import launch
+from lmray.inference.engines.base import Placement
+from lmray.inference.engines.vllm import Vllm
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.layout import MODULES, SETTINGS
 from lmray.models.pooling.spec import OFFSET_MODEL_TYPES, find_pooling_task, read_pooling_spec, save_layout
 from lmray.models.spec import ModelSpec
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from tests.pooling_models import MAX_LENGTH, SIZES, copy_with, save_model
 
 TRANSFORMER = "sentence_bert_config.json"

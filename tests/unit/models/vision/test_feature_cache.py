@@ -12,7 +12,7 @@ from lmray.config.places import cache_root
 from lmray.errors import ConfigError
 from lmray.models import tensor_cache
 from lmray.models.vision import feature_cache
-from lmray.storage.store import run_folder
+from lmray.store.storage.store import run_folder
 from lmray.testing.families import tiny_family_folder, write_image_rows
 from lmray.testing.jobs import curve, run_here, tiny_job
 

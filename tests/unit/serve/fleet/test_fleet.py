@@ -9,15 +9,15 @@ from contextlib import suppress
 
 import pytest
 
-from lmray.artifacts.served import Canary, ServedAdapter
-from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.errors import AdapterCacheFullError, ArtifactError, CapacityError, DataError, LmrayError, RemoteError
+from lmray.inference.engines.base import Request, SamplingParams, TokenEvent
 from lmray.serve.fleet import retry
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.shared import flush_documents
+from lmray.store.artifacts.served import Canary, ServedAdapter
 from tests.unit.serve.stores import FIT, SmallStore
 
 

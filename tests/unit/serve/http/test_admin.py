@@ -9,7 +9,6 @@ import httpx
 import pytest
 from fastapi import FastAPI
 
-from lmray.artifacts.served import ServedAdapter
 from lmray.serve.fleet.fleet import Fleet, Replicas
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
@@ -18,6 +17,7 @@ from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.pins import Pins
 from lmray.serve.replica.live import LiveEngine
+from lmray.store.artifacts.served import ServedAdapter
 from tests.unit.serve.stores import FakeEngine, SmallStore, plan_of
 
 KEY = "an operator's key"

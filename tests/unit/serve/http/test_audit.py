@@ -10,12 +10,12 @@ import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from lmray.audit.log import AuditLog
-from lmray.audit.usage import USAGE_ACTION, Usage, read_usage
 from lmray.serve.http.audit import ADMIN_ACTIONS, add_audit
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import read_keys
-from lmray.storage.store import open_store
+from lmray.store.audit.log import AuditLog
+from lmray.store.audit.usage import USAGE_ACTION, Usage, read_usage
+from lmray.store.storage.store import open_store
 from tests.unit.serve.fakes import LETTER_A, FakeBackend
 from tests.unit.teams.endpoints import make_job, serve_here
 from tests.unit.teams.queues import FakeQueue

@@ -8,8 +8,8 @@ from collections.abc import AsyncGenerator
 import pytest
 from fastapi import Request as HttpRequest
 
-from lmray.engines.base import Request, TokenEvent
 from lmray.errors import AdapterCacheFullError, CapacityError
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.serve.fleet import retry
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.disconnect import merge_streams

@@ -12,9 +12,9 @@ import httpx
 import pytest
 from pydantic import ValidationError
 
-from lmray.protocol import openai
-from lmray.protocol.formats import MAX_LOGPROBS_PER_RESPONSE
-from lmray.protocol.openai import MAX_BIASES, ChatRequest
+from lmray.inference.protocol import openai
+from lmray.inference.protocol.formats import MAX_LOGPROBS_PER_RESPONSE
+from lmray.inference.protocol.openai import MAX_BIASES, ChatRequest
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.openapi import openapi_document
 from tests.unit.serve.conftest import MAX_LENGTH
@@ -358,7 +358,7 @@ def test_decoder_failure_ends_the_response_without_the_text(tokenizer, ids, monk
             raise ValueError(MARKER)
         return "a"
 
-    monkeypatch.setattr("lmray.protocol.completion._make_decoder", lambda *_: fail)
+    monkeypatch.setattr("lmray.inference.protocol.completion._make_decoder", lambda *_: fail)
     body = {**VALID["/v1/chat/completions"], "stream": stream}
     response = asyncio.run(post(app, json.dumps(body).encode()))
     assert response.status_code == (200 if stream else 500)

@@ -10,8 +10,8 @@ from functools import partial
 import httpx
 import pytest
 
-from lmray.engines.base import PoolingInputs, Request, SamplingParams, TokenEvent
 from lmray.errors import CapacityError, DataError
+from lmray.inference.engines.base import PoolingInputs, Request, SamplingParams, TokenEvent
 from lmray.serve.fleet.request_queue import MIN_LENGTH, QueueFullError, RequestQueue
 from lmray.serve.http import batching
 from lmray.serve.http.batching import MAX_MEMBER_TOKENS, MAX_RUNNING, EmbeddingBatcher

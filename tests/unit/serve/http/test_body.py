@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from lmray.config.endpoint import HttpLimits
-from lmray.protocol.failures import RequestError
+from lmray.inference.protocol.failures import RequestError
 from lmray.serve.http.body import parse_body
 from tests.unit.serve.fakes import FakeBackend
 

@@ -9,12 +9,11 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.data.filters.regex import Regex
 from lmray.data.question import Calibration, PosedQuestion
-from lmray.engines.base import Request, TokenEvent, TokenLogprob
 from lmray.errors import ArtifactError
-from lmray.protocol.decisions import DecisionReply
+from lmray.inference.engines.base import Request, TokenEvent, TokenLogprob
+from lmray.inference.protocol.decisions import DecisionReply
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.gateway import GatewaySettings, make_routed_app
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
@@ -22,6 +21,7 @@ from lmray.serve.http.routing import ModelRouter
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.questions import TrainedQuestions
+from lmray.store.artifacts.served import Canary, ServedAdapter
 from tests.unit.serve.http.test_middleware import api_key
 from tests.unit.serve.stores import FIT, SmallStore
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from lmray.protocol.openai import ChatRequest, CompletionRequest
+from lmray.inference.protocol.openai import ChatRequest, CompletionRequest
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend

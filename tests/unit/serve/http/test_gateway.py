@@ -11,9 +11,9 @@ from openai.types import Model
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
 from lmray.config.endpoint import HttpLimits
-from lmray.engines.base import SamplingParams
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError
-from lmray.protocol import guided
+from lmray.inference.engines.base import SamplingParams
+from lmray.inference.protocol import guided
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import read_keys
 from tests.unit.serve.asgi import post

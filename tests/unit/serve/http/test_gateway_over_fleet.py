@@ -8,13 +8,13 @@ import logging
 import httpx
 import pytest
 
-from lmray.artifacts.served import Canary, ServedAdapter
-from lmray.engines.base import Request, TokenEvent
+from lmray.inference.engines.base import Request, TokenEvent
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.store.artifacts.served import Canary, ServedAdapter
 from tests.unit.serve.http.test_middleware import api_key, metrics
 from tests.unit.serve.stores import FIT, SmallStore, plan_of
 

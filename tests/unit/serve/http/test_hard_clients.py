@@ -12,7 +12,7 @@ import openai
 import pytest
 
 from lmray.config.endpoint import HttpLimits
-from lmray.engines.base import TokenEvent
+from lmray.inference.engines.base import TokenEvent
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.slow_clients import SendTimeoutMiddleware
 from lmray.testing.listening import is_reset, listening

@@ -19,9 +19,9 @@ from lmray.config.endpoint import Http, HttpLimits
 from lmray.config.monitor import Monitor
 from lmray.data.chat.contents import IMAGE_MARK
 from lmray.errors import CapacityError
+from lmray.inference.protocol.images import ImageReader
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.vision.processor import require_image_processor
-from lmray.protocol.images import ImageReader
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.overload import LoadShedder
 from lmray.serve.monitoring.samples import CompletionScorer, DriftSample

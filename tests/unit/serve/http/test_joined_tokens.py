@@ -8,16 +8,16 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.artifacts.served import Canary
 from lmray.data.filters.regex import Regex
 from lmray.data.reasoning import ChannelStream, ReasoningStream
-from lmray.engines.base import Request, SamplingParams, TokenEvent
-from lmray.protocol.completion import CompletionBuilder, Delta
-from lmray.protocol.tools_tagged import HermesParser
+from lmray.inference.engines.base import Request, SamplingParams, TokenEvent
+from lmray.inference.protocol.completion import CompletionBuilder, Delta
+from lmray.inference.protocol.tools_tagged import HermesParser
 from lmray.serve.fleet.retry import Attempts, RequestGroup
 from lmray.serve.http.generation import MAX_INLINE_TOKENS, UNSTREAMED_HOLD_S
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.monitoring.metrics import GatewayMetrics
+from lmray.store.artifacts.served import Canary
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.fleet.test_fleet import FakeReplicas, make
 from tests.unit.serve.http.test_gateway import TOOL, sse
@@ -144,7 +144,7 @@ def test_latencies_are_those_at_the_replica():
 )
 def test_tokens_are_asked_for_only_as_early_as_they_are_needed(call, tokenizer, monkeypatch, settings, fields, pacing):
     monkeypatch.setattr(tokenizer, "chat_template", TOOLS_TEMPLATE)
-    monkeypatch.setattr("lmray.protocol.openai.check_grammar", lambda grammar, where: None)
+    monkeypatch.setattr("lmray.inference.protocol.openai.check_grammar", lambda grammar, where: None)
     backend = FakeBackend()
     body = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], **fields}
     settings = {"stream_interval_s": 0.1, **settings}

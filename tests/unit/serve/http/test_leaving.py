@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from lmray.engines.base import Request, SamplingParams
+from lmray.inference.engines.base import Request, SamplingParams
 from lmray.models.loading.load import load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.tiny import tiny_model_folder

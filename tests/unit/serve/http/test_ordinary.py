@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from lmray.data.filters.regex import Regex
-from lmray.engines.base import SamplingParams
-from lmray.protocol.fields import IGNORED_HEADER, MAX_LISTED_FIELDS, UNSUPPORTED_FIELDS
+from lmray.inference.engines.base import SamplingParams
+from lmray.inference.protocol.fields import IGNORED_HEADER, MAX_LISTED_FIELDS, UNSUPPORTED_FIELDS
 from lmray.testing.tiny import CHATML
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend

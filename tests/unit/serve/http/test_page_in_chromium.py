@@ -16,8 +16,8 @@ import httpx
 import pytest
 
 from lmray.data.tokenization.tokenize import encode_prompt
-from lmray.engines.base import Request
 from lmray.errors import CapacityError
+from lmray.inference.engines.base import Request
 from lmray.models.loading.load import load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.families import make_image_bytes, tiny_family_folder

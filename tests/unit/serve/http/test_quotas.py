@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from lmray.protocol.failures import HttpError
+from lmray.inference.protocol.failures import HttpError
 from lmray.serve.http.quotas import DAY_S, RateLimiters, SlidingWindow
 from lmray.serve.keys import ApiKey
 

@@ -7,11 +7,11 @@ import shutil
 
 import pytest
 
-from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.errors import ArtifactError, RemoteError
 from lmray.job import EndpointMonitor
 from lmray.serve.fleet import single_flight
 from lmray.serve.models import catalog
+from lmray.store.artifacts.served import Canary, ServedAdapter
 from tests.unit.serve.http.test_middleware import api_key, metrics
 from tests.unit.serve.several import TwoModels, bearer, chat, list_ids, save_models
 

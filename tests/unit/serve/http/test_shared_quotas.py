@@ -10,14 +10,14 @@ from itertools import pairwise
 
 import pytest
 
-from lmray.protocol.failures import HttpError
+from lmray.inference.protocol.failures import HttpError
 from lmray.scheduling.rate_limits import compute_slack
 from lmray.serve import shared
 from lmray.serve.http import quotas
 from lmray.serve.http.quotas import DAY_S, RateLimiters
 from lmray.serve.keys import ApiKey
 from lmray.serve.shared import flush_documents
-from lmray.storage.retry import StoreThrottledError
+from lmray.store.storage.retry import StoreThrottledError
 from tests.unit.serve.flaky import FlakyStore
 from tests.unit.serve.http.test_quotas import Clock, key
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from lmray.protocol.failures import HttpError
+from lmray.inference.protocol.failures import HttpError
 from lmray.serve.http.disconnect import merge_streams
 
 

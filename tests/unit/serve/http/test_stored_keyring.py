@@ -18,7 +18,7 @@ from lmray.serve.http.admin import add_admin_routes
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.key_store import KeyStore, StoredKey
 from lmray.serve.keys import hash_key
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend

@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from lmray.artifacts import changes
-from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.served import ServedAdapter
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.compatibility import StoredAdapters
-from lmray.storage.store import open_store
+from lmray.store.artifacts import changes
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.served import ServedAdapter
+from lmray.store.storage.store import open_store
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.teams.fine_tuned_catalog import FineTunedCatalog
 from tests.unit.serve.stores import FIT, SmallStore

@@ -9,9 +9,9 @@ import threading
 import pytest
 from pydantic import ValidationError
 
-from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.serve.models import catalog as module
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.store.artifacts.served import Canary, ServedAdapter
 from tests.unit.serve.stores import BASE, FIT, SmallStore
 
 

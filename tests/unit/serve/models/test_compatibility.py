@@ -6,9 +6,9 @@ import dataclasses
 
 import pytest
 
-from lmray.artifacts.served import AdapterCache
 from lmray.errors import ArtifactError
 from lmray.serve.models.compatibility import StoredAdapters
+from lmray.store.artifacts.served import AdapterCache
 from tests.unit.serve.stores import BASE, FIT, SmallStore, plan_of
 
 DIGEST = "0" * 64

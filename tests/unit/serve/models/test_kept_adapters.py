@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.errors import CapacityError
 from lmray.serve.last_served import read_last_adapters, write_last_served
 from lmray.serve.models.rollbacks import Rollbacks
 from lmray.serve.plan import UnmergedModel
+from lmray.store.artifacts.served import Canary, ServedAdapter
 from tests.unit.serve.gateways import OTHER_BASE, Gateway
 from tests.unit.serve.stores import SmallStore, plan_of
 

@@ -6,7 +6,7 @@ import pytest
 
 from lmray.errors import ArtifactError
 from lmray.serve.models.pins import Pins
-from lmray.storage.file_store import FileStore
+from lmray.store.storage.file_store import FileStore
 
 
 def test_pins_are_shared_and_persistent(tmp_path):

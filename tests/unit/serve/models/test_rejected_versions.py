@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from lmray.artifacts.served import Canary
-from lmray.engines.base import Request, SamplingParams
 from lmray.errors import ArtifactError
+from lmray.inference.engines.base import Request, SamplingParams
 from lmray.serve.models.catalog import REJECT_S
+from lmray.store.artifacts.served import Canary
 from tests.unit.serve.fleet.test_fleet import FakeReplicas, ask, make
 from tests.unit.serve.stores import SmallStore
 

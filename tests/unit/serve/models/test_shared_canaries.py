@@ -8,14 +8,14 @@ import statistics
 
 import pytest
 
-from lmray.artifacts.served import Canary, ServedAdapter
-from lmray.audit.log import AuditLog
 from lmray.errors import DataError
 from lmray.serve.models import canaries as module
 from lmray.serve.models import comparison
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.shared import flush_documents
+from lmray.store.artifacts.served import Canary, ServedAdapter
+from lmray.store.audit.log import AuditLog
 from tests.unit.serve.flaky import FlakyStore
 from tests.unit.serve.stores import FIT, SmallStore
 

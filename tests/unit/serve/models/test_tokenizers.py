@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.served import ServedAdapter
 from lmray.data.chat.template import TOOLS, add_template_shims
 from lmray.models.vision.processor import ImageProcessor, get_image_processor, set_image_processor
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.tokenizers import TEMPLATE, AdapterTokenizers
+from lmray.store.artifacts.served import ServedAdapter
 from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.stores import FIT, SmallStore

@@ -16,7 +16,7 @@ from lmray.errors import DataError, RemoteError
 from lmray.scheduling.drift import compare
 from lmray.serve.monitoring import drift as module
 from lmray.serve.monitoring.drift import DriftDetector
-from lmray.storage.file_store import FileStore
+from lmray.store.storage.file_store import FileStore
 from tests.unit.serve.flaky import FlakyStore
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from lmray.engines.base import TokenEvent
-from lmray.metrics.names import SERVE_METRICS
+from lmray.inference.engines.base import TokenEvent
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.monitoring.metrics import MAX_MODELS, MAX_PAIRS, OTHER, GatewayMetrics
+from lmray.store.metrics.names import SERVE_METRICS
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 
 PATH = "/v1/chat/completions"

@@ -16,7 +16,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from lmray.artifacts.artifact import Artifact
 from lmray.config.monitor import Monitor
 from lmray.job import EndpointMonitor
 from lmray.models.loading.load import load_model
@@ -30,6 +29,7 @@ from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.monitoring.monitor import Monitoring
 from lmray.serve.monitoring.samples import CompletionScorer, DriftSample
 from lmray.serve.replica.live import LiveEngine
+from lmray.store.artifacts.artifact import Artifact
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 from tests.unit.serve.replica.test_live import Place
 

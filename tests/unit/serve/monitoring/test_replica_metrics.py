@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from lmray.engines._remote.engine import METRICS
 from lmray.errors import RemoteError
+from lmray.inference.engines._remote.engine import METRICS
 from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.monitoring.monitor import ReplicaMetrics
 from tests.unit.serve.http.test_middleware import metrics as samples_of

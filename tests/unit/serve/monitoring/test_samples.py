@@ -13,8 +13,8 @@ import pytest
 
 from lmray.config.monitor import Monitor
 from lmray.data.filters.regex import Regex
-from lmray.engines.base import Request, SamplingParams, TokenEvent, TokenLogprob
 from lmray.errors import LmrayError, RemoteError
+from lmray.inference.engines.base import Request, SamplingParams, TokenEvent, TokenLogprob
 from lmray.scheduling.autoscaling import PRESETS
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.models.canaries import Canaries
@@ -23,7 +23,7 @@ from lmray.serve.monitoring import sampled, samples
 from lmray.serve.monitoring.drift import DriftDetector
 from lmray.serve.monitoring.sampled import CompletionSampler, ScoringQueue
 from lmray.serve.monitoring.samples import CompletionScorer, SampleStore
-from lmray.storage.file_store import FileStore
+from lmray.store.storage.file_store import FileStore
 from tests.unit.serve.stores import FIT
 
 VERSION = "helper@aaaaaaaaaaaa"

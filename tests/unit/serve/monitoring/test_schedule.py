@@ -8,8 +8,6 @@ from functools import partial
 
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.evaluations import Evaluations
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
@@ -18,7 +16,9 @@ from lmray.job import EvaluateJob, ServeJob
 from lmray.serve.monitoring import schedule as module
 from lmray.serve.monitoring.schedule import RETRY_S, EvaluationScheduler
 from lmray.serve.prepare import check_evaluations, prepare_endpoint
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.evaluations import Evaluations
+from lmray.store.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.stored_jobs import evaluated_job, keep_version
 
@@ -72,7 +72,7 @@ class Runs:
 def now(monkeypatch) -> list[float]:
     """The fake time."""
     found = [1_000_000.0]
-    monkeypatch.setattr("lmray.artifacts.evaluations.time.time", lambda: found[0])
+    monkeypatch.setattr("lmray.store.artifacts.evaluations.time.time", lambda: found[0])
     return found
 
 

@@ -98,7 +98,7 @@ def test_slow_tokenization_does_not_block_other_requests(gate, ids):
     ],
 )
 def test_only_work_that_is_known_to_be_short_skips_the_threads(gate, ids, monkeypatch, settings, fields, is_inline):
-    monkeypatch.setattr("lmray.protocol.openai.check_grammar", lambda grammar, where: None)
+    monkeypatch.setattr("lmray.inference.protocol.openai.check_grammar", lambda grammar, where: None)
     app = make_app(FakeBackend(ids("x")), gate, GatewaySettings("tiny", MAX_LENGTH, **settings))
 
     async def main(client: httpx.AsyncClient):

@@ -8,8 +8,8 @@ import pytest
 
 from lmray.config.endpoint import HttpLimits
 from lmray.data.filters.regex import Regex
-from lmray.protocol.fields import IGNORED_HEADER
-from lmray.protocol.openai import ChatRequest
+from lmray.inference.protocol.fields import IGNORED_HEADER
+from lmray.inference.protocol.openai import ChatRequest
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_bad_input import MARKER, VALID, check_refused
 from tests.unit.serve.protocol.test_tools import TEMPLATE

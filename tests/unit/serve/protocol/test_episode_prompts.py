@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from lmray.episodes.tools import describe_tools
-from tests.unit.episodes.environments import make_request, play
+from lmray.inference.episodes.tools import describe_tools
+from tests.unit.inference.episodes.environments import make_request, play
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.protocol.test_tool_formats import CALLS, HERMES, JSON, make_tokenizer
 

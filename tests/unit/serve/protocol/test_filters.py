@@ -14,8 +14,8 @@ from pydantic import ValidationError
 from lmray.data.filters.base import TextFilter
 from lmray.data.filters.regex import Regex
 from lmray.errors import ConfigError
+from lmray.inference.protocol.filters import FilterChain
 from lmray.job import load
-from lmray.protocol.filters import FilterChain
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_gateway import TOOL, sse, text_of
 from tests.unit.serve.protocol.test_tools import TEMPLATE

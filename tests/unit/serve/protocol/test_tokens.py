@@ -8,8 +8,8 @@ import pytest
 from tokenizers import Tokenizer, decoders, models
 from transformers import PreTrainedTokenizerFast
 
-from lmray.engines.base import TokenLogprob
-from lmray.protocol.tokens import TokenInfo, chat_logprobs, text_logprobs, token_bytes
+from lmray.inference.engines.base import TokenLogprob
+from lmray.inference.protocol.tokens import TokenInfo, chat_logprobs, text_logprobs, token_bytes
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from lmray.engines._native.grammar import GrammarBackend
+from lmray.inference.engines._native.grammar import GrammarBackend
 from tests.unit.serve.fakes import STOP, FakeBackend
 from tests.unit.serve.protocol.test_tool_formats import (
     ANALYSIS,

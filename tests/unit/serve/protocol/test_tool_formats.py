@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from lmray.engines._native.grammar import GrammarBackend
-from lmray.protocol.tool_formats import get_tool_format
-from lmray.protocol.tools_bare import MistralParser
-from lmray.protocol.tools_keyed import GemmaParser, GlmParser, XmlParser, XmlToolFormat
-from lmray.protocol.tools_response_template import ResponseTemplateToolFormat
+from lmray.inference.engines._native.grammar import GrammarBackend
+from lmray.inference.protocol.tool_formats import get_tool_format
+from lmray.inference.protocol.tools_bare import MistralParser
+from lmray.inference.protocol.tools_keyed import GemmaParser, GlmParser, XmlParser, XmlToolFormat
+from lmray.inference.protocol.tools_response_template import ResponseTemplateToolFormat
 from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.serve.fakes import STOP, FakeBackend
 from tests.unit.serve.http.test_gateway import sse

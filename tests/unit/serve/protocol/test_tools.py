@@ -7,10 +7,10 @@ import json
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
-from lmray.protocol import formats
-from lmray.protocol.tool_formats import TOOL_FORMATS, parse_tool_calls
-from lmray.protocol.tools_bare import BareJsonParser, LlamaToolFormat, MistralToolFormat
-from lmray.protocol.tools_tagged import HermesParser, HermesToolFormat
+from lmray.inference.protocol import formats
+from lmray.inference.protocol.tool_formats import TOOL_FORMATS, parse_tool_calls
+from lmray.inference.protocol.tools_bare import BareJsonParser, LlamaToolFormat, MistralToolFormat
+from lmray.inference.protocol.tools_tagged import HermesParser, HermesToolFormat
 from lmray.testing.tiny import CHATML
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_gateway import CALLED, TOOL, sse

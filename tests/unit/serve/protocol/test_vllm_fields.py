@@ -12,12 +12,12 @@ from starlette.testclient import TestClient
 from tokenizers.processors import TemplateProcessing
 
 from lmray.errors import ArtifactError, ContextLengthError
-from lmray.protocol.failures import RequestError
-from lmray.protocol.fields import IGNORED_HEADER
-from lmray.protocol.formats import MAX_LOGPROBS_PER_RESPONSE
-from lmray.protocol.openai import MAX_ALLOWED_TOKENS, parse_request
-from lmray.protocol.pooling import EmbeddingRequest
-from lmray.protocol.sampling_defaults import read_sampling_defaults, select_sampling_defaults
+from lmray.inference.protocol.failures import RequestError
+from lmray.inference.protocol.fields import IGNORED_HEADER
+from lmray.inference.protocol.formats import MAX_LOGPROBS_PER_RESPONSE
+from lmray.inference.protocol.openai import MAX_ALLOWED_TOKENS, parse_request
+from lmray.inference.protocol.pooling import EmbeddingRequest
+from lmray.inference.protocol.sampling_defaults import read_sampling_defaults, select_sampling_defaults
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.serve.conftest import MAX_LENGTH

@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
-from lmray.engines.base import TokenEvent, TokenLogprob
+from lmray.inference.engines.base import TokenEvent, TokenLogprob
 from lmray.serve.replica.coalesce import CoalescingBuffer, coalesce_events
 
 FOREVER = 1000.0

@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.served import AdapterCache, ServedAdapter
-from lmray.engines.base import Request, SamplingParams
-from lmray.engines.native import Native
 from lmray.errors import AdapterCacheFullError, ArtifactError
+from lmray.inference.engines.base import Request, SamplingParams
+from lmray.inference.engines.native import Native
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.serve.models import catalog
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.live import LiveEngine
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.served import AdapterCache, ServedAdapter
+from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
 PROMPT, MAX_TOKENS = (10, 20, 30), 12

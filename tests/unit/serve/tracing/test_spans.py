@@ -13,8 +13,8 @@ import httpx
 import pytest
 from opentelemetry import trace
 
-from lmray.engines.base import Request
 from lmray.errors import DataError, LmrayError, RemoteError
+from lmray.inference.engines.base import Request
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.batching import MAX_RUNNING
 from lmray.serve.http.gateway import GatewaySettings, make_app

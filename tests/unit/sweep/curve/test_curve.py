@@ -10,12 +10,14 @@ import pytest
 import yaml
 
 from lmray.cli import main
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.loss import Loss
 from lmray.config import dump
 from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.evaluate.scores import read_scores
 from lmray.programs import open_local_context, run_program
-from lmray.runs.listing import list_runs
-from lmray.storage.store import open_store, run_folder
+from lmray.store.runs.listing import list_runs
+from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.curve.analysis import LearningCurve, read_curve, resample_metric
 from lmray.sweep.curve.forecast import fit_curve
 from lmray.sweep.curve.jobs import check_curve, make_curve_sweep
@@ -25,8 +27,6 @@ from lmray.sweep.program import read_finished_result, run_sweep
 from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.sampler import sample_next_values
 from lmray.sweep.step import advance_trial
-from lmray.tasks.base import ScoredExample
-from lmray.tasks.loss import Loss
 from lmray.testing.jobs import tiny_generate_job, tiny_job, write_jsonl
 from lmray.train.planning.prepare import read_job_examples
 

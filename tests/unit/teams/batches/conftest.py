@@ -13,8 +13,8 @@ from lmray.errors import LmrayError
 from lmray.generate.plan import make_plan, prepare_generation
 from lmray.generate.program import generate, generate_in_process
 from lmray.job import decode_job
-from lmray.runs.storage import open_run_storage
-from lmray.storage.retry import Retry
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.retry import Retry
 from lmray.teams.batch_record import PROGRAM, BatchRecord
 from lmray.teams.programs.attempt import BaseAttempt
 from lmray.teams.programs.batch import run_batch

@@ -11,16 +11,16 @@ import pytest
 from openai.types import Batch
 from openai.types.chat import ChatCompletion
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.audit.log import AuditLog
-from lmray.audit.usage import Usage, read_usage
 from lmray.config import Document, dump
 from lmray.errors import RemoteError
 from lmray.job import decode_job
 from lmray.models.loading.source import find_model
 from lmray.serve.http.routing import Route
 from lmray.serve.prepare import prepare_models
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.audit.log import AuditLog
+from lmray.store.audit.usage import Usage, read_usage
+from lmray.store.storage.store import open_store
 from lmray.teams.dispatcher import MAX_LOST_ATTEMPTS
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.teams.http.batches import make_batch_job

@@ -8,14 +8,14 @@ import numpy as np
 import openai
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
-from lmray.engines.base import PoolingInputs, Request, SamplingParams
 from lmray.errors import ArtifactError, ConfigError
+from lmray.inference.engines.base import PoolingInputs, Request, SamplingParams
 from lmray.job import ServeJob
 from lmray.models.pooling.pooler import Pooler
 from lmray.serve.prepare import prepare_models
 from lmray.serve.replica.start import start_engine
-from lmray.storage.store import open_store
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
 from tests.pooling_models import MAX_LENGTH, load_theirs, save_model
 from tests.unit.teams.batches.conftest import read_file
 from tests.unit.teams.endpoints import serve_here, to_jsonl, write_keys

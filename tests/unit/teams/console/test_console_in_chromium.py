@@ -18,7 +18,7 @@ import openpyxl
 import pytest
 from fastapi import FastAPI
 
-from lmray.storage.file_store import FileStore
+from lmray.store.storage.file_store import FileStore
 from lmray.teams.programs.validate import validate
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.http.test_page_in_chromium import browser, playwright, visiting  # noqa: F401

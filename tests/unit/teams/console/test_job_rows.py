@@ -10,7 +10,7 @@ from starlette.testclient import TestClient
 from lmray.launcher.job_files import save_log
 from lmray.launcher.records import get_record_name
 from lmray.on_ray.console import make_views_app
-from lmray.storage.store import open_store
+from lmray.store.storage.store import open_store
 from lmray.teams.console import job_rows
 from lmray.teams.console.job_rows import RecordFollower, make_rows
 from lmray.teams.console.routes import API

@@ -13,11 +13,11 @@ import pytest
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
-from lmray.audit.log import AuditLog
 from lmray.config.places import cache_root
 from lmray.job import load
 from lmray.on_ray.console import RayCluster
 from lmray.serve.http.page import HELPERS
+from lmray.store.audit.log import AuditLog
 from lmray.teams.console.cluster_routes import ClusterRoutes
 from lmray.teams.console.routes import FOLDER
 from lmray.teams.console.team_routes import summarize_validation

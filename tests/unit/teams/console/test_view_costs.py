@@ -16,14 +16,14 @@ import pytest
 from obstore.store import MemoryStore
 from starlette.testclient import TestClient
 
-from lmray.audit.log import HEAD, AuditLog, Entry, format_time, to_key
-from lmray.audit.recent import RecentEntries
 from lmray.launcher.records import encode_record
 from lmray.launcher.state import JobRecord
 from lmray.on_ray.console import make_views_app
-from lmray.storage import bucket_store, listings
-from lmray.storage.listings import NewestKeys
-from lmray.storage.store import open_store
+from lmray.store.audit.log import HEAD, AuditLog, Entry, format_time, to_key
+from lmray.store.audit.recent import RecentEntries
+from lmray.store.storage import bucket_store, listings
+from lmray.store.storage.listings import NewestKeys
+from lmray.store.storage.store import open_store
 from lmray.sweep import overview
 from lmray.teams import service
 from lmray.teams.console import job_rows

@@ -8,7 +8,6 @@ from dataclasses import asdict
 import httpx
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode, dump
 from lmray.job import SweepJob
 from lmray.launcher.job_files import save_log
@@ -17,8 +16,9 @@ from lmray.launcher.tracker import JobTracker, describe_job
 from lmray.on_ray.console import RayCluster, make_views_app
 from lmray.on_ray.gpu_use import GpuUse
 from lmray.on_ray.serve_state import DeploymentStatus, EndpointStatus
-from lmray.storage.files import write_lock
-from lmray.storage.store import open_store, run_folder
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.files import write_lock
+from lmray.store.storage.store import open_store, run_folder
 from lmray.teams.console.job_rows import RecordFollower, make_rows
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.listening import listening

@@ -8,11 +8,11 @@ import json
 import openai
 import pytest
 
-from lmray.audit.log import AuditLog
 from lmray.config.places import DATA_CACHE_VARIABLE, cache_root
 from lmray.launcher.job_files import save_log
 from lmray.launcher.state import JobRecord
-from lmray.metrics.events import read_events
+from lmray.store.audit.log import AuditLog
+from lmray.store.metrics.events import read_events
 from lmray.teams.batch_record import BatchRecord
 from lmray.teams.programs import fine_tune
 from lmray.teams.records import Records

@@ -10,9 +10,9 @@ import signal
 import openai
 import pytest
 
-from lmray.artifacts.artifact import Artifacts
 from lmray.launcher.state import Exited, Launched, Resumed, Started, Waiting
-from lmray.metrics.events import read_attempts, read_events
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.metrics.events import read_attempts, read_events
 from lmray.teams.files import Files
 from lmray.testing.waiting import wait_until
 from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl

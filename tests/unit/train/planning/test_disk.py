@@ -11,11 +11,11 @@ import pytest
 
 from lmray.context import LocalContext
 from lmray.errors import CapacityError
-from lmray.resources import disk
-from lmray.resources.disk import DiskNeed, check_disk, count_bytes
-from lmray.resources.hardware import Machine, get_local_machine
-from lmray.runs.checkpoints import list_committed
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources import disk
+from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes
+from lmray.scheduling.resources.hardware import Machine, get_local_machine
+from lmray.store.runs.checkpoints import list_committed
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import conversion

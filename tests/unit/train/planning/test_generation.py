@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
+from lmray.api.runner.checks import check_evaluate, check_pipeline, check_sweep
 from lmray.config import Document, decode, dump
 from lmray.data.base import Example
 from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
 from lmray.job import EvaluateArgs, EvaluateJob, PipelineJob, SweepJob
 from lmray.models.shape import read_shape
-from lmray.resources.hardware import Machine
-from lmray.runner.checks import check_evaluate, check_pipeline, check_sweep
+from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.duration import EFFICIENCY
@@ -111,7 +111,7 @@ def test_a_70b_model_decodes_no_faster_than_its_weights_are_read(tiny_model):
 
 
 def test_an_evaluation_job_times_each_target_and_warns(job, monkeypatch):
-    monkeypatch.setattr("lmray.runner.checks.find_machines", lambda **_: (MACHINE,))
+    monkeypatch.setattr("lmray.api.runner.checks.find_machines", lambda **_: (MACHINE,))
     tree = {key: dump(job())[key] for key in ("name", "storage", "model", "data", "evaluate")}
 
     def check(*shots: int):

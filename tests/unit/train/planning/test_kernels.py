@@ -12,8 +12,8 @@ from lmray.errors import ConfigError
 from lmray.models.kernels import liger
 from lmray.models.kernels.attention import FLEX, VARLEN
 from lmray.models.kernels.packing_support import probe_packing_support
-from lmray.resources.hardware import Machine
-from lmray.storage.store import run_folder
+from lmray.scheduling.resources.hardware import Machine
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import kernel_check, program
 from lmray.train import model as models

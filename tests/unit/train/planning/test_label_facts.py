@@ -8,7 +8,7 @@ from lmray.data.spec import EvalData
 from lmray.data.split import select_validation
 from lmray.evaluate import evaluator
 from lmray.evaluate.command import EvaluateCommand, make_job
-from lmray.storage.store import open_store, run_folder
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
 

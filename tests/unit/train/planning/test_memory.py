@@ -8,10 +8,14 @@ from itertools import chain
 import pytest
 import torch
 
-from lmray.adapters.base import Adapter
-from lmray.adapters.full import Full
-from lmray.adapters.lora import Lora
-from lmray.adapters.partial import Partial
+from lmray.components.adapters.base import Adapter
+from lmray.components.adapters.full import Full
+from lmray.components.adapters.lora import Lora
+from lmray.components.adapters.partial import Partial
+from lmray.components.pruning.gates import MaskGates
+from lmray.components.pruning.structure import find_structure
+from lmray.components.sharding.deepspeed import Deepspeed
+from lmray.components.sharding.fsdp2 import Fsdp2
 from lmray.data.batching.batch import collate, make_unpacked, pack
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample
 from lmray.models.kernels.fused import FusedKernels
@@ -19,10 +23,6 @@ from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.models.loading.load import load_model
 from lmray.models.precision import mixed_precision
 from lmray.models.shape import read_shape
-from lmray.pruning.gates import MaskGates
-from lmray.pruning.structure import find_structure
-from lmray.sharding.deepspeed import Deepspeed
-from lmray.sharding.fsdp2 import Fsdp2
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.memory import (
     PlannedBatch,

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from lmray.adapters.full import Full
-from lmray.adapters.lora import Lora
+from lmray.components.adapters.full import Full
+from lmray.components.adapters.lora import Lora
 from lmray.errors import ConfigError
 from lmray.models.loading.load import load_model
 from lmray.models.shape import read_shape

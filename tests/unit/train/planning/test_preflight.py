@@ -7,7 +7,7 @@ import pytest
 from lmray.errors import CapacityError, ConfigError, DataError
 from lmray.job import Resources
 from lmray.models.shape import read_shape
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train.planning.duration import count_forward_flops, count_step_flops, estimate_seconds
 from lmray.train.planning.plan import make_plan

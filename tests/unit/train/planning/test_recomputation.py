@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.plan import make_plan

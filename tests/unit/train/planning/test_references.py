@@ -7,7 +7,7 @@ import pytest
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import SweepJob
-from lmray.storage.files import write_json
+from lmray.store.storage.files import write_json
 from lmray.sweep.comparability import check_comparable
 from lmray.sweep.inputs import check_same_references
 from lmray.sweep.jobs import check_sweep, inherit_objectives

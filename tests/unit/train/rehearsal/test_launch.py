@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from lmray.api.runner.checks import check_train
 from lmray.errors import ConfigError
 from lmray.launcher.preamble import TrainPreamble
-from lmray.runner.checks import check_train
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.rehearsal import launch

@@ -12,9 +12,9 @@ import pytest
 
 from lmray.data.caching.row_locations import NO_ROW
 from lmray.errors import ArtifactError, DivergenceError
-from lmray.metrics.names import get_metric
-from lmray.metrics.plots import cumulative_tokens, extract_series, plot_metric
-from lmray.storage.store import run_folder
+from lmray.store.metrics.names import get_metric
+from lmray.store.metrics.plots import cumulative_tokens, extract_series, plot_metric
+from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train import trainer as loops
 from lmray.train.planning.prepare import prepare_training

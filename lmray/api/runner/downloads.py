@@ -1,0 +1,132 @@
+"""Downloads from a cluster of which only the dashboard's address is known. The client's side imports no torch."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lmray.common.logs import get_logger
+from lmray.common.units import human_bytes
+from lmray.errors import ArtifactError, CapacityError, RemoteError
+from lmray.launcher.command_line import DESTINATION_VARIABLE
+from lmray.store.storage.parcel import check_free_space, stage_files
+
+MAX_DOWNLOAD_BYTES = 8 * 2**30
+"""A download passes through the head's disk and its dashboard, which all jobs of the cluster depend on."""
+Reply = dict[str, Any]
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class Download:
+    """What a command on the cluster knows of the download that it prepares."""
+
+    folder: Path
+    """Where it writes, instead of the folder that its user named."""
+    destination: str
+
+    def check_size(self, where: str, num_bytes: int, *, hint: str, num_copies: int = 2) -> None:
+        """Raises CapacityError above the limit, or unless the head has room for `num_copies`; packing makes one."""
+        if num_bytes > MAX_DOWNLOAD_BYTES:
+            allowed = f"at most {human_bytes(MAX_DOWNLOAD_BYTES)} through the cluster's dashboard"
+            raise CapacityError(where, f"would be a download of {human_bytes(num_bytes)}", allowed=allowed, hint=hint)
+        check_free_space(self.folder.parent, num_copies * num_bytes, hint=f"that is the head's disk; {hint}")
+
+
+DOWNLOAD = ContextVar[Download | None]("lmray_download", default=None)
+
+
+def suggest_direct_access(location: str) -> str:
+    """The way around the limit, for the store at `location`."""
+    machine = "with the bucket's credentials" if "://" in location else "on a machine that mounts the store"
+    return f"{machine}, `--store {shlex.quote(location)}` without `--address` has no limit"
+
+
+def download_artifact(
+    artifact: str,
+    folder: Path,
+    *,
+    address: str,
+    format: str | None = None,
+    options: Sequence[str] = (),
+    store: str | None = None,
+) -> Path:
+    """Exports `artifact` on the cluster, into this machine's new or empty `folder`. `options`: further flags of
+    `lmray artifacts export`. Raises an LmrayError."""
+    check_empty(folder)
+    command = ["artifacts", "export", *options]
+    if format is not None:
+        command.append(f"--format={format}")
+    _download(command, [artifact, str(folder)], folder, address=address, store=store)
+    return folder
+
+
+def download_run_files(
+    run: str, paths: Sequence[str], folder: Path, *, address: str, store: str | None = None, force: bool = False
+) -> Path:
+    """`lmray runs download`, into this machine's `folder`. Raises an LmrayError."""
+    command = ["runs", "download", f"--out={folder}"]
+    _download(command, [run, *paths], folder, address=address, store=store, overwrite=force)
+    return folder
+
+
+def _download(
+    command: list[str], names: list[str], folder: Path, *, address: str, store: str | None, overwrite: bool = False
+) -> None:
+    from lmray.on_ray.jobs.command import execute_command
+
+    if store is not None:
+        command = [*command, f"--store={store}"]
+    arguments = [*command, "--json", "--", *names]
+
+    def execute(variables: Mapping[str, str]) -> Reply:
+        return execute_command(arguments, address, show=logger.info, variables=variables)
+
+    reply = run_download(execute, address, folder, overwrite=overwrite)
+    if reply["exit_code"]:
+        try:
+            problem = json.loads(reply["stdout"].splitlines()[-1])["error"]
+        except (ValueError, LookupError):
+            problem = f"`lmray {shlex.join(arguments)}` ended with exit code {reply['exit_code']}"
+        raise RemoteError(address, problem)
+
+
+class _CommandFailedError(Exception):
+    """Leaves `stage_files` without creating its folder."""
+
+    def __init__(self, reply: Reply):
+        self.reply = reply
+
+
+def run_download(
+    execute: Callable[[Mapping[str, str]], Reply], address: str | None, folder: Path, *, overwrite: bool
+) -> Reply:
+    """Calls `execute`, which runs a remote command with the given variables, and puts the command's files into
+    `folder` if it succeeds. Returns its reply."""
+    from lmray.on_ray.jobs.download import receive_files
+
+    try:
+        with stage_files(folder, overwrite=overwrite) as staged:  # a wrong folder fails before the cluster works
+            reply = execute({DESTINATION_VARIABLE: str(folder.absolute())})
+            if reply["exit_code"]:
+                raise _CommandFailedError(reply)
+            if "parcel" not in reply:
+                hint = "the image of the runtime environment needs the lmray of this machine"
+                raise RemoteError(address or "the cluster", "sent no files", hint=hint)
+            manifest = receive_files(reply["parcel"], address, staged)
+    except _CommandFailedError as failure:
+        return failure.reply
+
+    logger.info(f"downloaded {len(manifest.files)} file(s), {human_bytes(manifest.num_bytes)}; their SHA-256 match")
+    return reply
+
+
+def check_empty(folder: Path) -> None:
+    """Raises ArtifactError unless `folder` is missing or empty."""
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise ArtifactError(str(folder), "already exists and is not empty", hint="choose a new folder")

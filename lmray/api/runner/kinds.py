@@ -1,0 +1,82 @@
+"""The table of job kinds: the launchers of each, and the folders that it writes. Its resources are its class's.
+
+Entries import on demand: the supervisor reads this table, and a single-worker run never imports Ray.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from pkgutil import resolve_name
+from typing import Any, NamedTuple
+
+Launcher = Callable[..., Any]
+"""Runs a job to completion and returns its `Result`."""
+
+
+def _lazy(name: str) -> Callable[[], Launcher]:
+    """Imports the launcher `module:function` when it is called."""
+    return partial(resolve_name, name)
+
+
+def open_data_pool(job: Any) -> AbstractContextManager[Any]:
+    """The pool that prepares the large data of `job`; see `lmray.data.parallel`. One core needs no Ray."""
+    if os.cpu_count() == 1 and not os.environ.get("RAY_ADDRESS"):
+        return nullcontext(map)
+    from lmray.on_ray.data_pool import open_pool
+
+    return open_pool(job)
+
+
+def _list_run_outputs(job: Any) -> list[Any]:
+    from lmray.launcher.removal.runs import check_archivable
+    from lmray.store.runs.storage import open_run_storage
+    from lmray.store.storage.store import open_store
+
+    check_archivable(open_store(job.storage), job.name)
+    return [open_run_storage(job)]
+
+
+def _list_generate_outputs(job: Any) -> list[Any]:
+    from lmray.generate.plan import output_folder, read_output_owner
+
+    (storage,) = _list_run_outputs(job)
+    folder = output_folder(job)
+    return [storage, folder] if folder.parent != storage.folder and read_output_owner(folder) == job.name else [storage]
+
+
+def _list_pipeline_outputs(job: Any) -> list[Any]:
+    from lmray.pipeline.resolve import step_job
+
+    jobs = [step_job(job, name) for name, step in job.steps.items() if step.job is not None]
+    return _list_run_outputs(job) + [output for inner in jobs for output in JOB_KINDS[inner.kind].list_outputs(inner)]
+
+
+class JobKind(NamedTuple):
+    """A row of the table."""
+
+    load_ray_launcher: Callable[[], Launcher]
+    load_local_launcher: Callable[[], Launcher] | None = None
+    """None for a kind that cannot run in a single process."""
+    list_outputs: Callable[[Any], list[Any]] = _list_run_outputs
+    """The run storages and folders that a job resumes from, which `--restart` archives. Raises ArtifactError if a
+    staged or served model needs one of them where it is."""
+    runs_jobs: bool = False
+    """Whether the kind's launcher gets `lmray.run` as the argument `run`."""
+
+
+_BATCH_INFERENCE = JobKind(
+    _lazy("lmray.on_ray.generate:generate"), _lazy("lmray.launcher.local.generate:generate"), _list_generate_outputs
+)
+JOB_KINDS = {
+    "train": JobKind(_lazy("lmray.on_ray.train.driver:train"), _lazy("lmray.launcher.local.train:train")),
+    "evaluate": JobKind(_lazy("lmray.on_ray.evaluate:evaluate"), _lazy("lmray.launcher.local.evaluate:evaluate")),
+    "generate": _BATCH_INFERENCE,
+    "synthesize": _BATCH_INFERENCE,
+    "sweep": JobKind(_lazy("lmray.on_ray.tune.driver:sweep")),
+    "serve": JobKind(_lazy("lmray.on_ray.serve.driver:serve")),
+    "federate": JobKind(_lazy("lmray.on_ray.federate:federate")),
+    "pipeline": JobKind(_lazy("lmray.on_ray.pipeline:pipeline"), list_outputs=_list_pipeline_outputs, runs_jobs=True),
+}

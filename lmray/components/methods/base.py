@@ -1,0 +1,398 @@
+"""Base of the training methods. A method declares the data that it takes and its objective, a loss sum with a count.
+
+The count (tokens, pairs, completions) is summed over all ranks and micro-batches before the first backward pass, so
+that 1x8, 4x2 and 8x1 rows give the same loss curve. State that a method carries from step to step lives in its
+`MethodCallback`.
+
+Shapes: a micro-batch has E examples with N supervised tokens; D is a pooled output; P prompts have K completions each.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
+
+from lmray.components.methods._teacher import TeacherSpec
+from lmray.components.rewards.base import Reward
+from lmray.config import ComponentConfig, dump
+from lmray.data.spec import ConcatMode
+from lmray.inference.engines.base import EngineConfig
+from lmray.inference.episodes.args import EpisodeArgs
+from lmray.models.pooling.spec import PoolingTask
+from lmray.store.metrics.names import get_metric
+
+if TYPE_CHECKING:
+    import torch
+
+    from lmray.data.base import Example
+    from lmray.data.batching.batch import Batch
+    from lmray.models.ops.distillation import SoftTargets
+
+DataKind = Literal["answers", "pairs", "unpaired", "prompts"]
+_OLD_DATA_KINDS: dict[str, DataKind] = {"marked": "unpaired", "questions": "prompts"}
+"""Former names of data kinds, which plug-ins may still use."""
+
+GradientFn = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
+"""Given tensors that the model's layers read, returns the mean loss (nats/token) on this step's search rows in
+evaluation mode, and its gradient with respect to each. Both are reduced over all ranks. No weight gets a gradient."""
+
+StepLosses = Callable[["torch.Tensor", Sequence[int], Mapping[str, "torch.Tensor"]], "torch.Tensor"]
+"""Given the pooled outputs of all rows of a step, the texts of each row and their `extras`, returns each row's loss."""
+
+
+# Methods lie below `lmray.train` and cannot import it. `lmray.train.policy.Policy` implements this protocol.
+class Policy(Protocol):
+    """The model being trained, as a method sees it."""
+
+    @property
+    def model(self) -> torch.nn.Module: ...
+
+    @property
+    def baseline(self) -> float | torch.Tensor:
+        """The mean of the objective's `baseline` in the current step, or else the last one."""
+        ...
+
+    def logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
+        """(E,) log-probability of each example's supervised tokens, with gradient. `reference`: under the reference
+        model (the model before training) instead, without gradient."""
+        ...
+
+    def token_logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
+        """(N,) the same per supervised token, row by row."""
+        ...
+
+    def reference_targets(self, batch: Batch) -> SoftTargets:
+        """The reference model's predictions for the supervised tokens."""
+        ...
+
+    def teacher_targets(self, batch: Batch) -> SoftTargets:
+        """The same of the teacher in `Method.teacher_config`."""
+        ...
+
+    def pool(self, batch: Batch) -> torch.Tensor:
+        """(E, D) an embedder's vector or a reranker's logit for each example, with gradient."""
+        ...
+
+    def record(self, name: str, values_N: torch.Tensor) -> None:
+        """Gives the micro-batch's value for each supervised token to the objective's token metric `name`."""
+        ...
+
+
+@dataclass(frozen=True)
+class Objective:
+    """A loss to minimize over the trainable parameters."""
+
+    name: str
+    loss: Callable[[Policy, Batch], torch.Tensor]
+    """Summed loss of a micro-batch: scalar, with gradient."""
+    count: Callable[[Batch], int]
+    """A micro-batch's part of the loss's denominator; known before the forward pass."""
+    eval_metrics: Callable[[Policy, Batch], Mapping[str, torch.Tensor]] | None = None
+    """Evaluation metrics of a held-out batch by name, with one value per counted item. None: the per-token loss."""
+    baseline: Callable[[Policy, Batch], torch.Tensor] | None = None
+    """A sum over a micro-batch, computed without gradient before the step. The loss reads its mean over the whole step
+    from `Policy.baseline`."""
+    metric_for_best: str = "eval.loss"
+    """The evaluation metric that selects the best step."""
+    step_losses: StepLosses | None = None
+    """Replaces `loss` in training, if a row's loss depends on the other rows of its step."""
+    token_metrics: tuple[str, ...] = ()
+    """The metrics that `loss` passes to `Policy.record`. A step reports the mean of each over its supervised tokens."""
+
+
+@dataclass(frozen=True)
+class RolloutConfig:
+    """Rollout settings of an online method. A round samples completions per prompt, scores and trains on them."""
+
+    num_prompts: int
+    num_generations: int
+    max_tokens: int
+    temperature: float
+    engine: EngineConfig
+    rewards: tuple[Reward, ...]
+    """The reward functions. Empty if the objective judges the completions itself; it is then the held-out metric."""
+    num_trained: int
+    """Maximum completions per prompt that are trained on."""
+    num_iterations: int
+    """Training passes over the rollouts of a round."""
+    mask_truncated: bool
+    """Whether completions that hit the token limit are excluded from the loss."""
+    max_staleness: int = 0
+    """Rounds by which the sampling policy may lag. At 1, the next round is sampled while this one is trained on. The
+    objective must then correct for the older policy, from `batch.extras["sampler_logprobs"]`."""
+    episodes: EpisodeArgs | None = None
+    """Set if a rollout is an episode with tools, which may train as several rows. None: it is one completion."""
+    num_updates: int | None = None
+    """Optimizer steps per round, from which the gradient accumulation follows unless the job sets its batch size."""
+
+    @property
+    def is_scored(self) -> bool:
+        """Whether rollouts have rewards, from reward functions or from their environment."""
+        return bool(self.rewards or self.episodes)
+
+    @property
+    def rows_per_round(self) -> int:
+        return self.num_prompts * self.num_trained * self.num_iterations
+
+    def steps_per_round(self, rows_per_step: int) -> int:
+        """The number of optimizer steps that train on the rollouts of one round."""
+        return math.ceil(self.rows_per_round / rows_per_step)
+
+
+@dataclass(frozen=True)
+class TeacherConfig:
+    """A second, frozen model whose predictions the objective reads."""
+
+    spec: TeacherSpec
+    top_k: int | None
+    """The number of its likeliest tokens to keep; None: all."""
+    temperature: float
+    """The softmax temperature at which the top-k probabilities are computed."""
+    is_cached: bool
+    """Whether each example's top k are stored on disk."""
+
+
+class Collectives(Protocol):
+    """The part of a `ParallelModel` that a `MethodCallback` uses. All calls are collective."""
+
+    @property
+    def model(self) -> torch.nn.Module: ...
+
+    def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Rank 0's `tensor`, on every rank."""
+        ...
+
+    def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
+        """`tensor` summed over all ranks."""
+        ...
+
+
+class ModelFinalizer(Protocol):
+    """Converts the trained model into the one that is saved."""
+
+    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
+        """The model to save, with its weights rounded to `dtype` but held in the dtype of `adapted`. `adapted` is the
+        unsharded model with its adapter, and is consumed."""
+        ...
+
+    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
+        """Writes metadata into `folder` on how the saved `model` was derived from `parent`."""
+        ...
+
+
+class MethodCallback(ABC):
+    """A method's state beside the model, such as pruning masks. Identical on all ranks, and in every checkpoint."""
+
+    LOG_FILE: ClassVar[str]
+    """The JSONL file in the run folder that `log_entry` is appended to."""
+    search_steps: int
+    """The number of initial steps in which `before_step` may call its `gradients`."""
+    masks_frozen: bool
+    """Whether the model has its final structure, so that its losses are comparable between steps."""
+
+    @abstractmethod
+    def wrap_objective(self, objective: Objective) -> Objective:
+        """The objective to minimize instead of `objective`."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def before_step(self, step: int, gradients: GradientFn) -> None:
+        """Called before optimizer step `step` (1, 2, ...). `gradients` is collective: all ranks call it, or none."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def after_step(self, step: int, learning_rate: float) -> None:
+        """Called after the weight update, unless that was skipped."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def metrics(self) -> dict[str, float]:
+        """Metrics of the current state by name, which are logged with the step's."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def log_entry(self) -> dict[str, Any]:
+        """A log entry, of JSON types, that describes the state in which the last step was taken."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        """The state to store in a checkpoint."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Restores what `state_dict` returned, when the run resumes."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def finalizer(self) -> ModelFinalizer:
+        """The finalizer for the trained model. Holds no reference to the model."""
+        raise NotImplementedError
+
+
+class Method(ComponentConfig):
+    """Base class of training methods. A subclass implements `objective`, and sets `data_kind` for other data."""
+
+    prunes: ClassVar[bool] = False
+    """Whether the result is a smaller model."""
+
+    data_kind: ClassVar[DataKind] = "answers"
+    """The training data: `answers` (conversations and texts), `pairs` (chosen and rejected completions), `unpaired`
+    (completions labeled desirable or not), or `prompts` (for rollouts, see `rollout_config`)."""
+    is_generative: ClassVar[bool] = True
+    """Whether the result generates text, so that evaluation tasks apply. If not, `finalizer` makes a full model."""
+    pooling: ClassVar[PoolingTask | None] = None
+    """`embed` or `rerank`, if it trains such a model instead of a language model."""
+    needs_reference: ClassVar[bool] = False
+    """Whether the loss needs the reference model."""
+    validation_metrics: ClassVar[tuple[str, ...]] = ()
+    """The names that the objective's `eval_metrics` returns, so that sweeps and gates can use them. Its
+    `metric_for_best` need not be listed."""
+
+    @property
+    def concat_mode(self) -> ConcatMode | None:
+        """The mode in which examples are concatenated and chunked into full rows. None: examples stay separate, and
+        `data.packing` decides whether several share a row."""
+        return None
+
+    @property
+    def slices(self) -> bool:
+        """Whether pruned units are removed as soon as they are chosen, and the smaller model is trained."""
+        return False
+
+    @property
+    def trains_under_masks(self) -> bool:
+        """Whether some steps train the dense model, with its pruned units masked."""
+        return self.prunes and not self.slices
+
+    @property
+    def has_own_conversion(self) -> bool:
+        """Whether a subclass overrides a hook that shapes the result. Its finalizer then gets the model in memory."""
+        hooks = (self.with_head, self.finalizer, self.make_callback)
+        # `lmray.train.conversion` does the work of these modules' hooks, from folder to folder.
+        known = {
+            __name__,
+            "lmray.components.methods._pooling",
+            "lmray.components.methods._pruning",
+            "lmray.components.methods.reward",
+        }
+        return not self.slices and any(hook.__module__ not in known for hook in hooks)
+
+    @property
+    def saves_classifier(self) -> bool:
+        """Whether the result is the base model as a sequence classifier, which a merge can write without loading it."""
+        return False
+
+    @property
+    def distills(self) -> bool:
+        """Whether the loss compares the logits with a teacher's, which may be the model itself in another state."""
+        return False
+
+    @property
+    def teacher_config(self) -> TeacherConfig | None:
+        """The teacher, if it is a second model."""
+        return None
+
+    @property
+    def reserved_fraction(self) -> float:
+        """Fraction of the training examples that is reserved as search rows, and not used to train weights."""
+        return 0.0
+
+    @property
+    def rollout_config(self) -> RolloutConfig | None:
+        """The rollout settings of an online method; None for an offline one."""
+        return None
+
+    def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+        """(P, K) advantages of the K completions for each of P prompts. Completions with advantage 0 are left out of
+        training. The objective reads them from `batch.extras["advantage"]`."""
+        raise NotImplementedError(f"{self.name} is not an online method")
+
+    def partial_advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+        """`advantages` where some rewards are NaN. A completion without a reward is left out of its group."""
+        advantages_PK = rewards_PK.new_zeros(rewards_PK.shape)
+        for number, rewards_K in enumerate(rewards_PK):
+            is_scored_K = ~rewards_K.isnan()
+            if is_scored_K.sum() > 1:
+                advantages_PK[number, is_scored_K] = self.advantages(rewards_K[is_scored_K][None])[0]
+        return advantages_PK
+
+    @abstractmethod
+    def objective(self) -> Objective:
+        """The loss that each optimizer step minimizes."""
+        raise NotImplementedError
+
+    @property
+    def has_own_metrics(self) -> bool:
+        """Whether it validates by rollouts or by its objective's `eval_metrics`, rather than by the per-token loss."""
+        return self.rollout_config is not None or self.objective().eval_metrics is not None
+
+    def has_reference(self, example: Example) -> bool:
+        """Whether the completion of a validation row is a good answer, with which tasks may compare the model's."""
+        kind = get_data_kind(self)
+        if kind == "unpaired":
+            return example.label is not False
+        if kind == "prompts":
+            return example.accepted is not None or not example.has_empty_completion
+        return True
+
+    def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
+        """The settings that are part of the formula of the validation metric `metric`. A sweep ranks by it only trials
+        that agree in them. Default: none for the per-token loss, the name if the unit is `fraction`, else all."""
+        is_token_loss = metric == "eval.loss" and self.objective().eval_metrics is None and not self.pooling
+        if is_token_loss:
+            return {}
+        if get_metric(metric).unit == "fraction":
+            return {"name": self.name}
+        return dump(self)
+
+    def check(self, model: Any, *, steps: int) -> None:
+        """Raises ConfigError if `model` (with its adapter, on the meta device) cannot be trained for `steps` steps."""
+
+    def get_train_defaults(self, *, is_full: bool) -> Mapping[str, Any]:
+        """Its own defaults of fields of `train`. `is_full`: whether the model's own weights are trained."""
+        return {}
+
+    def warnings(self) -> tuple[str, ...]:
+        """Warnings about settings that are valid but probably unintended."""
+        return ()
+
+    def describe_pruning(self, steps: int) -> str | None:
+        """A description of the pruning in a run of `steps` steps, for the plan; None if the method does not prune."""
+        return None
+
+    def count_steps_to_budget(self, steps: int) -> int:
+        """The step of a run of `steps` from which the model has its final size; 0 if it has from the start."""
+        return 0
+
+    def estimate_step_cost(self, steps: int) -> float:
+        """The compute of a run of `steps` steps, in units of one plain forward and backward step."""
+        return steps
+
+    def with_head(self, model: Any) -> Any:
+        """`model`, possibly on the meta device, with the head to train: by default its own. A new head is trained with
+        any adapter. Raises ConfigError if the model cannot take it."""
+        return model
+
+    def finalizer(self) -> ModelFinalizer | None:
+        """The finalizer, unless a `MethodCallback` provides one. None: the adapter saves the model."""
+        return None
+
+    def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback | None:
+        """The method's state for a run of `steps` optimizer steps, if it has any."""
+        return None
+
+
+def list_validation_metrics(method: Method) -> tuple[str, ...]:
+    """The metrics of each validation pass of `method`. The first selects the best step, and is a sweep's default."""
+    return tuple(dict.fromkeys((method.objective().metric_for_best, *method.validation_metrics)))
+
+
+def get_data_kind(method: Method) -> DataKind:
+    """The kind of data that `method` trains on, under its current name even if a plug-in gives a former one."""
+    return _OLD_DATA_KINDS.get(method.data_kind, method.data_kind)

@@ -1,0 +1,210 @@
+"""Custom reward function, with the calling convention of TRL's trainers."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from typing import Annotated, Any
+
+from pydantic import field_validator
+
+from lmray.components.rewards.base import Reward, RewardFn, RewardInput
+from lmray.config import OmitDefaultFromRunKey
+from lmray.data.base import Example
+from lmray.data.chat.contents import IMAGE_MARK, list_images, to_content_parts
+from lmray.data.chat.turn_weights import strip_weights
+from lmray.errors import ConfigError
+from lmray.inference.episodes.tools import import_callable
+
+
+class Python(Reward):
+    """Scores completions with a Python function, which runs on every worker with the job's privileges."""
+
+    function: str
+    """The reward function, `PACKAGE.MODULE:FUNCTION`, sync or `async`. It receives the lists that it names as
+    parameters: `prompts`, `completions`, `completion_ids`, `final_answers` (completions without reasoning content),
+    `expected` (the dataset's answers), `images` (each prompt's, as Pillow images), `environments` and any dataset
+    column. It returns a number for each completion, or None if it does not apply."""
+    conversational: Annotated[bool | None, OmitDefaultFromRunKey()] = None
+    """Conversational format: pass prompts and completions as lists of messages instead of strings. Default: as in TRL,
+    if the column `prompt` holds messages, unless the function treats them as strings."""
+
+    @field_validator("function")
+    @classmethod
+    def _check_path(cls, value: str):
+        module, _, name = value.partition(":")
+        if not name.isidentifier() or not all(map(str.isidentifier, module.split("."))):
+            raise ValueError("is not a function path; allowed: `PACKAGE.MODULE:FUNCTION`")
+        return value
+
+    def check(self, *, storage: str | None) -> None:
+        self._import_function()
+
+    def needs_expected(self) -> bool:
+        return "expected" in inspect.signature(self._import_function()).parameters
+
+    def reads_environment(self) -> bool:
+        function = self._import_function()
+        if "environments" in inspect.signature(function).parameters:
+            return True
+        try:  # TRL's functions also take it from `**kwargs`
+            return re.search(r"""["']environments["']""", _read_source(function)) is not None
+        except (OSError, TypeError):
+            return False
+
+    def score_episode(self, completion: RewardInput, environment: Any) -> Any:
+        function = self._import_function()
+        arguments = _select_arguments(function, [completion], None if self.conversational is False else list)
+        result = function(**arguments | {"environments": [environment]})
+        return _await_only(result) if inspect.isawaitable(result) else _get_only(result)
+
+    def dry_run(self, example: Example) -> None:
+        completion = RewardInput(example, example.completion or "An answer.", 1, (0,))
+        self.make_scorer(storage=None, device="cpu")([completion])
+
+    def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
+        return _FunctionScorer(self.function, self._import_function(), self.conversational)
+
+    def _import_function(self) -> Callable[..., Any]:
+        return import_callable(self.function, "reward `python`")
+
+
+def _read_source(function: Callable[..., object]) -> str:
+    """The source of a function, also through `functools.partial`. Of a callable object, that of its methods."""
+    while isinstance(function, partial):
+        function = function.func
+    function = inspect.unwrap(function)
+    if inspect.isroutine(function):
+        return inspect.getsource(function)
+
+    sources = []
+    for _, method in inspect.getmembers(type(function), inspect.isfunction):
+        with suppress(OSError):  # the methods that `dataclass` generates have no source
+            sources.append(inspect.getsource(method))
+    return "".join(sources)
+
+
+class _FunctionScorer:
+    """Calls a reward function; the first call determines whether it gets messages or strings."""
+
+    def __init__(self, name: str, function: Callable[..., Any], conversational: bool | None):
+        self._where = f"reward `{name}`"
+        self._function = function
+        self._conversational = conversational
+        self._runner = asyncio.Runner()  # one event loop for all calls: async clients are bound to theirs
+
+    def __call__(self, completions: Sequence[RewardInput]) -> list[float]:
+        if self._conversational is None and completions[0].messages:
+            self._conversational = True
+        if self._conversational is None and not isinstance(completions[0].example.columns.get("prompt"), list):
+            self._conversational = False
+        if self._conversational is not None:
+            return self._call(completions, list if self._conversational else None)
+        # Earlier releases always passed texts, and functions written for them keep getting texts.
+        uses = set[str]()
+        failure = None
+        try:
+            rewards = self._call(completions, _make_watched_list(uses))
+            if uses != {"text"}:
+                self._conversational = True
+                return rewards
+        except ConfigError as error:
+            failure = error
+        try:
+            rewards = self._call(completions, None)
+            self._conversational = False
+        except ConfigError as error:
+            raise failure or error from None
+        return rewards
+
+    def _call(self, completions: Sequence[RewardInput], messages: type[list] | None) -> list[float]:
+        arguments = _select_arguments(self._function, completions, messages)
+        try:
+            result = self._function(**arguments)
+            result = self._runner.run(_await(result)) if inspect.isawaitable(result) else result
+            rewards = [None if value is None else float(value) for value in result]
+        except Exception as error:  # user code
+            raise ConfigError(self._where, f"failed: {type(error).__name__}: {error}") from error
+
+        allowed = "a finite number or None for each completion"
+        if len(rewards) != len(completions):
+            found = f"returned {len(rewards)} numbers for {len(completions)} completions"
+            raise ConfigError(self._where, found, allowed=allowed)
+        for reward in rewards:
+            if reward is not None and not math.isfinite(reward):
+                raise ConfigError(self._where, f"returned {reward}", allowed=allowed)
+        return [math.nan if reward is None else reward for reward in rewards]
+
+
+def _select_arguments(
+    function: Callable[..., Any], completions: Sequence[RewardInput], messages: type[list] | None
+) -> dict[str, list[Any]]:
+    """The arguments that `function` takes."""
+    arguments = _make_arguments(completions, messages)
+    parameters = inspect.signature(function).parameters
+    images = [list_images(item.example.prompt) for item in completions]
+    if "images" in parameters and (any(images) or "images" not in arguments):
+        decoded = {image: image.decode() for image in set().union(*images)}
+        arguments["images"] = [[decoded[image] for image in own] for own in images]
+    if any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values()):
+        return arguments
+    return {name: arguments[name] for name in parameters if name in arguments}
+
+
+def _make_arguments(completions: Sequence[RewardInput], messages: type[list] | None) -> dict[str, list[Any]]:
+    """All arguments of a reward function. `messages`: the list type of a conversation; None for strings."""
+    columns = {name for item in completions for name in item.example.columns}
+    arguments: dict[str, Any] = {name: [item.example.columns.get(name) for item in completions] for name in columns}
+    if messages is None:
+        arguments["prompts"] = [
+            item.example.prompt[-1]["content"].replace(IMAGE_MARK, "<image>") for item in completions
+        ]
+        arguments["completions"] = [item.text for item in completions]
+    else:
+        arguments["prompts"] = [messages(map(_to_message, strip_weights(item.example.prompt))) for item in completions]
+        arguments["completions"] = [messages(_list_messages(item)) for item in completions]
+    arguments["completion_ids"] = [list(item.token_ids) for item in completions]
+    arguments["final_answers"] = [item.final_answer for item in completions]
+    return arguments | {"expected": [item.example.completion for item in completions]}
+
+
+def _list_messages(item: RewardInput) -> list[dict[str, Any]]:
+    return deepcopy(list(item.messages)) or [{"role": "assistant", "content": item.text}]
+
+
+def _to_message(turn: dict[str, Any]) -> dict[str, Any]:
+    return to_content_parts(turn) if turn.get("images") else dict(turn)
+
+
+def _make_watched_list(uses: set[str]) -> type[list]:
+    """A list type that records in `uses` whether it is read as `messages`, or in a way that also suits a `text`."""
+
+    def watch(name: str, use: str) -> Callable[..., Any]:
+        def method(self: list, *arguments: Any) -> Any:
+            uses.add(use)
+            return getattr(list, name)(self, *arguments)
+
+        return method
+
+    methods = {name: watch(name, "text") for name in ("__len__", "__contains__", "__eq__", "__ne__", "count")}
+    return type("Messages", (list,), methods | {name: watch(name, "messages") for name in ("__getitem__", "__iter__")})
+
+
+async def _await(result: Awaitable[Any]) -> Any:
+    return await result
+
+
+def _get_only(rewards: Sequence[Any]) -> Any:
+    if len(rewards) != 1:
+        raise ValueError(f"returned {len(rewards)} numbers for one episode")
+    return rewards[0]
+
+
+async def _await_only(result: Awaitable[Any]) -> Any:
+    return _get_only(await result)

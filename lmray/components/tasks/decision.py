@@ -1,0 +1,80 @@
+"""Classification by the probabilities of a question's choices, as `/v1/decisions` gives them.
+
+Guo et al. 2017, "On Calibration of Modern Neural Networks", arXiv:1706.04599: the expected calibration error is their
+equation 3. Differs from the paper in: 10 bins instead of 15, as validation sets are smaller.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from statistics import fmean
+from typing import Self
+
+from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.macro_f1 import compute_macro_f1
+from lmray.components.tasks.multiple_choice import argmax
+from lmray.data.base import Example
+from lmray.errors import DataError
+
+NUM_BINS = 10
+
+
+class Decision(Task):
+    """`eval.accuracy`, `eval.macro_f1`, `eval.calibration_error` and `eval.log_loss` on rows of the mapping `decision`.
+    After training, it also fits the temperature that goes with the artifact."""
+
+    needs = "decisions"
+    metrics = ("accuracy", "macro_f1", "calibration_error", "log_loss")
+
+    def for_examples(self, examples: Sequence[Example]) -> Self:
+        for example in examples:
+            if example.question is None:
+                hint = (
+                    "read it with the mapping `decision`, as `lmray new train` does; `accuracy` scores generated labels"
+                )
+                raise DataError(example.where, "has no question for the task `decision`", hint=hint)
+        return self
+
+    def score_logprobs(self, example: Example, logprobs: Sequence[float], labels: Sequence[str] = ()) -> ScoredExample:
+        """`logprobs` are those of `labels`, by default the question's. The statistics are the indices of the right and
+        the predicted choice, the probability of the predicted one, and the log loss."""
+        assert example.question is not None
+        labels = labels or example.question.labels
+        expected = labels.index(example.completion)
+        predicted = argmax(logprobs)
+        statistics = (expected, predicted, math.exp(logprobs[predicted]), -logprobs[expected])
+        return ScoredExample(
+            labels[expected], labels[predicted], {"accuracy": float(predicted == expected)}, statistics
+        )
+
+    def score_label(self, example: Example, label: str | None) -> ScoredExample:
+        """For a model that gives no probabilities, whose reply names `label`, or none. The statistics are only the
+        two indices."""
+        assert example.question is not None
+        labels = example.question.labels
+        statistics = (labels.index(example.completion), -1 if label is None else labels.index(label))
+        return ScoredExample(
+            example.completion, label or "", {"accuracy": float(label == example.completion)}, statistics
+        )
+
+    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
+        metrics = {"accuracy": fmean(item.scores["accuracy"] for item in scored), "macro_f1": compute_macro_f1(scored)}
+        has_probabilities = len(scored[0].statistics) > 2
+        if not has_probabilities:
+            return metrics
+
+        decisions = [(item.statistics[2], item.scores["accuracy"]) for item in scored]
+        return metrics | {
+            "calibration_error": compute_calibration_error(decisions),
+            "log_loss": fmean(item.statistics[3] for item in scored),
+        }
+
+
+def compute_calibration_error(decisions: Sequence[tuple[float, float]]) -> float:
+    """The expected calibration error. Each decision is its confidence, and 1 if it is right or else 0."""
+    overconfidence_by_bin = defaultdict[int, float](float)
+    for confidence, accuracy in decisions:
+        overconfidence_by_bin[min(int(confidence * NUM_BINS), NUM_BINS - 1)] += confidence - accuracy
+    return sum(map(abs, overconfidence_by_bin.values())) / len(decisions)

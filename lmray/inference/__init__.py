@@ -1,0 +1,1 @@
+"""Generating with a model, for serving, evaluation and training alike: engines, OpenAI's protocol, and episodes."""

@@ -1,0 +1,98 @@
+"""Checks a model against the engine `llama_cpp`, and prepares its servers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from lmray.errors import ArtifactError, ConfigError
+from lmray.inference.engines._llama_cpp.engine import LlamaCppEngine
+from lmray.inference.engines._llama_cpp.model_file import build_model_file
+from lmray.inference.engines._llama_cpp.start import LlamaLaunch
+from lmray.inference.engines.base import Capabilities, check_length
+from lmray.models.architectures import get_architecture, list_model_types
+from lmray.models.exporting.gguf_adapter import convert_adapter, describe_gguf_base
+from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_rope, find_shape_problem, get_context_length
+from lmray.models.exporting.llama_cpp import QUANTIZE, SERVER, find_program
+
+_NATIVE_HINT = "use `engine: {name: native}`"
+
+
+def check(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
+    """`EngineConfig.check` for the `LlamaCpp` config `engine`."""
+    check_model(engine, model, adapters)
+    _find_program(engine, SERVER)
+    if engine.gguf_type in K_QUANT_TYPES:
+        _find_program(engine, QUANTIZE)
+
+
+def check_model(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
+    """The part of `check` that does not depend on this node."""
+    _check_convertible(model)
+    check_length(model, engine.max_length)
+    if (window := get_context_length(model.config)) < engine.max_length:
+        problem = f"{engine.max_length} tokens exceed the model's sliding window, which its GGUF file does not apply"
+        raise ConfigError("engine.max_length", problem, allowed=f"up to {window}", hint=f"lower it, or {_NATIVE_HINT}")
+    for folder in adapters.values():
+        convert_adapter(folder, model)
+
+
+def start(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any) -> LlamaCppEngine:
+    """`prepare` and the start, both in this process."""
+    return prepare(engine, model, stop_token_ids=stop_token_ids, threads=threads).start(tokenizer)
+
+
+def prepare(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads: int) -> LlamaLaunch:
+    """`EngineConfig.prepare_launch` for the `LlamaCpp` config `engine`."""
+    check(engine, model, {})
+    file = build_model_file(Path(model.name_or_path), engine.gguf_type, programs=engine.programs)
+    vocab_size = int(model.get_input_embeddings().weight.shape[0])
+    return LlamaLaunch(
+        program=_find_program(engine, SERVER),
+        file=file,
+        options=tuple(_list_options(engine, threads)),
+        threads=threads,
+        model=describe_gguf_base(model),
+        gguf_type=engine.gguf_type,
+        stop_token_ids=stop_token_ids,
+        capabilities=Capabilities(engine.max_batch_size, engine.max_adapters, engine.max_length, vocab_size),
+        start_timeout_s=engine.start_timeout_s,
+        read_timeout_s=engine.read_timeout_s,
+    )
+
+
+def _check_convertible(model: Any) -> None:
+    config = model.config
+    if not get_architecture(config.model_type).gguf:
+        problem = f"`llama_cpp` needs the model as GGUF, and lmray cannot convert a `{config.model_type}`"
+        raise ConfigError("engine.name", problem, allowed=", ".join(list_model_types("gguf")), hint=_NATIVE_HINT)
+    if getattr(config, "quantization_config", None):
+        hint = "use the model's unquantized weights"
+        raise ConfigError("engine.name", "`llama_cpp` cannot convert a pre-quantized model to GGUF", hint=hint)
+    if problem := find_shape_problem(config):
+        raise ConfigError("engine.name", problem, hint=_NATIVE_HINT)
+    try:
+        check_rope(config, Path(model.name_or_path))
+    except ArtifactError as error:
+        raise ConfigError("engine.name", f"the model {error.found}", allowed=error.allowed, hint=_NATIVE_HINT) from None
+
+
+def _find_program(engine: Any, name: str) -> str:
+    return find_program(name, folder=engine.programs, where="engine.programs")
+
+
+def _list_options(engine: Any, threads: int) -> list[str]:
+    """The server's command-line options. Of repeated ones it takes the last, so `engine.arguments` override these."""
+    options = ["--threads", str(threads), "--parallel", str(engine.max_batch_size), "--kv-unified"]
+    options += ["--ctx-size", str(engine.max_batch_size * engine.max_length)]
+    options += ["--cache-ram", "0"]  # its prompt cache outside the slots ignores adapters and cache salts
+    options += ["--no-webui", "--no-slots", "--offline", "--log-verbosity", "2"]
+    options += ["--no-jinja", "--chat-template", "chatml"]  # unused: lmray applies the chat template
+    if engine.gguf_type == "f32":
+        options += ["--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off"]
+    if not torch.cuda.device_count():
+        options += ["--device", "none", "--fit", "off"]  # Vulkan would find GPUs that Ray gave to others
+    return [*options, *engine.arguments]

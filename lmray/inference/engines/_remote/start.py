@@ -1,0 +1,63 @@
+"""Connects the engine `openai` to its server. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from lmray.errors import ConfigError, did_you_mean
+from lmray.inference.engines._remote.completions import TextCodec, TokenIdCodec, supports_piecewise_tokenization
+from lmray.inference.engines._remote.engine import RemoteEngine, RemoteModel, RemoteSettings
+from lmray.inference.engines._remote.server import ServerAddress, ServerClient, fetch_models, read_api_key
+from lmray.inference.engines.base import Capabilities
+
+_EXTENDED_SERVERS = ("vllm", "llamacpp", "lmray")
+"""The `owned_by` of the servers that take `top_k` and `min_p`, and have defaults for them that are not neutral."""
+
+
+@dataclass(frozen=True)
+class OpenaiLaunch:
+    """The `EngineLaunch` of a server that runs already."""
+
+    engine: Any
+    """The `Openai` config."""
+    model: RemoteModel
+    check_vllm_targets: Callable[[str, set[str]], None]
+    capabilities: Capabilities
+    stop_token_ids: tuple[int, ...]
+
+    @property
+    def needs_tokenizer(self) -> bool:
+        return self.engine.tokens == "text"
+
+    def start(self, tokenizer: Any = None) -> RemoteEngine:
+        engine = self.engine
+        url = engine.url.rstrip("/").removesuffix("/v1")
+        address = ServerAddress(url, read_api_key(engine.api_key_file), engine.connect_timeout_s, engine.read_timeout_s)
+        if engine.model not in (served := fetch_models(address)):
+            hint = did_you_mean(engine.model, served)
+            raise ConfigError("engine.model", f"{url} has no `{engine.model}`", allowed=", ".join(served), hint=hint)
+        if engine.tokens == "text" and (tokenizer is None or not supports_piecewise_tokenization(tokenizer)):
+            problem = "the model's tokenizer changes text that is tokenized piece by piece"
+            raise ConfigError("engine.tokens", problem, allowed="ids")
+
+        card = served[engine.model]
+        base_card = served.get(str(card.get("parent")), card)  # at lmray, a fine-tuned model is owned by its team
+        is_extended = base_card.get("owned_by") in _EXTENDED_SERVERS
+        by_id = partial(TokenIdCodec, stop_token_ids=self.stop_token_ids)
+        by_text = partial(TextCodec, tokenizer=tokenizer, sends_neutral=is_extended)
+        codec = by_id if engine.tokens == "ids" else by_text
+        # This only warns, since the server's release and arguments are not known.
+        check_targets = self.check_vllm_targets if base_card.get("owned_by") == "vllm" else None
+        remote = RemoteSettings(
+            engine.name,
+            self.model,
+            engine.model,
+            codec,
+            engine.adapters,
+            stop_token_ids=self.stop_token_ids,
+            check_targets=check_targets,
+        )
+        return RemoteEngine(ServerClient(address), remote, self.capabilities)

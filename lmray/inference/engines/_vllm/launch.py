@@ -1,0 +1,261 @@
+"""Checks a model against the engine `vllm`, and prepares its server. `engine` is the `Vllm` config throughout."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import shutil
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+
+from lmray.errors import ConfigError
+from lmray.inference.engines._images import ImageTokens
+from lmray.inference.engines._remote.adapters import check_applied, list_adapted_modules
+from lmray.inference.engines._remote.completions import TokenIdCodec
+from lmray.inference.engines._remote.engine import RemoteSettings, check_rank, describe_model
+from lmray.inference.engines._remote.process import ServerProcess
+from lmray.inference.engines._vllm.arguments import (
+    Parallelism,
+    check_heads,
+    check_num_gpus,
+    choose_parallelism,
+    has_option,
+    read_sizes,
+)
+from lmray.inference.engines._vllm.compile_cache import prepare_compile_cache
+from lmray.inference.engines._vllm.engine import CpuEngine, CpuLoraEngine, VllmEngine, VllmPoolingEngine
+from lmray.inference.engines._vllm.installation import Installation, find_installation
+from lmray.inference.engines._vllm.memory import list_memory_options
+from lmray.inference.engines._vllm.start import VllmLaunch
+from lmray.inference.engines._vllm.support import Support, TargetSupport
+from lmray.inference.engines.base import LOOPBACK, Capabilities, Placement, check_length
+from lmray.models.experts import find_expert_layers
+from lmray.models.hetero import HeteroConfig
+from lmray.models.loading.adapter_folder import check_adapter_folder, describe_base
+from lmray.models.loading.hub_models import fetch_weights
+from lmray.models.loading.tokenizer import load_tokenizer
+from lmray.models.pooling.layout import MODULES, list_modules
+from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_pooling_spec
+
+BASE_NAME = "lmray-base"
+"""The base model's name on the server."""
+_IMAGE_OPTIONS = {
+    "--enable-scale-out": (),  # the route that takes token ids with images
+    "--limit-mm-per-prompt": ('{"video": 0, "audio": 0}',),  # it would reserve memory for them
+    "--allowed-media-domains": ("none.invalid",),  # without a list, it fetches from any host
+}
+_STACKED_EXPERTS = ("gpt_oss", "qwen3_5_moe", "qwen3_vl_moe", "gemma4")
+"""Model types for which vLLM reads PEFT's LoRA on stacked experts without `--enable-mixed-moe-lora-format`."""
+_POOLING_TYPES: dict[tuple[str, ...], str] = {("cls",): "CLS", ("mean",): "MEAN", ("lasttoken",): "LAST"}
+"""vLLM's name for each pooling that it has. For any other it would silently take one of these."""
+
+
+def check(engine: Any, model: Any, adapters: Mapping[str, Path], installation: Installation | None = None) -> None:
+    check_length(model, engine.max_length)
+    if isinstance(model.config, HeteroConfig):
+        problem = "the model's layers differ in width, and vLLM cannot read such a config without custom code"
+        raise ConfigError("engine.name", problem, hint="`engine: native`, or prune with another `shape`")
+    check_heads(model.config.get_text_config(), read_sizes(engine.arguments).get("tensor", 1))
+    if task := get_pooling_task(model.config):
+        _check_pooling(Path(model.name_or_path), task)
+
+    support = Support(model.config, installation, engine.arguments)
+    support.check_model(with_lora=engine.max_adapters > 0)
+    if not adapters:
+        return
+
+    layout = describe_base(model)
+    for folder in adapters.values():
+        adapter = check_adapter_folder(folder, layout)
+        check_rank(adapter, engine.max_lora_rank)
+        check_applied(adapter, layout.parts)
+        support.check_targets(str(adapter.path), list_adapted_modules(adapter))
+
+
+def _check_pooling(folder: Path, task: PoolingTask) -> None:
+    """Raises ConfigError for an embedder or a reranker whose outputs would not be those of sentence-transformers."""
+    spec = read_pooling_spec(folder, task)
+    hint = "use `engine: pooling`"
+    if spec.modes and spec.modes not in _POOLING_TYPES:
+        found = f"the model pools by {' and '.join(spec.modes)}, which vLLM cannot"
+        raise ConfigError("engine.name", found, allowed="one of cls, mean and lasttoken", hint=hint)
+    if task == "rerank" and "Pooling" in list_modules(folder):
+        found = f"the reranker has an embedder's `Pooling` in {MODULES}, by which vLLM would pool"
+        raise ConfigError("engine.name", found, hint=f"{hint}, or remove that file")
+    # vLLM tokenizes a reranker's pairs itself.
+    if task == "rerank" and (spec.lowercases or load_tokenizer(folder, chat=False).truncation_side == "left"):
+        setting = "do_lower_case" if spec.lowercases else "truncation_side: left"
+        raise ConfigError("engine.name", f"the reranker has `{setting}`, which vLLM does not apply", hint=hint)
+
+
+def start(
+    engine: Any, model: Any, placement: Placement, *, stop_token_ids: tuple[int, ...], threads: int
+) -> VllmEngine:
+    """`prepare` and the start, both in this process."""
+    return prepare(engine, model, placement, stop_token_ids=stop_token_ids, threads=threads).start()
+
+
+def start_server(
+    engine: Any, model: Any, placement: Placement, *, threads: int, installation: Installation | None = None
+) -> ServerProcess:
+    """Starts this node's server, and does not wait."""
+    launch = prepare(engine, model, placement, stop_token_ids=(), threads=threads, installation=installation)
+    return launch.start_server()
+
+
+def prepare(
+    engine: Any,
+    model: Any,
+    placement: Placement,
+    *,
+    stop_token_ids: tuple[int, ...],
+    threads: int,
+    installation: Installation | None = None,
+) -> VllmLaunch:
+    """Fetches the weights, and works out the command of this node's server."""
+    installation = installation or find_installation(engine.python)
+    Support(model.config, installation, engine.arguments).check_model(with_lora=engine.max_adapters > 0)
+    arguments = list_arguments(engine, model, placement)
+    fetch_weights(Path(model.name_or_path))
+    environment = make_environment(engine, installation, placement, threads)
+    environment |= prepare_compile_cache(str(model.name_or_path), placement.device)
+
+    described = describe_model(model)
+    vocab_size = int(model.get_input_embeddings().weight.shape[0])
+    has_images = described.image_tokens.processor is not None
+    sizes = engine.max_batch_size, engine.max_adapters, engine.max_length, vocab_size
+    capabilities = Capabilities(*sizes, supports_structured_output=True, supports_images=has_images)
+    codec = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
+    support = TargetSupport(model.config, installation, engine.arguments)
+    remote = RemoteSettings(
+        engine.name, described, BASE_NAME, codec, None, engine.max_lora_rank, stop_token_ids, support.check_targets
+    )
+    return VllmLaunch(
+        command=(*installation.command, *arguments),
+        environment=environment,
+        is_headless=placement.node_rank > 0,
+        engine_class=_choose_engine_class(engine, model),
+        remote=remote,
+        capabilities=capabilities,
+        start_timeout_s=engine.start_timeout_s,
+        read_timeout_s=engine.read_timeout_s,
+    )
+
+
+def _choose_engine_class(engine: Any, model: Any) -> type[VllmEngine]:
+    if get_pooling_task(model.config):
+        return VllmPoolingEngine
+    if torch.cuda.device_count():
+        return VllmEngine
+    return CpuLoraEngine if engine.max_adapters else CpuEngine
+
+
+def list_arguments(engine: Any, model: Any, placement: Placement) -> list[str]:
+    """The server's command line, without the program and its address. Raises ConfigError."""
+    parallelism = _resolve_parallelism(engine, model, placement)
+    dtype = str(model.dtype).removeprefix("torch.")
+    if torch.cuda.device_count():
+        dtype, _ = engine.choose_gpu_dtype(dtype, model.config.get_text_config())
+    arguments = ["serve", str(model.name_or_path), "--served-model-name", BASE_NAME, "--dtype", dtype]
+    arguments += ["--max-num-seqs", str(engine.max_batch_size), "--max-model-len", str(engine.max_length)]
+    arguments += ["--generation-config", "vllm"]  # or the model's generation config fills omitted fields
+    arguments += ["--disable-uvicorn-access-log"]  # the endpoint has its own log
+    if engine.max_adapters:
+        arguments += ["--enable-lora", "--max-loras", str(min(engine.max_loras, engine.max_adapters))]
+        arguments += ["--max-cpu-loras", str(engine.max_adapters), "--max-lora-rank", str(engine.max_lora_rank)]
+    if get_pooling_task(model.config):
+        arguments += ["--runner", "pooling"]
+    if engine.nnodes > 1:
+        arguments += ["--nnodes", str(engine.nnodes), "--node-rank", str(placement.node_rank)]
+        arguments += ["--master-addr", placement.master_addr, "--master-port", str(placement.master_port)]
+    arguments += list_memory_options(engine, model, parallelism, placement)
+    for name, values in _list_defaults(engine, model, parallelism, placement).items():
+        stem = name.removeprefix("--").removeprefix("no-")
+        if not has_option(engine.arguments, f"--{stem}", f"--no-{stem}"):
+            arguments += [name, *values]
+    return [*arguments, *engine.arguments]
+
+
+def _resolve_parallelism(engine: Any, model: Any, placement: Placement) -> Parallelism:
+    if engine.nnodes > 1 and not placement.master_port:
+        found = f"is {engine.nnodes}, but only an endpoint's replicas span nodes"
+        raise ConfigError("engine.nnodes", found, hint="serve the model, and call it with the engine `openai`")
+    gpus = math.ceil(placement.num_gpus) or (1 if placement.device else torch.cuda.device_count())
+    parallelism = choose_parallelism(engine.arguments, gpus_per_node=gpus, num_nodes=engine.nnodes)
+    if gpus and (placement.num_gpus or parallelism.num_devices > gpus):  # unreserved GPUs may stay unused
+        check_num_gpus(parallelism, gpus * engine.nnodes)
+    check_heads(model.config.get_text_config(), parallelism.tensor)
+    return parallelism
+
+
+def _list_defaults(
+    engine: Any, model: Any, parallelism: Parallelism, placement: Placement
+) -> dict[str, tuple[str, ...]]:
+    """The options that `engine.arguments` may override, with their values."""
+    defaults: dict[str, tuple[str, ...]] = {"--structured-outputs-config": ('{"backend": "guidance"}',)}
+    defaults["--enable-prompt-tokens-details"] = ()  # the cached tokens of each request
+    given = read_sizes(engine.arguments)
+    for field in ("tensor", "pipeline"):
+        if field not in given and (size := getattr(parallelism, field)) > 1:
+            defaults[f"--{field}-parallel-size"] = (str(size),)
+    if parallelism.data > 1 and engine.max_adapters and not placement.node_rank:
+        defaults["--api-server-count"] = ("1",)  # several cannot load adapters
+    if engine.nnodes > 1:
+        defaults["--distributed-executor-backend"] = ("mp",)
+    if not torch.cuda.device_count():
+        defaults["--no-enable-chunked-prefill"] = ()  # vLLM 0.32 crashes on a partial prefill of a seeded request
+    if ImageTokens(model).processor is not None:
+        defaults |= _IMAGE_OPTIONS
+    if get_pooling_task(model.config) == "embed":
+        # vLLM reads only some of the forms in which sentence-transformers saves its modules.
+        spec = read_pooling_spec(Path(model.name_or_path), "embed")
+        if spec.modes in _POOLING_TYPES:
+            pooler = {"pooling_type": _POOLING_TYPES[spec.modes], "use_activation": spec.normalizes}
+            defaults["--pooler-config"] = (json.dumps(pooler),)
+    is_known = model.config.model_type.removesuffix("_text") in _STACKED_EXPERTS
+    if engine.max_adapters and not is_known and find_expert_layers(model):
+        defaults["--enable-mixed-moe-lora-format"] = ()
+    return defaults
+
+
+def make_environment(engine: Any, installation: Installation, placement: Placement, threads: int) -> dict[str, str]:
+    variables = {
+        "VLLM_CPU_OMP_THREADS_BIND": "nobind",  # on CPUs: do not pin threads to cores
+        **installation.make_environment(),
+        "OMP_NUM_THREADS": str(threads),
+        "VLLM_ALLOW_RUNTIME_LORA_UPDATING": str(engine.max_adapters > 0),
+        "VLLM_HTTP_TIMEOUT_KEEP_ALIVE": "600",  # so that the client closes idle connections first
+        "VLLM_NO_USAGE_STATS": "1",
+        "VLLM_HOST_IP": placement.host_ip,  # or vLLM finds it by the route to a public DNS server
+        "HF_HUB_OFFLINE": "1",  # never treat a missing path as a Hub repository
+    }
+    if not _has_nvcc(variables):
+        # DeepGEMM compiles its kernels for block-wise FP8, and vLLM before 0.34 chooses it even without a compiler.
+        variables.setdefault("VLLM_USE_DEEP_GEMM", "0")
+    if not has_option(engine.arguments, "--otlp-traces-endpoint"):
+        # They are the replica's. vLLM's workers would export to their address, or die of a protocol that they lack.
+        variables = {name: value for name, value in variables.items() if not name.startswith("OTEL_")}
+    for interface, addresses in psutil.net_if_addrs().items():
+        if any(one.address == placement.host_ip for one in addresses):
+            for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):  # between nodes, the cluster's setting holds
+                variables[name] = interface if placement.host_ip == LOOPBACK else os.environ.get(name, interface)
+    if placement.device is not None:
+        index = torch.device(placement.device).index or 0
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        variables["CUDA_VISIBLE_DEVICES"] = visible.split(",")[index] if visible else str(index)
+    return variables
+
+
+def _has_nvcc(variables: Mapping[str, str]) -> bool:
+    """Whether DeepGEMM finds CUDA's compiler in an environment with these variables."""
+    if variables.get("DG_JIT_NVCC_COMPILER"):
+        return True
+    home = variables.get("CUDA_HOME") or variables.get("CUDA_PATH")
+    folders = [f"{home}/bin"] if home else [variables["PATH"], "/usr/local/cuda/bin"]
+    return shutil.which("nvcc", path=os.pathsep.join(folders)) is not None

@@ -1,0 +1,185 @@
+"""Hardware of a machine (cores, memory, GPUs, matmul throughput), and memory tuning of the current process.
+
+Imports of torch are local: the probe of a known node does without it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import os
+import platform
+import re
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import psutil
+
+from lmray.common.libraries import list_installed
+from lmray.common.units import human_bytes
+from lmray.scheduling.resources.capacity import distribute_workers
+
+CGROUP_MEMORY_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+"""Files with the container's memory limit, for cgroups v2 and v1."""
+OOM_MESSAGES = re.compile(
+    r"DefaultCPUAllocator: can't allocate memory|^std::bad_alloc$|CUDA (driver )?error: out of memory"
+    r"|unable to mmap .*Cannot allocate memory|CU(BLAS|DNN)_STATUS_ALLOC_FAILED|Cuda failure (\d+ )?'out of memory'"
+)
+"""Out-of-memory messages of allocators and `mmap`, which have no exception type of their own."""
+_M_MMAP_THRESHOLD = -3
+"""The `mallopt` parameter, from glibc's malloc.h."""
+
+
+@dataclass(frozen=True)
+class Machine:
+    """One machine, or one node of a cluster."""
+
+    name: str
+    cpus: float
+    gpus: float
+    memory_bytes: int
+    gpu_memory_bytes: int | None = None
+    """Memory of the smallest GPU; None without GPUs, or if unknown."""
+    cpu_bfloat16: str | None = None
+    """The CPU's native bf16 instructions: `AMX`, `AVX512-BF16`, or None."""
+    gpu_bfloat16: bool = False
+    """Whether it has GPUs with native bf16."""
+    libraries: tuple[str, ...] = ()
+    """Installed optional packages; see `lmray.common.libraries`."""
+    torch_gpus: bool = True
+    """Whether its PyTorch build supports GPUs."""
+    flops_per_s: Mapping[str, float] = field(default_factory=dict)
+    """Measured matmul throughput by dtype."""
+    gpu_float16: bool = False
+    """Whether all its GPUs have fast fp16: Volta and later."""
+
+    @property
+    def size(self) -> str:
+        """Human-readable summary of its resources."""
+        gpus = f", {self.gpus:g} GPU(s)" if self.gpus else ""
+        each = f" of {human_bytes(self.gpu_memory_bytes)}" if self.gpus and self.gpu_memory_bytes else ""
+        return f"{self.cpus:g} cores, {human_bytes(self.memory_bytes)}{gpus}{each}"
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.size})"
+
+
+def describe_machines(machines: Sequence[Machine]) -> tuple[str, ...]:
+    """Human-readable descriptions of `machines`; those of equal size are grouped."""
+    by_size: dict[str, list[Machine]] = {}
+    for machine in machines:
+        by_size.setdefault(machine.size, []).append(machine)
+    return tuple(str(group[0]) if len(group) == 1 else f"{len(group)} with {size}" for size, group in by_size.items())
+
+
+def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
+    """This machine, limited to the process's CPU affinity and the container's memory."""
+    import torch
+
+    from lmray.torch_internals import detect_cpu_bfloat16
+
+    count = torch.cuda.device_count()
+    gpus = [torch.cuda.get_device_properties(index) for index in range(count)]
+    return Machine(
+        platform.node(),
+        count_usable_cores(),
+        count,
+        read_total_memory(limits),
+        min((gpu.total_memory for gpu in gpus), default=None),
+        cpu_bfloat16=detect_cpu_bfloat16(),
+        gpu_bfloat16=count > 0 and torch.cuda.is_bf16_supported(including_emulation=False),
+        gpu_float16=count > 0 and all(gpu.major >= 7 for gpu in gpus),
+        libraries=list_installed(),
+        torch_gpus=torch.backends.cuda.is_built(),
+    )
+
+
+def count_usable_cores() -> int:
+    """The cores that this process may run on. macOS has no CPU affinity, so there these are all."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def read_total_memory(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> int:
+    """This machine's bytes of memory, or its container's."""
+    return min([psutil.virtual_memory().total, *filter(None, map(_read_limit, limits))])
+
+
+def get_worker_memory(machines: Sequence[Machine], *, workers: int, on_gpu: bool, share: float = 1.0) -> int | None:
+    """Memory per worker on the tightest node; CPU workers on one node split its memory. `share`: a worker's fraction of
+    its GPU. None if a GPU's memory is unknown."""
+    placements = distribute_workers(machines, workers=workers, gpus=1 if on_gpu else 0)
+    if not on_gpu:
+        return min(machine.memory_bytes // count for machine, count in placements)
+    sizes = [machine.gpu_memory_bytes for machine, _ in placements]
+    return None if None in sizes or not sizes else int(share * min(filter(None, sizes)))
+
+
+def _read_limit(path: str) -> int | None:
+    try:
+        text = Path(path).read_text(encoding="ascii").strip()
+    except OSError:
+        return None
+    return int(text) if text.isdigit() else None
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    import torch
+
+    if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
+        return True
+    return isinstance(error, RuntimeError) and OOM_MESSAGES.search(str(error)) is not None
+
+
+def limit_onednn_cache() -> None:
+    """Limits oneDNN's cache of CPU kernels, unless the user has set a limit. There is one kernel per matmul shape, and
+    the default of 1,024 takes a gigabyte. Call before the first matmul."""
+    os.environ.setdefault("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "64")
+
+
+def set_mmap_threshold() -> None:
+    """Makes glibc `mmap` every allocation of 4 MiB or more that no free heap block can hold, and unmap it when freed.
+    Call before the heap is fragmented. A no-op without glibc.
+
+    By default the threshold grows from 128 KiB to 32 MiB, which fragments the heap: two workers sharding a 135M model
+    wasted up to a gigabyte each, and a quarter of that with this setting. At 128 KiB nothing is wasted, but steps took
+    50% longer.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 4 * 2**20)
+
+
+def freeze_gc() -> None:
+    """Exempts the million objects of a long-lived process's imports from garbage collection. Call after them."""
+    gc.collect()
+    gc.freeze()
+
+
+def release_heap() -> None:
+    """Returns freed heap memory to the system. Otherwise glibc retains what converting a model's weights freed, in
+    fragments too small for a training step's tensors. A no-op without glibc."""
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size: int | None = None) -> float:
+    """FLOP/s of square matmuls in `dtype`, the best within about `seconds`: a processor's clock takes time to rise. A
+    GPU gets large ones, several per synchronization, since an H100 finishes a small one faster than it is launched."""
+    import torch
+
+    default_size, count = (1024, 1) if device == "cpu" else (4096, 16)
+    size = size or default_size
+    left, right = (torch.randn(size, size, device=device).to(getattr(torch, dtype)) for _ in range(2))
+    product = left @ right
+    float(product[0, 0])  # warmup: the first matmul loads kernels
+    shortest_s = float("inf")
+    end = time.perf_counter() + seconds
+    while (start := time.perf_counter()) < end or shortest_s == float("inf"):
+        for _ in range(count):
+            torch.mm(left, right, out=product)
+        float(product[0, 0])  # reading a value synchronizes the device
+        shortest_s = min(shortest_s, time.perf_counter() - start)
+    return count * 2 * size**3 / shortest_s

@@ -1,0 +1,392 @@
+"""The model registry: named artifacts with immutable versions, lineage and metrics; stages point at versions.
+
+In the store, `objects/DIGEST` holds each file once and `artifacts/NAME/versions/ID.json` describes a version. A
+version's id is a digest of its files, kind, base and parents, so registering the same content twice gives one version.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import hashlib
+import json
+import re
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from lmray.common.logs import get_logger
+from lmray.config import Name
+from lmray.config.places import cache_root
+from lmray.errors import ArtifactError, did_you_mean
+from lmray.store.artifacts.changes import announce_change
+from lmray.store.artifacts.gc_guard import write_guarded
+from lmray.store.artifacts.stages import STAGES, StageLog, check_stage, encode_document, make_corrupt_error
+from lmray.store.audit.log import get_default_actor, record
+from lmray.store.audit.owners import format_owner, is_colleague
+from lmray.store.storage.bucket_store import BucketStore
+from lmray.store.storage.cache_links import link_cached_file
+from lmray.store.storage.file_store import FileStore
+from lmray.store.storage.files import build_once, folder_digests, sha256_file, sha256_json
+from lmray.store.storage.store import Store
+
+KINDS = {"adapter": ("adapter_config.json",), "model": ("config.json", "*.safetensors", "tokenizer_config.json")}
+"""Required files by artifact kind: an adapter in PEFT's layout, or a full model and tokenizer in Hugging Face's."""
+ALLOWED_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model")
+"""Allowed file extensions: tensors, JSON and tokenizer files. Never pickles."""
+GGUF_FILE = "model.gguf"
+"""A quantized model may have this in place of its safetensors."""
+OBJECTS = "objects"
+"""Folder of the store that holds the files of all artifacts, each once, under its SHA-256."""
+
+_ID = re.compile(r"[0-9a-f]{64}")
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class ArtifactRef:
+    """`NAME`, `NAME@STAGE` or `NAME@VERSION` (eight or more digits of the id)."""
+
+    name: str
+    at: str | None = None
+
+    @classmethod
+    def parse(cls, text: str) -> ArtifactRef:
+        """Raises ArtifactError if `text` is not a valid reference."""
+        name, separator, at = text.partition("@")
+        where = f"artifact `{text}`"
+        try:
+            name = TypeAdapter(Name).validate_python(name)
+        except ValidationError:
+            raise ArtifactError(where, "is not a valid reference", allowed="NAME, NAME@STAGE, NAME@VERSION") from None
+        if separator and not re.fullmatch(r"[a-z]+|[0-9a-f]{8,64}", at):
+            raise ArtifactError(where, f"`{at}` is neither a stage nor a version", allowed=", ".join(STAGES))
+        return cls(name, at if separator else None)
+
+    def __str__(self) -> str:
+        return f"{self.name}@{self.at}" if self.at else self.name
+
+
+@dataclass(frozen=True)
+class Artifact:
+    """One version of a registered adapter or model."""
+
+    name: str
+    id: str
+    kind: str
+    """`adapter` or `model`; see KINDS."""
+    base: Mapping[str, Any]
+    """The base model: `source`, `revision`, and the `digest` of its weights."""
+    files: Mapping[str, Mapping[str, Any]]
+    """`{path: {sha256, bytes}}`."""
+    parents: tuple[str, ...] = ()
+    """`NAME@VERSION` of the artifacts it was derived from."""
+    run_key: str = ""
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    created: float = 0.0
+    """Seconds since the epoch."""
+    origin: Mapping[str, Any] = field(default_factory=dict)
+    """Where the artifact came from. For an imported one, its `source`: a folder or a Hub repository. For a trained one,
+    the commits of its Hub `datasets` and the `mappings` of its data, and the `score_digests` of its metrics. Not part
+    of the version's id."""
+    owner: str | None = None
+    """The actor who first registered it, as in the audit log; None if that was not recorded. Not part of the id."""
+
+    @property
+    def ref(self) -> str:
+        return f"{self.name}@{self.id[:12]}"
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(entry["bytes"] for entry in self.files.values())
+
+    @property
+    def gguf_file(self) -> str | None:
+        """The file that holds a model's weights in place of safetensors, if there is one."""
+        return GGUF_FILE if GGUF_FILE in self.files else None
+
+    def to_record(self) -> dict[str, Any]:
+        """The version's record, as JSON types."""
+        fields = asdict(self)
+        # Endpoints and colleagues may run an earlier release, which takes a record with a new field for corrupt.
+        if owner := fields.pop("owner"):
+            fields["origin"] = {**self.origin, "owner": owner}
+        if not fields["origin"]:  # a trained artifact is traced by its parents and its run
+            del fields["origin"]
+        return fields
+
+
+@dataclass(frozen=True)
+class BucketFolder:
+    """A folder in the registry's own bucket, whose files were hashed where they were written."""
+
+    prefix: str
+    files: Mapping[str, Mapping[str, Any]]
+    """`{path: {sha256, bytes}}`."""
+
+    def __str__(self) -> str:
+        return self.prefix
+
+
+class Artifacts:
+    """The model registry of a store. Changes are recorded in its audit log as done by `actor`, by default the user,
+    and those of stages with `audit_details`."""
+
+    def __init__(self, store: Store, *, actor: str | None = None, audit_details: Mapping[str, Any] | None = None):
+        self.store = store
+        self.actor = actor
+        self._audit_details = audit_details
+
+    def register(
+        self,
+        name: str,
+        folder: Path | BucketFolder,
+        *,
+        base: Mapping[str, Any],
+        kind: str = "adapter",
+        parents: tuple[str, ...] = (),
+        run_key: str = "",
+        metrics: Mapping[str, float] | None = None,
+        origin: Mapping[str, Any] | None = None,
+        link: bool = False,
+    ) -> Artifact:
+        """Registers the files of `folder` as a version of `name`; the version's record is written last. With `link`, a
+        file store hard-links large files, which become read-only. Raises ArtifactError for files that may contain
+        code, or if a file that `kind` requires is missing."""
+        files = folder.files if isinstance(folder, BucketFolder) else folder_digests(folder)
+        if kind not in KINDS:
+            raise ArtifactError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
+        is_gguf = kind == "model" and GGUF_FILE in files and not fnmatch.filter(files, "*.safetensors")
+        for pattern in KINDS[kind]:
+            if not fnmatch.filter(files, pattern) and not (is_gguf and pattern == "*.safetensors"):
+                problem = f"is not a valid {kind}: it has no {pattern}"
+                raise ArtifactError(str(folder), problem, allowed=", ".join(KINDS[kind]))
+        for path in files:
+            if not path.endswith(ALLOWED_FILES) and not (is_gguf and path == GGUF_FILE):
+                allowed = " ".join(ALLOWED_FILES)
+                raise ArtifactError(f"{folder}/{path}", "this file type cannot be registered", allowed=allowed)
+        content = {"kind": kind, "base": dict(base), "files": files, "parents": list(parents), "run_key": run_key}
+        version = sha256_json(content)
+        created = round(time.time(), 3)
+        metrics = dict(metrics or {})
+        origin = dict(origin or {})
+        owner = self.actor or get_default_actor()
+        artifact = Artifact(name, version, kind, dict(base), files, parents, run_key, metrics, created, origin, owner)
+
+        put = self.store.link if link and isinstance(self.store, FileStore) else self.store.put
+
+        def write() -> None:
+            for path, entry in files.items():
+                if isinstance(folder, BucketFolder):
+                    self._copy_object(f"{folder}/{path}", entry)
+                elif not self._is_intact(entry["sha256"]):
+                    put(_object_key(entry["sha256"]), folder / path)
+            if self.store.compare_and_swap(record_key(name, version), None, encode_document(artifact.to_record())):
+                record(self.store, "artifact.register", artifact.ref, actor=self.actor, kind=kind)
+
+        write_guarded(self.store, write)
+        announce_change(self.store, name)
+        return self.find(ArtifactRef(name, version))
+
+    def names(self) -> list[str]:
+        """Names of the artifacts that this user can read, sorted. Warns of others, so it is not for a removal."""
+        try:
+            keys = self.store.list("artifacts")
+        except PermissionError:
+            keys = []
+            for name in self.store.folders("artifacts"):
+                try:
+                    keys += self.store.list(f"artifacts/{name}/versions")
+                except PermissionError as error:
+                    logger.warning("artifact `%s` is left out, because it cannot be read: %s", name, error)
+        return sorted({key.split("/")[1] for key in keys if "/versions/" in key})
+
+    def versions(self, name: str) -> list[Artifact]:
+        """All versions of `name`, oldest first."""
+        keys = self.store.list(f"artifacts/{name}/versions")
+        return sorted((self._read(key) for key in keys), key=lambda artifact: artifact.created)
+
+    def stages(self, name: str) -> dict[str, str]:
+        """`{stage: version id}`."""
+        return StageLog(self.store, name).current()
+
+    def find(self, ref: ArtifactRef | str) -> Artifact:
+        """The version that `ref` names; for a bare name, the latest. Raises ArtifactError, listing the choices."""
+        ref = ArtifactRef.parse(ref) if isinstance(ref, str) else ref
+        where = f"artifact `{ref}`"
+        wanted = "" if ref.at is None else self.stages(ref.name).get(ref.at, ref.at)
+        if len(wanted) >= 8:  # one record is read, however many versions there are
+            keys = self.store.list(f"artifacts/{ref.name}/versions")
+            matches = [key for key in keys if key.rpartition("/")[2].startswith(wanted)]
+        else:
+            matches = []
+        if len(matches) == 1:
+            return self._read(matches[0])
+
+        versions = self.versions(ref.name)
+        if not versions:
+            names = self.names()
+            allowed = ", ".join(names) or "nothing is registered yet"
+            hint = did_you_mean(ref.name, names) or "`lmray run` of a job with `output.artifact` registers one"
+            raise ArtifactError(where, f"unknown name in {self.store.location}", allowed=allowed, hint=hint)
+        if ref.at is None:
+            return versions[-1]
+
+        allowed = ", ".join([*self.stages(ref.name), *(artifact.id[:12] for artifact in versions)])
+        problem = f"`{ref.at}` matches {len(matches)} versions" if matches else f"no version or stage `{ref.at}`"
+        hint = f"lmray artifacts promote {ref.name} {ref.at}" if ref.at in STAGES else did_you_mean(ref.at, STAGES)
+        raise ArtifactError(where, problem, allowed=allowed, hint=hint)
+
+    def verify(self, artifact: Artifact) -> None:
+        """Hashes every stored file. Raises ArtifactError at the first mismatch."""
+        for path, entry in artifact.files.items():
+            if not self._is_intact(entry["sha256"]):
+                raise self._corrupt_error(artifact, path)
+
+    def checkout(self, artifact: Artifact) -> Path:
+        """A cached local folder with the version's files, verified once. Raises ArtifactError if one is corrupt."""
+        checkout = get_checkout_folder(artifact)
+
+        def build(folder: Path) -> None:
+            for path, entry in artifact.files.items():
+                if artifact.kind == "model" and link_cached_file(checkout, path, folder / path, entry["sha256"]):
+                    continue
+                key = _object_key(entry["sha256"])
+                if not self.store.fetch(key, folder / path) or sha256_file(folder / path) != entry["sha256"]:
+                    raise self._corrupt_error(artifact, path)
+
+        return build_once(checkout, build)
+
+    def read_file(self, artifact: Artifact, path: str) -> bytes | None:
+        """A small file of the version, without a checkout; None if it has none. Raises ArtifactError if corrupt."""
+        if path not in artifact.files:
+            return None
+        digest = artifact.files[path]["sha256"]
+        content = self.store.get(_object_key(digest))
+        if content is None or hashlib.sha256(content).hexdigest() != digest:
+            raise self._corrupt_error(artifact, path)
+        return content
+
+    def promote(self, ref: ArtifactRef | str, stage: str, *, check: Callable[[], None] | None = None) -> Artifact:
+        """Points `stage` at the version `ref` names and logs it. Raises ArtifactError for an unknown stage. `check` may
+        raise to prevent the promotion; if any stage moves after it has run, it runs again."""
+        check_stage(stage)
+        artifact = self.find(ref)
+        details = dict(self._audit_details or {})
+        if is_colleague(artifact.owner, self.actor):
+            details["owner"] = artifact.owner
+            if "@" not in str(ref):
+                logger.warning("the %s", describe_newest(artifact))
+
+        stages = StageLog(self.store, artifact.name, self.actor, details)
+
+        def choose(log: list[dict[str, Any]]) -> str:
+            if check is not None:
+                check()
+            return artifact.id
+
+        stages.change("promote", stage, choose)
+        if self.store.stamp(record_key(artifact.name, artifact.id)) is None:
+            stages.withdraw(stage, artifact.id)
+            hint = "promote another version"
+            raise ArtifactError(f"artifact `{artifact.ref}`", "was removed during the promotion", hint=hint)
+        return artifact
+
+    def rollback(self, name: str, stage: str) -> Artifact:
+        """Points `stage` at its previous version. Raises ArtifactError if there is none, or it was removed."""
+        stages = StageLog(self.store, name, self.actor, self._audit_details)
+
+        def previous(log: list[dict[str, Any]]) -> str:
+            version = stages.previous_version(log, stage)
+            if self.store.stamp(record_key(name, version)) is None:
+                hint = f"lmray artifacts promote {name}@VERSION {stage}"
+                problem = f"the previous version {version[:12]} was removed"
+                raise ArtifactError(f"artifact `{name}@{stage}`", problem, hint=hint)
+            return version
+
+        return self.find(ArtifactRef(name, stages.change("rollback", stage, previous)))
+
+    def withdraw(self, name: str, stage: str) -> str | None:
+        """Clears `stage` and returns the id of the version it held. A rollback restores it."""
+        check_stage(stage)
+        version = self.stages(name).get(stage)
+        if version is not None:
+            StageLog(self.store, name, self.actor, self._audit_details).change("withdraw", stage, lambda log: None)
+        return version
+
+    def stage_history(self, name: str) -> list[dict[str, Any]]:
+        """The stage history of `name`, oldest first."""
+        return StageLog(self.store, name).entries()
+
+    def _copy_object(self, key: str, entry: Mapping[str, Any]) -> None:
+        """Stores a file without reading it. Only its size is checked here; a checkout verifies its digest."""
+        assert isinstance(self.store, BucketStore)
+        stamp = self.store.stamp(key)
+        if stamp is None or stamp[-1] != entry["bytes"]:
+            problem = "is missing, or has changed since its run ended"
+            raise ArtifactError(f"{self.store.location}/{key}", problem, hint="train it again")
+
+        stored = self.store.stamp(_object_key(entry["sha256"]))
+        _, etag, _ = stamp
+        if etag and stored is not None and stored[1] == etag:  # a copy would change nothing
+            return
+
+        # Other versions may share the object, so bytes that nobody has verified replace only a corrupt one.
+        if stored is None or stored[-1] != entry["bytes"] or not self._is_intact(entry["sha256"]):
+            self.store.copy(key, _object_key(entry["sha256"]))
+
+    def _is_intact(self, digest: str) -> bool:
+        return self.store.digest(_object_key(digest)) == digest
+
+    def _corrupt_error(self, artifact: Artifact, path: str) -> ArtifactError:
+        problem = f"is missing or corrupt in {self.store.location}/{_object_key(artifact.files[path]['sha256'])}"
+        return ArtifactError(f"{artifact.ref}: {path}", problem, hint="register it again")
+
+    def _read(self, key: str) -> Artifact:
+        return decode_version(self.store, key, self.store.get(key) or b"{}")
+
+
+def decode_version(store: Store, key: str, content: bytes) -> Artifact:
+    """The version in `content`, the record at `key`. Raises ArtifactError if it is corrupt."""
+    try:
+        fields = {"kind": "adapter", **json.loads(content)}  # old records have no kind
+        owner = fields.get("origin", {}).pop("owner", None)
+        fields["owner"] = owner if isinstance(owner, str) else None
+        artifact = Artifact(**{**fields, "parents": tuple(fields["parents"])})
+        has_digests = all(isinstance(entry["sha256"], str) and "bytes" in entry for entry in artifact.files.values())
+    except (ValueError, TypeError, KeyError, AttributeError):
+        raise make_corrupt_error(store, key, "not a version record") from None
+    if not has_digests:
+        raise make_corrupt_error(store, key, "a file has no digest or no size")
+
+    # Both name and id become parts of paths.
+    if key != record_key(artifact.name, artifact.id) or not _ID.fullmatch(str(artifact.id)):
+        raise make_corrupt_error(store, key, "not the record of the version it is named after")
+    return artifact
+
+
+def describe_newest(artifact: Artifact) -> str:
+    """Says whose version a name alone has led to. It follows the word "the"."""
+    owner = format_owner(artifact.owner) if artifact.owner else "an unknown user"
+    return f"newest version of `{artifact.name}`, {artifact.ref}, was made by {owner}"
+
+
+def name_unquantized(name: str) -> str:
+    """The name of the adapter or model from which the artifact `name` was quantized."""
+    return f"{name[:52]}-unquantized"
+
+
+def get_checkout_folder(artifact: Artifact) -> Path:
+    """Where `Artifacts.checkout` puts the version on this machine."""
+    return cache_root() / "artifacts" / artifact.id
+
+
+def record_key(name: str, version: str) -> str:
+    return f"artifacts/{name}/versions/{version}.json"
+
+
+def _object_key(digest: str) -> str:
+    return f"{OBJECTS}/{digest}"

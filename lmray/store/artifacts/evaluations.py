@@ -1,0 +1,115 @@
+"""Evaluation history of an artifact: one object per evaluation in `artifacts/NAME/evaluations/`.
+
+The digests of its scores are in `artifacts/NAME/score-digests/`, under the same file name. Endpoints and colleagues may
+run an earlier release, which takes a record with a new field for corrupt.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+
+from lmray.errors import ArtifactError
+from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.stages import encode_document
+from lmray.store.storage.files import sha256_json
+from lmray.store.storage.store import Store
+
+
+def is_score(metric: str) -> bool:
+    """Whether `metric` is measured on rows, unlike a size or a duration."""
+    return metric.startswith(("eval.", "base.", "train.unquantized_")) or metric == "train.loss"
+
+
+def make_digest(inputs: object) -> str:
+    """The digest of a score with these `inputs`, which are JSON types; see `lmray.evaluate.score_digests`."""
+    return sha256_json(inputs)[:16]
+
+
+@dataclass(frozen=True)
+class Scores:
+    """The metrics of one model, with what each score among them was measured on."""
+
+    metrics: Mapping[str, float]
+    digests: Mapping[str, str] = field(default_factory=dict)
+    """By metric. The scores of earlier releases have none."""
+
+    @classmethod
+    def from_version(cls, version: Artifact) -> Scores:
+        """Those that `version` was registered with."""
+        return cls(version.metrics, version.origin.get("score_digests", {}))
+
+    def select_comparable(self, digests: Mapping[str, str]) -> dict[str, float]:
+        """The metrics that may be compared with those of a model whose scores have `digests`."""
+        same = {name for name, digest in digests.items() if self.digests.get(name) == digest}
+        return {name: value for name, value in self.metrics.items() if name in same or not is_score(name)}
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """One evaluation of one version."""
+
+    version: str
+    """`NAME@VERSION`."""
+    asked: str
+    """Digest of the job's settings. They name the data, but say nothing of its content."""
+    metrics: Mapping[str, float]
+    run: str
+    """Folder of the run."""
+    worse: Mapping[str, float] = field(default_factory=dict)
+    """Metrics that regressed by more than allowed, each with its previous value."""
+    time: float = 0.0
+    """Seconds since the epoch."""
+    digests: Mapping[str, str] = field(default_factory=dict)
+    """By metric, the digest of the rows and of how they were scored. Empty in the records of earlier releases."""
+
+    @property
+    def scores(self) -> Scores:
+        return Scores(self.metrics, self.digests)
+
+
+class Evaluations:
+    """The evaluation history of all artifacts in a store."""
+
+    def __init__(self, store: Store):
+        self._store = store
+
+    def add(self, evaluation: Evaluation) -> None:
+        name = evaluation.version.partition("@")[0]
+        content = {**asdict(evaluation), "time": round(time.time(), 3)}
+        key = f"artifacts/{name}/evaluations/{time.time_ns()}.json"
+        if digests := content.pop("digests"):  # first, so that no reader finds the record without them
+            self._store.put(_get_digests_key(key), encode_document(digests))
+        self._store.put(key, encode_document(content))
+
+    def history(self, name: str) -> list[Evaluation]:
+        """Evaluations of all versions of `name`, oldest first. Raises ArtifactError for a corrupt record."""
+        return [self._read(key) for key in self._store.list(f"artifacts/{name}/evaluations")]
+
+    def newest_first(self, name: str) -> Iterator[Evaluation]:
+        """Like `history`, newest first and read lazily."""
+        for key in reversed(list(self._store.list(f"artifacts/{name}/evaluations"))):
+            yield self._read(key)
+
+    def _read(self, key: str) -> Evaluation:
+        try:
+            evaluation = Evaluation(**json.loads(self._store.get(key) or b""))
+        except (ValueError, TypeError):
+            where = f"{self._store.location}/{key}"
+            raise ArtifactError(where, "is not an evaluation record", hint="remove the file") from None
+        return replace(evaluation, digests=self._read_digests(_get_digests_key(key)))
+
+    def _read_digests(self, key: str) -> dict[str, str]:
+        content = self._store.get(key)
+        try:
+            return {} if content is None else dict(json.loads(content))
+        except (ValueError, TypeError):
+            where = f"{self._store.location}/{key}"
+            raise ArtifactError(where, "does not hold the digests of scores", hint="remove the file") from None
+
+
+def _get_digests_key(record_key: str) -> str:
+    artifact, _, file = record_key.rsplit("/", 2)
+    return f"{artifact}/score-digests/{file}"

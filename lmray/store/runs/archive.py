@@ -1,0 +1,49 @@
+"""Archiving an earlier run, so that a job can restart from scratch under the same name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+
+from lmray.errors import ConfigError
+from lmray.store.runs.storage import FolderRunStorage, RunStorage
+
+RESTART_HINT = "`--restart` archives the earlier run and starts from scratch; or give the job another `name`"
+
+
+def is_run_conflict(error: BaseException) -> bool:
+    """Whether `error` refuses a job because of the stored run of its name, so that a new run would do."""
+    return isinstance(error, ConfigError) and RESTART_HINT in (error.hint or "")
+
+
+@contextmanager
+def archive_runs(
+    runs: Sequence[Path | RunStorage], *, on_undone: Callable[[], None] = lambda: None
+) -> Iterator[dict[Path, Path]]:
+    """Renames each existing run to `NAME.1`, or the first free number, and yields `{old folder: new folder}`. Moves it
+    back if the block fails before recreating it, and calls `on_undone` if all are moved back. Raises CapacityError if a
+    run is in use."""
+    moved: list[tuple[RunStorage, RunStorage]] = []
+    storages = [FolderRunStorage(run) if isinstance(run, Path) else run for run in runs]
+    try:
+        for storage in storages:
+            if storage.exists():
+                with storage.write_lock():
+                    moved.append((storage, _archive(storage)))
+        yield {storage.folder: archived.folder for storage, archived in moved}
+    except BaseException:
+        untouched = [(storage, archived) for storage, archived in moved if not storage.exists()]
+        for storage, archived in untouched:
+            archived.rename(storage.folder.name)
+        if moved and len(untouched) == len(moved):
+            on_undone()
+        raise
+
+
+def _archive(storage: RunStorage) -> RunStorage:
+    name = storage.folder.name
+    archived = next(candidate for number in count(1) if not (candidate := storage.sibling(f"{name}.{number}")).exists())
+    storage.rename(archived.folder.name)
+    return archived

@@ -1,0 +1,190 @@
+"""Checkpoint folders of a run: committed by rename, verified on resume, cleaned up after a kill.
+
+The run folder is the only source of truth: a folder `checkpoint-STEP` that matches its manifest is committed, whichever
+process was killed since. One that does not is renamed to `rejected-checkpoint-STEP` until the run passes that step.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.errors import ArtifactError, CheckpointError
+from lmray.store.storage.files import (
+    MANIFEST,
+    fsync,
+    make_temporary_path,
+    replace_folder,
+    to_json,
+    verify_manifest,
+    write_atomic,
+)
+
+MAX_CHECKPOINTS = 2
+"""Older committed checkpoints of a run are removed."""
+REJECTED_PREFIX = "rejected-"
+
+
+def checkpoint_name(step: int) -> str:
+    """Folder name of the checkpoint after `step` optimizer steps; sorts by step."""
+    return f"checkpoint-{step:08d}"
+
+
+def list_committed(folder: Path) -> list[Path]:
+    """Checkpoint folders that have a manifest, oldest first."""
+    return [path for path in _list_folders(folder) if (path / MANIFEST).is_file()]
+
+
+def _list_folders(folder: Path) -> list[Path]:
+    """All checkpoint folders, oldest first. Each was complete once: checkpoints are written under a temporary name."""
+    return sorted(folder.glob("checkpoint-*"))
+
+
+def commit(source: Path, folder: Path, step: int) -> None:
+    """Atomically commits the finished folder `source` as the checkpoint of `step` in the run `folder`. Raises OSError
+    on failure, also if `folder` is gone: recreating it could write below an unmounted mount point."""
+    if not folder.is_dir():
+        raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder))
+    replace_folder(source, folder / checkpoint_name(step))
+
+
+def make_staging_path(folder: Path, step: int) -> Path:
+    """Staging folder for the ranks' parts of the checkpoint of `step`; `clean_up` removes leftovers."""
+    return make_temporary_path(folder / checkpoint_name(step))
+
+
+def add_part(part: Path, staging: Path, rank: int) -> None:
+    """Copies the finished folder `part` of `rank` into `staging`, with its manifest under a per-rank name. Idempotent.
+    Raises OSError on failure, also if the run folder is gone."""
+    staging.mkdir(exist_ok=True)
+    for source in sorted(path for path in part.rglob("*") if path.is_file()):
+        name = source.relative_to(part)
+        target = staging / (part_manifest_name(rank) if name == Path(MANIFEST) else name)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        HEARTBEAT.beat(f"copying {name}")
+        shutil.copyfile(source, target)
+        fsync(target)
+
+
+def commit_parts(staging: Path, folder: Path, step: int, *, num_parts: int) -> None:
+    """Commits `staging`, which holds `num_parts` parts, as the checkpoint of `step`; safe to retry. Raises OSError on
+    failure, also if parts are not visible yet."""
+    target = folder / checkpoint_name(step)
+    if not staging.exists() and (target / MANIFEST).is_file():  # only the final fsync failed
+        fsync(folder)
+        return
+    parts = [staging / part_manifest_name(rank) for rank in range(num_parts)]
+    if not (staging / MANIFEST).is_file():
+        write_atomic(staging / MANIFEST, merge_manifests([path.read_bytes() for path in parts]))
+    for path in parts:
+        path.unlink(missing_ok=True)
+    for path in (staging, *(path for path in staging.rglob("*") if path.is_dir())):
+        fsync(path)
+    if target.exists():
+        _remove(target)
+    os.replace(staging, target)
+    fsync(folder)
+
+
+def part_manifest_name(rank: int) -> str:
+    return f"part-{rank:05d}.json"
+
+
+def is_part_manifest(file: str) -> bool:
+    return re.fullmatch(r"part-\d+\.json", file) is not None
+
+
+def merge_manifests(parts: Sequence[bytes]) -> bytes:
+    if len(parts) == 1:
+        return parts[0]
+    manifests = [json.loads(manifest) for manifest in parts]
+    files = [item for manifest in manifests for item in manifest["files"].items()]
+    assert len(dict(files)) == len(files), "two ranks wrote a file of the same name"
+    return to_json({**manifests[0], "files": dict(sorted(files))}).encode()
+
+
+def find_latest_valid(folder: Path, log: Callable[[str], None]) -> Path | None:
+    """The latest checkpoint that matches its manifest, or None if none was ever committed. Newer invalid ones are
+    rejected and logged. If all are invalid, raises CheckpointError and moves nothing."""
+
+    def verify(name: str) -> None:
+        verify_manifest(folder / name)
+
+    latest = select_latest_valid(list_names(folder), verify, partial(reject, folder), log, run=str(folder))
+    return None if latest is None else folder / latest
+
+
+def list_names(folder: Path) -> list[str]:
+    """The names of all checkpoints, valid or not, oldest first."""
+    return [path.name for path in _list_folders(folder)]
+
+
+def reject(folder: Path, name: str) -> None:
+    """Renames a corrupt checkpoint to `rejected-NAME`."""
+    _remove(folder / (REJECTED_PREFIX + name))
+    os.replace(folder / name, folder / (REJECTED_PREFIX + name))
+
+
+def select_latest_valid(
+    names: Sequence[str],
+    check: Callable[[str], object],
+    reject: Callable[[str], None],
+    log: Callable[[str], None],
+    *,
+    run: str,
+) -> str | None:
+    """The last of `names` that passes `check`; see `find_latest_valid`."""
+    invalid: list[tuple[str, ArtifactError]] = []
+    for name in reversed(names):
+        try:
+            check(name)
+        except ArtifactError as error:
+            invalid.append((name, error))
+            continue
+        for corrupt, error in invalid:
+            log(f"warning: {error.where}: {error.found}; rejected {corrupt}, resuming from {name}")
+            reject(corrupt)
+        return name
+    if not invalid:
+        return None
+    _, error = invalid[0]
+    hint = f"restore it, or remove {run} to start from scratch"
+    raise CheckpointError(error.where, f"{error.found}; the run has no valid checkpoint", hint=hint)
+
+
+def clean_up(folder: Path) -> None:
+    """Removes what a killed writer left in `folder`: temporary files and old checkpoints. Requires the write lock."""
+    for path in list(folder.rglob(".*.tmp")):
+        _remove(path)
+    remove_old(folder)
+
+
+def remove_old(folder: Path) -> None:
+    """Removes all but the last MAX_CHECKPOINTS committed checkpoints, and invalid ones that the run has passed."""
+    existing = list_committed(folder)
+    if not existing:
+        return
+    for path in _list_folders(folder):
+        if path < existing[-1] and path not in existing[-MAX_CHECKPOINTS:]:
+            _remove(path)
+    for path in folder.glob(f"{REJECTED_PREFIX}checkpoint-*"):
+        if path.name.removeprefix(REJECTED_PREFIX) <= existing[-1].name:
+            _remove(path)
+
+
+def _remove(path: Path) -> None:
+    """Renames a folder first, so that an interrupted removal does not leave a checkpoint."""
+    if path.is_dir():
+        trash = path if path.suffix == ".tmp" else make_temporary_path(path)
+        if trash != path:
+            os.replace(path, trash)
+        shutil.rmtree(trash)
+    else:
+        path.unlink(missing_ok=True)

@@ -1,0 +1,155 @@
+"""File system backend: atomic writes by rename, compare-and-swap by a lock file."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from filelock import FileLock
+
+from lmray.store.storage.files import (
+    check_writable,
+    fsync,
+    link_or_copy,
+    make_temporary_path,
+    remove_abandoned,
+    sha256_file,
+    write_atomic,
+)
+from lmray.store.storage.listings import FolderEntries
+
+
+class FileStore:
+    """A store whose keys are files below `root`. On a shared file system it serves a whole cluster."""
+
+    def __init__(self, root: Path):
+        self.root = root
+        self.location = str(root)
+
+    def get(self, key: str) -> bytes | None:
+        try:
+            return (self.root / key).read_bytes()
+        except FileNotFoundError:
+            return None
+
+    def put(self, key: str, content: bytes | Path) -> None:
+        path = self.root / key
+        path.parent.mkdir(parents=True, exist_ok=True)
+        remove_abandoned(path.parent)
+        if isinstance(content, bytes):
+            write_atomic(path, content)
+        else:
+            self._put_file(path, content, shutil.copyfile)
+
+    def link(self, key: str, file: Path) -> None:
+        """Like `put`, for a file that is never edited in place; see `link_or_copy`."""
+        path = self.root / key
+        path.parent.mkdir(parents=True, exist_ok=True)
+        remove_abandoned(path.parent)
+        self._put_file(path, file, link_or_copy)
+
+    def _put_file(self, path: Path, content: Path, copy: Callable[[Path, Path], object]) -> None:
+        temporary = make_temporary_path(path)
+        try:
+            copy(content, temporary)
+            fsync(temporary)
+            os.replace(temporary, path)
+        finally:
+            temporary.unlink(missing_ok=True)
+        fsync(path.parent)
+
+    def limit_memory(self) -> FileStore:
+        return self
+
+    def fetch(self, key: str, path: Path) -> bool:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            shutil.copyfile(self.root / key, path)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def digest(self, key: str) -> str | None:
+        try:
+            return sha256_file(self.root / key)
+        except FileNotFoundError:
+            return None
+
+    def list(self, prefix: str) -> list[str]:
+        return sorted(self._walk(prefix))
+
+    def list_after(self, prefix: str, key: str) -> Sequence[str]:
+        return sorted(found for found in self._walk(prefix) if found > key)
+
+    def sizes(self, prefix: str) -> dict[str, int]:
+        stamps = {key: self.stamp(key) for key in sorted(self._walk(prefix))}
+        return {key: stamp[-1] for key, stamp in stamps.items() if stamp is not None}  # else it was just removed
+
+    def _walk(self, prefix: str) -> Iterator[str]:
+        """The keys below folder `prefix`, without hidden ones and without following links to folders. Raises OSError
+        for a folder that cannot be read."""
+        folder = f"{prefix.strip('/')}/".lstrip("/")
+        for entry in self._read_folder(folder):
+            if entry.is_dir(follow_symlinks=False):
+                yield from self._walk(folder + entry.name)
+            elif entry.is_file() and not entry.name.startswith("."):
+                yield folder + entry.name
+
+    def _read_folder(self, prefix: str) -> Sequence[os.DirEntry[str]]:
+        try:
+            with os.scandir(f"{self.root}/{prefix}") as entries:
+                return [entry for entry in entries if entry.name != "lost+found"]  # only root can read that
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+
+    def folders(self, prefix: str) -> list[str]:
+        return sorted(entry.name for entry in self._read_folder(prefix) if entry.is_dir())
+
+    def scan(self, prefix: str) -> FolderEntries:
+        stamps = {}
+        folders = []
+        for entry in self._read_folder(prefix):
+            if entry.is_dir():
+                folders.append(entry.name)
+            elif (stamp := self.stamp(f"{prefix}/{entry.name}")) is not None:
+                stamps[entry.name] = stamp
+        return FolderEntries(stamps, sorted(folders))
+
+    def snapshot(self, prefix: str) -> FileStore:
+        return self
+
+    def stamp(self, key: str) -> tuple[int, ...] | None:
+        try:
+            stat = os.stat(f"{self.root}/{key}")  # hot path: avoids building a Path
+        except FileNotFoundError:
+            return None
+        return stat.st_mtime_ns, stat.st_ino, stat.st_size  # each write is a rename, so the inode changes
+
+    def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
+        with self._lock(key):
+            if self.get(key) != expected:
+                return False
+            self.put(key, content)
+            return True
+
+    def remove(self, *keys: str) -> None:
+        for key in keys:
+            path = self.root / key
+            if not key.endswith("/") or path.is_symlink():  # what a link leads to lies outside the store
+                path.unlink(missing_ok=True)
+                continue
+            trash = make_temporary_path(path)  # readers see the whole folder or none of it
+            with suppress(FileNotFoundError):
+                os.replace(path, trash)
+                shutil.rmtree(trash)
+
+    def check_writable(self) -> None:
+        check_writable(self.root)
+
+    def _lock(self, key: str) -> FileLock:
+        path = self.root / key
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return FileLock(path.with_name(f".{path.name}.lock"))

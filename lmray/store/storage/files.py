@@ -1,0 +1,256 @@
+"""Atomic file and folder writes, write locks, digests and manifests."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import platform
+import secrets
+import shutil
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from filelock import FileLock, Timeout
+
+from lmray.common.heartbeat import HEARTBEAT
+from lmray.errors import ArtifactError, CapacityError
+from lmray.store.storage.cache_use import mark_in_use
+
+MANIFEST = "manifest.json"
+STOP_FILE = "stop"
+"""A file of this name in the run folder asks all workers to save and exit."""
+IN_USE = "the run is in use by another process"
+WRITER_LOCK = ".writer.lock"
+"""Lock held by the writing worker, which may outlive a killed driver by seconds."""
+ABANDONED_AFTER_S = 24 * 3600.0
+"""Age after which an untouched temporary file counts as abandoned."""
+LARGE_BYTES = 2**28
+"""Above this size, a folder is hashed in several threads, and a weight file is linked instead of copied."""
+HASH_THREADS = 8
+
+
+def write_atomic(path: Path, content: bytes | str) -> None:
+    """Writes `content` to `path` by temporary name, fsync and rename."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = make_temporary_path(path)
+    try:
+        with open(temporary, "wb") as file:
+            file.write(content.encode() if isinstance(content, str) else content)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(temporary, path)
+    finally:
+        temporary.unlink(missing_ok=True)
+    fsync(path.parent)
+
+
+def make_temporary_path(path: Path) -> Path:
+    """A unique hidden path in the folder of `path`, tagged with this host and process id."""
+    return path.with_name(f".{path.name}.{_writer_id()}-{secrets.token_hex(4)}.tmp")
+
+
+def _writer_id() -> str:
+    return f"{platform.node()}-{os.getpid()}"
+
+
+def remove_abandoned(folder: Path) -> None:
+    """Removes temporary files that killed processes left in `folder`: those of this machine whose process is gone, and
+    those of other machines that are older than ABANDONED_AFTER_S."""
+    for path in folder.glob(".*-[0-9]*-[0-9a-f]*.tmp"):  # an output folder also has its user's files
+        writer, _, _ = path.name.rpartition("-")
+        node, _, pid = writer.rpartition("-")
+        try:
+            if node.endswith("." + platform.node()) and pid.isdigit():
+                abandoned = not is_process_running(int(pid))
+            else:
+                abandoned = time.time() - path.stat().st_mtime > ABANDONED_AFTER_S
+            if abandoned:
+                path.unlink()
+        except FileNotFoundError:  # its writer finished, or another process removed it
+            continue
+
+
+def is_process_running(pid: int) -> bool:
+    """True if a process with this id exists on this machine."""
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        return True
+    return True
+
+
+def write_json(path: Path, value: Any) -> None:
+    """Writes `value` atomically as indented JSON."""
+    write_atomic(path, to_json(value))
+
+
+def to_json(value: Any) -> str:
+    """`value` as indented JSON."""
+    return json.dumps(value, indent=2, ensure_ascii=False) + "\n"
+
+
+def read_json(path: Path, *, hint: str) -> Any:
+    """Parses a JSON file. Raises ArtifactError with `hint` if it is corrupt, OSError if it cannot be read."""
+    try:
+        return json.loads(path.read_text(encoding="utf-8"))
+    except ValueError as error:
+        raise ArtifactError(str(path), f"is corrupt: {error}", hint=hint) from None
+
+
+def fsync(path: Path) -> None:
+    """Flushes a file's content, or a folder's entries, to disk."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def check_writable(folder: Path) -> None:
+    """Raises CapacityError if `folder`, which need not exist yet, is not writable. Writes nothing."""
+    existing = next(path for path in (folder, *folder.parents) if path.exists())
+    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+        problem = "is not writable" if existing.is_dir() else "is a file"
+        hint = "set `storage` in the job, or LMRAY_STORE, to a writable folder"
+        raise CapacityError(str(existing), problem, allowed="a folder of yours, on a read-write mount", hint=hint)
+
+
+@contextmanager
+def write_lock(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> Iterator[None]:
+    """Locks `folder` until the block or process ends. Raises CapacityError if it is still held after `wait_s`."""
+    folder.mkdir(parents=True, exist_ok=True)
+    lock = FileLock(folder / lock_name, timeout=wait_s)
+    try:
+        lock.acquire()
+    except Timeout:
+        hint = "wait for it, stop it, or choose another `name`"
+        raise CapacityError(str(folder), IN_USE, hint=hint) from None
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def link_or_copy(source: str | Path, target: str | Path) -> None:
+    """Hard-links a large file that lmray wrote, if the file system can, and makes it read-only: an edit would change
+    both names. Copies any other."""
+    with suppress(OSError):
+        if os.stat(source).st_size > LARGE_BYTES:
+            os.chmod(source, os.stat(source).st_mode & ~0o222)
+            os.link(source, target)
+            return
+    shutil.copyfile(source, target)
+
+
+def replace_folder(source: Path, target: Path, *, link: bool = False) -> None:
+    """Copies folder `source` next to `target`, then renames it into place; an older `target` is replaced. `link`: see
+    `link_or_copy`."""
+    temporary = make_temporary_path(target)
+    HEARTBEAT.beat(f"copying {source} to {target}")
+    try:
+        shutil.copytree(source, temporary, copy_function=link_or_copy if link else shutil.copy2)
+        move_folder(temporary, target)
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)
+
+
+def move_folder(source: Path, target: Path) -> None:
+    """Flushes folder `source` and renames it to `target` on the same file system, replacing an existing `target`."""
+    replaced = make_temporary_path(target)
+    for path in (source, *source.rglob("*")):
+        fsync(path)
+    try:
+        if target.exists():
+            os.replace(target, replaced)
+        os.replace(source, target)
+    finally:
+        shutil.rmtree(replaced, ignore_errors=True)
+    fsync(target.parent)
+
+
+def build_once(folder: Path, build: Callable[[Path], None]) -> Path:
+    """Returns `folder`, first creating it atomically if it is missing; concurrent callers build it once. `build`
+    receives the path of the folder to create. Leftovers of a killed build are removed."""
+    mark_in_use(folder)
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    scratch = folder.with_name(f".{folder.name}.tmp")
+    with FileLock(folder.with_name(f".{folder.name}.lock")):
+        if not folder.is_dir():
+            shutil.rmtree(scratch, ignore_errors=True)
+            try:
+                build(scratch)
+                for path in (scratch, *scratch.rglob("*")):
+                    fsync(path)
+                os.replace(scratch, folder)
+            finally:
+                shutil.rmtree(scratch, ignore_errors=True)
+            fsync(folder.parent)
+    return folder
+
+
+def sha256_file(path: Path) -> str:
+    """Hex digest of a file's content."""
+    HEARTBEAT.beat(f"reading {path}")
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def sha256_json(value: Any) -> str:
+    """Hex digest of `value` as canonical JSON (sorted keys, no spaces)."""
+    text = json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def folder_digests(folder: Path, *, skip: Iterable[str] = (MANIFEST,)) -> dict[str, dict[str, Any]]:
+    """`{relative path: {sha256, bytes}}` of every file below `folder`, sorted by path."""
+    skipped = set(skip)
+    paths = sorted(path for path in _list_files(folder) if path.name not in skipped)
+    is_large = sum(path.stat().st_size for path in paths) > LARGE_BYTES
+    with ThreadPoolExecutor(HASH_THREADS) as pool:  # it starts no thread before it has work
+        entries = list(pool.map(_describe_file, paths) if is_large else map(_describe_file, paths))
+    return {path.relative_to(folder).as_posix(): entry for path, entry in zip(paths, entries, strict=True)}
+
+
+def _list_files(folder: Path) -> Iterator[Path]:
+    for parent, _, names in os.walk(folder, onerror=raise_unless_missing):
+        yield from filter(Path.is_file, (Path(parent, name) for name in names))
+
+
+def raise_unless_missing(error: OSError) -> None:
+    """The `onerror` of `os.walk`, which by default takes a folder that it cannot read for an empty one."""
+    if not isinstance(error, FileNotFoundError | NotADirectoryError):
+        raise error
+
+
+def _describe_file(path: Path) -> dict[str, Any]:
+    return {"sha256": sha256_file(path), "bytes": path.stat().st_size}
+
+
+def write_manifest(folder: Path, **metadata: Any) -> None:
+    """Writes the manifest of a finished folder: the digests of all its files, and `metadata`. Call it last."""
+    write_json(folder / MANIFEST, {**metadata, "files": folder_digests(folder)})
+
+
+def verify_manifest(folder: Path, select: Callable[[Iterable[str]], Iterable[str]] = list) -> dict[str, Any]:
+    """Verifies the files of `folder` that `select` picks, by default all, and returns its manifest. Raises
+    ArtifactError for the first mismatch. A failed read is an OSError, since callers discard what is corrupt."""
+    path = folder / MANIFEST
+    try:
+        manifest = json.loads(path.read_text(encoding="utf-8"))
+        files = dict(manifest["files"])
+    except FileNotFoundError:
+        raise ArtifactError(str(folder), "has no manifest", hint="the folder is incomplete") from None
+    except (IsADirectoryError, NotADirectoryError, ValueError, TypeError, KeyError) as error:
+        raise ArtifactError(str(path), f"unreadable manifest: {error}", hint="the folder is incomplete") from None
+    for name in select(files):
+        if not (folder / name).is_file() or _describe_file(folder / name) != files[name]:
+            problem = "is missing or does not match its manifest"
+            raise ArtifactError(str(folder / name), problem, hint="restore it or remove the folder")
+    return manifest

@@ -1,0 +1,219 @@
+"""Which store and cluster a command works on, and the cluster that `lmray connect` has saved.
+
+The command line and the Python API ask `find_target` once, and pass its address on. No code below them takes the saved
+address as a default, so a job never follows the saved cluster of the machine that it happens to run on.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from typing import Literal
+from urllib.parse import urlsplit
+
+from lmray.errors import ConfigError
+
+Need = Literal["store", "cluster", "jobs"]
+"""What a command works on: a store, a cluster, or the jobs of both."""
+
+FILE_VARIABLE = "LMRAY_CLUSTER_FILE"
+STORE_VARIABLE = "LMRAY_STORE"
+ADDRESS_VARIABLES = ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS")
+TOKEN_VARIABLES = ("RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
+JOB_VARIABLES = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RAYLET_PID")
+"""Ray sets the first for a submission's entrypoint, and the second for every worker."""
+LOCAL_DASHBOARD = "http://127.0.0.1:8265"
+DEFAULT_STORE = "~/.lmray/store"
+
+
+@dataclass(frozen=True)
+class SavedCluster:
+    """What `lmray connect` remembers. The files have absolute paths, and the token itself is never saved."""
+
+    address: str
+    token_file: str | None = None
+    runtime_env: str | None = None
+
+    def has_address(self, address: str) -> bool:
+        return address.rstrip("/") == self.address
+
+    def read_token(self) -> str | None:
+        """Raises ConfigError if the token's file holds no token."""
+        if self.token_file is None:
+            return None
+
+        where = f"token file `{self.token_file}`"
+        hint = f"put the cluster's token there, or run `lmray connect {self.address} --token-file FILE`"
+        try:
+            token = Path(self.token_file).read_text(encoding="utf-8-sig", errors="replace").strip()
+        except OSError as error:
+            raise ConfigError(where, f"cannot be read: {error.strerror}", hint=hint) from None
+        # An HTTP library would quote an invalid header, and with it the secret, in its error.
+        if not (token and token.isascii() and token.isprintable()):
+            raise ConfigError(where, "does not hold a token", allowed="one line of ASCII text", hint=hint)
+        return token
+
+
+@dataclass(frozen=True)
+class Target:
+    """The values of `--address` and `--store` with which a command runs."""
+
+    address: str | None = None
+    """Without one, a store is opened on this machine, and a cluster is the one that Ray's variables name."""
+    store: str | None = None
+    """Without one, the default store of the machine that runs the command."""
+    is_saved: bool = False
+    """Whether the user has not typed the address, because it is the saved cluster's."""
+
+
+_CANDIDATE = ContextVar[SavedCluster | None]("lmray_candidate_cluster", default=None)
+
+
+def choose_target(
+    need: Need,
+    *,
+    address: str | None = None,
+    store: str | None = None,
+    local: bool = False,
+    variables: Mapping[str, str],
+    saved: SavedCluster | None,
+) -> Target:
+    """Options come first, then the environment's `variables`, then the `saved` cluster. Raises ConfigError if the
+    options contradict each other."""
+    if address is not None:
+        if local:
+            raise ConfigError("--local", "contradicts --address", hint="leave one of them out")
+        return Target(address, store)
+
+    named_cluster = get_named_cluster(variables)
+    named_store = store or variables.get(STORE_VARIABLE) or None
+    if local and need != "store" and named_cluster is not None:
+        return Target(LOCAL_DASHBOARD, named_store or DEFAULT_STORE)
+    if local or saved is None or is_in_job(variables):
+        return Target(None, store)
+    if named_cluster is not None and not saved.has_address(named_cluster):
+        return Target(None, store)
+
+    if need == "store" and named_store is not None:
+        return Target(None, store)
+    # Naming a store does not name a cluster: `jobs` then reads that store here, beside the saved cluster.
+    return Target(saved.address, named_store if need == "jobs" else store, is_saved=True)
+
+
+def find_target(need: Need, *, address: str | None = None, store: str | None = None, local: bool = False) -> Target:
+    """`choose_target` for this process. Also raises ConfigError if the saved cluster's file is damaged."""
+    saved = None if local else read_saved_cluster()
+    return choose_target(need, address=address, store=store, local=local, variables=os.environ, saved=saved)
+
+
+def needs_local_option() -> bool:
+    """Whether a command that is typed in this shell reaches this machine's store only with `--local`."""
+    try:
+        return find_target("store").is_saved
+    except ConfigError:  # only `--local` gets past a damaged file
+        return True
+
+
+def format_local_option() -> str:
+    """The end of a suggested command that must work on this machine's store."""
+    return " --local" if needs_local_option() else ""
+
+
+def get_named_cluster(variables: Mapping[str, str]) -> str | None:
+    """The address in Ray's own variables."""
+    return next((variables[name] for name in ADDRESS_VARIABLES if variables.get(name)), None)
+
+
+def is_in_job(variables: Mapping[str, str]) -> bool:
+    return any(name in variables for name in JOB_VARIABLES)
+
+
+def parse_dashboard_url(text: str) -> str:
+    """The URL as it is saved. Raises ConfigError, which does not quote it, because it may hold a password."""
+    allowed = "the URL of Ray's dashboard, like http://HOST:8265"
+    try:
+        parts = urlsplit(text)
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        raise ConfigError("address", "has an invalid host or port", allowed=allowed) from None
+    if not is_valid:
+        raise ConfigError("address", "is not an HTTP URL", allowed=allowed)
+    if "@" in parts.netloc or parts.query:
+        raise ConfigError("address", "has a login or a query", allowed=allowed, hint="give a token with --token-file")
+    return f"{parts.scheme}://{parts.netloc}{parts.path}".rstrip("/")  # a browser's address ends in `#/overview`
+
+
+def get_cluster_file() -> Path:
+    # Unlike `Path.home`, this does not raise for a container's user who has no home.
+    return Path(os.path.expanduser(os.environ.get(FILE_VARIABLE) or "~/.lmray/cluster.json")).absolute()
+
+
+def read_saved_cluster() -> SavedCluster | None:
+    """None if there is none, and inside a job. Raises ConfigError if the file is unreadable or damaged."""
+    if (candidate := _CANDIDATE.get()) is not None:
+        return candidate
+    if is_in_job(os.environ):
+        return None
+
+    path = get_cluster_file()
+    try:
+        return _decode(json.loads(path.read_bytes()))
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        # A container's user may be locked out of HOME, and then has saved nothing there.
+        if isinstance(error, PermissionError) and not (os.environ.get(FILE_VARIABLE) or os.path.lexists(path)):
+            return None
+        found = f"cannot be read: {error.strerror}"
+    except ConfigError as error:
+        found = f"is damaged: its {error.where} {error.found}"
+    except ValueError:
+        found = "is damaged: it is not JSON"
+    hint = "`lmray connect URL` replaces it, and `lmray connect --forget` removes it"
+    raise ConfigError(f"saved cluster {path}", found, hint=hint)
+
+
+def _decode(tree: object) -> SavedCluster:
+    """Ignores unknown keys, which a later release may have written."""
+    if not isinstance(tree, dict) or not tree.get("address"):
+        raise ConfigError("address", "is missing")
+    for field in fields(SavedCluster):
+        if not isinstance(tree.get(field.name), str | None):
+            raise ConfigError(field.name, "is not text")
+    return SavedCluster(parse_dashboard_url(tree["address"]), tree.get("token_file"), tree.get("runtime_env"))
+
+
+def find_saved_cluster(address: str) -> SavedCluster | None:
+    """The saved cluster, if it has exactly this address. Its token and runtime environment are for no other."""
+    saved = read_saved_cluster()
+    return saved if saved is not None and saved.has_address(address) else None
+
+
+@contextmanager
+def try_cluster(cluster: SavedCluster) -> Iterator[None]:
+    """Treats `cluster` as the saved one within the block, so that it is checked as later commands will use it."""
+    token = _CANDIDATE.set(cluster)
+    try:
+        yield
+    finally:
+        _CANDIDATE.reset(token)
+
+
+def save_cluster(cluster: SavedCluster) -> None:
+    from lmray.store.storage.files import write_json
+
+    write_json(get_cluster_file(), asdict(cluster))
+
+
+def forget_cluster() -> bool:
+    """Removes the file, also a damaged one. Returns whether there was one."""
+    try:
+        get_cluster_file().unlink()
+    except FileNotFoundError:
+        return False
+    return True

@@ -1,0 +1,84 @@
+"""Normalization never makes different values equal, and equal ones match."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from lmray.components.tasks.accuracy import Accuracy
+from lmray.components.tasks.base import ScoredExample
+from lmray.components.tasks.bleu import Bleu
+from lmray.components.tasks.exact_match import ExactMatch
+from lmray.components.tasks.f1 import F1
+from lmray.components.tasks.json_match import JsonMatch
+from lmray.data.base import Example
+
+DIFFERENT = [
+    *(("35", other) for other in ("3.5", "-35", "3/5", "3:5", "3,5", "35%", "3-5", ".35")),
+    *(("C", other) for other in ("C#", "C++")),
+    ("C#", "C++"),
+    ("2024-1-12", "2024-11-2"),
+    ("1.2.10", "1.2.1"),
+    ("007", "7"),
+    ("10²", "102"),
+    ("x > 1", "x < 1"),
+    ("[1, 2)", "(1, 2]"),
+    ("vitamin A", "vitamin"),
+    ("A-", "A+"),
+    ("user_id", "userid"),
+    ("1" * 30 + "1", "1" * 30 + "2"),
+]
+EQUAL = [
+    ("3.50", "3.5"),
+    ("1,000", "1000.0"),
+    ("42.", "+42"),
+    ("−0.5", "-.5"),
+    ("1e3", "1000"),
+    ("$5.00", "$5"),
+    ("The Eiffel Tower!", '"eiffel  tower"'),
+    ("**(B)**", "b"),
+    ("a", "A."),
+    ("東京。", "東京"),
+    ("４２", "42"),
+]
+
+
+def expecting(answer: str, **more) -> Example:
+    return Example(({"role": "user", "content": "?"}, {"role": "assistant", "content": answer}), "rows:1", **more)
+
+
+@pytest.mark.parametrize(("one", "other"), DIFFERENT)
+def test_different_values_do_not_match(one, other):
+    assert ExactMatch().score(expecting(one), other)["exact_match"] == 0 and F1().score(expecting(one), other)["f1"] < 1
+    assert JsonMatch().score(expecting(json.dumps({"x": one})), json.dumps({"x": other})) == {"json_match": 0}
+
+
+@pytest.mark.parametrize(("one", "other"), EQUAL)
+def test_equal_values_match(one, other):
+    assert ExactMatch().score(expecting(one), other) == {"exact_match": 1, "exact_match_strict": 0}
+
+
+def test_leaderboard_normalization_applies_to_accepted_values():
+    example = expecting("", accepted={"name": "f", "arguments": {"city": ["New York, NY"]}})
+    assert JsonMatch().score(example, '{"name": "f", "arguments": {"city": "new york ny"}}')["json_match"] == 1
+
+
+def test_labels_keep_their_symbols():
+    task = Accuracy(labels=("C", "C#", "C++", "1", "-1", "1.5"))
+    answers = {"It is C++.": "C++", "c#, surely": "C#", "C.": "C", "Score: -1.": "-1", "1.5 stars": "1.5", "2.1": None}
+    assert {answer: task.extract_label(answer) for answer in answers} == answers
+
+
+def test_reference_excludes_its_reasoning():
+    assert ExactMatch().score(expecting("<think>\nPairs.\n</think>\n\n4"), "4")["exact_match_strict"] == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "tokenize"),
+    [("今日は良い天気ですね。", "char"), ("今天天气很好。", "zh"), ("今天 天气 很 好", "13a"), ("yes", "13a")],
+)
+def test_bleu_selects_its_tokenizer_by_script(text, tokenize):
+    task = Bleu().for_examples([example := expecting(text)])
+    scored = ScoredExample(text, text, {}, task.statistics(example, text))
+    assert task.tokenize == tokenize and task.aggregate([scored]) == {"bleu": pytest.approx(1.0)}

@@ -1,0 +1,46 @@
+"""The resume check compares content, not locations."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from lmray.errors import ConfigError
+from lmray.store.runs.resume_check import check_same_plan
+
+
+def plan(key: str, source: str = "a.jsonl", *, steps: int = 4, digest: str = "d") -> dict:
+    data = [{"source": source, "weight": 1.0}]
+    fields = {"model.source": source, "data.train": data, "train.max_steps": steps, "train.seed": 0}
+    return {"run_key": key, "name": "one", "fields": fields, "model": {"digest": "m"}, "data": {"digest": digest}}
+
+
+def test_same_data_at_another_path_resumes(tmp_path):
+    check_same_plan(plan("x"), plan("y", "/elsewhere/a.jsonl"), tmp_path)
+
+
+def test_changed_data_at_same_path_is_rejected(tmp_path):
+    with pytest.raises(ConfigError, match="different data") as caught:
+        check_same_plan(plan("x"), plan("y", digest="e"), tmp_path)
+    assert "--restart" in str(caught.value)
+
+
+def test_more_steps_on_finished_run_hints_at_training_from_artifact(tmp_path):
+    (tmp_path / "result.json").write_text(json.dumps({"artifact": "mine@0123456789ab"}))
+    with pytest.raises(ConfigError, match=r"train\.max_steps: 4 -> 8") as caught:
+        check_same_plan(plan("x"), plan("y", steps=8), tmp_path)
+    assert "`name=one-2 model.source=artifact:mine@0123456789ab`" in str(caught.value)
+    with pytest.raises(ConfigError) as caught:
+        check_same_plan(plan("x"), plan("y", digest="e"), tmp_path)
+    assert "artifact:" not in str(caught.value)
+
+
+def test_an_embedder_resumes_with_a_mapping_that_reads_the_same_rows(tmp_path):
+    def embed(key: str, mapping: dict | None, digest: str = "d") -> dict:
+        fields = {"method.name": "embed", "data.train": [{"source": "a.csv", "mapping": mapping}]}
+        return plan(key, digest=digest) | {"fields": fields}
+
+    check_same_plan(embed("x", None), embed("y", {"name": "retrieval"}), tmp_path)
+    with pytest.raises(ConfigError, match="mapping: None -> retrieval"):
+        check_same_plan(embed("x", None), embed("y", {"name": "retrieval"}, "e"), tmp_path)
