@@ -93,7 +93,7 @@ class SiteWorker:
             previous = own_adapter if request.begins == 0 else None
             inputs |= {"previous_output": previous, "max_memory_bytes": self._memory_bytes}
             local_round = LocalRound(request.begins, request.ends, output, **inputs)
-            result = run_program(job, context, plan=cached.plan, prepared=cached.prepared, part=local_round)
+            result = run_program(job, context, plan=cached.plan, prepared=cached.prepared, federated_round=local_round)
         free_memory()  # a paused run has reference cycles
         if not output.is_dir():
             raise RemoteError(f"site `{job.name}`", f"training ended as `{result.status}` in round {request.round}")

@@ -190,14 +190,14 @@ class TrainJob(Job):
     """Plug-ins that run around the training steps, in this order; see `lmray show callbacks`."""
 
     @property
-    def kept(self) -> Literal["adapter", "model"]:
+    def artifact_kind(self) -> Literal["adapter", "model"]:
         """The kind of artifact that the job produces: an adapter or a full model."""
         return "model" if self.method.prunes or not self.method.is_generative else self.adapter.artifact_kind
 
     @property
     def merges_adapter(self) -> bool:
         """Whether it trains an adapter, and saves a full model with that adapter merged in."""
-        return self.kept == "model" and self.adapter.artifact_kind == "adapter"
+        return self.artifact_kind == "model" and self.adapter.artifact_kind == "adapter"
 
     @property
     def trains_new_head(self) -> bool:
@@ -232,7 +232,7 @@ class TrainJob(Job):
     @property
     def result_folder(self) -> str:
         """The name of the result in the run folder."""
-        return "quantized" if self.quantize else self.kept
+        return "quantized" if self.quantize else self.artifact_kind
 
     @property
     def unregistered_output(self) -> Output | None:

@@ -35,7 +35,7 @@ def get_size(job: TrainJob, values: Mapping[str, Any], metrics: Collection[str])
     """The size of the trial with `values`, as far as it matters to `metrics`."""
     if not metrics:
         return Size()
-    has_rank = job.kept == "adapter" or "model.trainable_parameters" in metrics or "method.name" in values
+    has_rank = job.artifact_kind == "adapter" or "model.trainable_parameters" in metrics or "method.name" in values
     keys = ("method.remaining", *(["adapter.r"] if has_rank else []))
     known = (*NEUTRAL_KEYS, "method.remaining", "adapter.r")
     others = {key: value for key, value in values.items() if not any(fnmatchcase(key, name) for name in known)}

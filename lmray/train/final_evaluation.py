@@ -89,7 +89,7 @@ def quantize_final_model(trainer: Trainer, trained: TrainedModel) -> None:
         ctx.report_progress(activity, done, total)
         check_stop(ctx)
 
-    trained.release(ctx.folder / job.kept)
+    trained.release(ctx.folder / job.artifact_kind)
     ctx.flush()
     result = QuantizedResult(job, trainer.prepared, ctx, trainer.plan.dtype, progress)
     with naming_saved_model(job, ctx):
@@ -112,7 +112,7 @@ def reopen_unquantized(trainer: Trainer, trained: TrainedModel, saved: SavedMode
         return open_saved_model(saved).load(dtype, device=device)
 
     shared.release_model()
-    trained.release(trainer.ctx.folder / trainer.job.kept)
+    trained.release(trainer.ctx.folder / trainer.job.artifact_kind)
     trained.load_quantized = load
 
 
@@ -213,7 +213,7 @@ def make_decision_target(trainer: Trainer, label: str, logprobs_fn: LogprobsFn |
 
 def _save_model(trained: TrainedModel, ctx: RunContext) -> None:
     job = trained.job
-    folder = ctx.folder / job.kept
+    folder = ctx.folder / job.artifact_kind
     ctx.folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
     trained.save(folder, partial(_report_or_stop, ctx))
     if job.data.question is not None:
@@ -225,7 +225,7 @@ def _save_model(trained: TrainedModel, ctx: RunContext) -> None:
         save_layout(trained.prepared.model.folder, folder, job.model.prompts)
     if job.method.slices:
         shutil.copy(trained.prepared.model.folder / PRUNING_FILE, folder)
-    if job.model.rope_scaling is not None and job.kept == "adapter":  # a full model has it in its config
+    if job.model.rope_scaling is not None and job.artifact_kind == "adapter":  # a full model has it in its config
         job.model.rope_scaling.save(folder)
 
 
@@ -248,7 +248,7 @@ def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, Targ
     if unsharded and job.evaluate.engine is None:
         return _evaluate_loaded(trainer, trained, tasks)
     loaded = _evaluate_loaded(trainer, trained, unsharded) if unsharded else {}
-    trained.release(ctx.folder / job.kept)
+    trained.release(ctx.folder / job.artifact_kind)
     empty = load_empty_model(prepared.model.folder, dtype=plan.dtype, **_get_model_options(job))
     results = {}
     labels = ("base", "tuned") if job.evaluate.base else ("tuned",)
@@ -265,7 +265,7 @@ def _evaluate_loaded(trainer: Trainer, trained: TrainedModel, tasks: Sequence[Ta
     ctx = trainer.ctx
     if must_reload_base(job):
         tuned = _evaluate(trainer, "tuned", trained.load(), tasks)
-        trained.release(ctx.folder / job.kept)
+        trained.release(ctx.folder / job.artifact_kind)
         base_job = as_saved(job) if trained.load_quantized else job
         base_model = load_base_model(base_job, trainer.plan, trainer.prepared, ctx.device).to(ctx.device)
         return {"base": _evaluate(trainer, "base", base_model, tasks), "tuned": tuned}
@@ -328,7 +328,7 @@ def _bind_engine(run: Callable[..., Any], trainer: Trainer, label: str) -> Calla
         folder = ctx.folder / job.result_folder
         options["rope_scaling"] = None  # it is in the config
     elif label == "tuned":
-        adapter = ctx.folder / job.kept
+        adapter = ctx.folder / job.artifact_kind
     options |= {"dtype": trainer.plan.dtype, "device": ctx.device, "quantization": quantization}
     return partial(run, engine, partial(load_model_for_engine, engine, folder, **options), adapter)
 

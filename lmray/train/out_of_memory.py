@@ -210,7 +210,8 @@ def _error(
 
 
 def describe_saved_model(job: TrainJob, run_folder: Path) -> str:
-    return f"the trained {job.kept} is in {run_folder / job.kept}, which `lmray evaluate` takes as a target"
+    kind = job.artifact_kind
+    return f"the trained {kind} is in {run_folder / kind}, which `lmray evaluate` takes as a target"
 
 
 def _hint(

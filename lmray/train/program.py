@@ -101,6 +101,8 @@ class _TrainerOptions:
     callbacks: Sequence[TrainerCallback]
     """The caller's callbacks, which run after all others."""
     promote: Promote | None
+    federated_round: LocalRound | None
+    """The round to train, if this is a site of a federation."""
 
 
 def read_finished_result(folder: Path, job: TrainJob | None = None) -> Result | None:
@@ -126,18 +128,27 @@ def train(
     machines: Sequence[Machine] = (),
     until: int | None = None,
     promote: Promote | None = None,
-    part: LocalRound | None = None,
+    federated_round: LocalRound | None = None,
     callbacks: Sequence[TrainerCallback] = (),
+    part: LocalRound | None = None,
 ) -> Result:
     """Runs `job` to its end or until asked to stop, resuming from the last committed checkpoint.
 
-    `plan`: if None, rank 0 plans the job for `machines`, or for its own machine. `prepared`: model and data, if this
-    process has read them already. `until`: an optimizer step after which to stop, unless `promote` names a later one.
-    `part`: trains one federated round only. `callbacks` run after the built-in ones and the job's.
+    Args:
+        plan: The plan to run. If it is None, rank 0 plans the job.
+        prepared: The model and the data, if this process has read them already.
+        machines: The machines to plan for. The default is rank 0's machine.
+        until: The optimizer step after which to stop.
+        promote: Is asked at step `until`, and may name a later step at which to stop.
+        federated_round: Trains only this round of a federation.
+        callbacks: They run after the built-in callbacks and the job's callbacks.
+        part: The former name of `federated_round`.
 
-    Raises planning errors, ConfigError if the run folder holds another run, and OutOfMemoryError on a rank that ran out
-    of memory, unless it is the only rank and `resources.on_oom` lets it retry.
+    Raises:
+        ConfigError: The job cannot be planned, or the run folder holds another run. See `make_plan` for other errors.
+        OutOfMemoryError: This rank ran out of memory. A single rank retries first, if `resources.on_oom` allows it.
     """
+    federated_round = federated_round or part
     started = time.time()
     torch.set_num_threads(ctx.threads)
     limit_onednn_cache()
@@ -153,24 +164,24 @@ def train(
 
     with ctx.sync_errors():
         _check_same_data(planned, prepared, ctx)
-        if part is None:  # a federated round saves no final result
+        if federated_round is None:  # a federated round saves no final result
             check_worker_disk(job, planned, ctx)
     job = resume_recovery(resume_defaults(job, planned.fields), planned.model)
     job = drop_unscorable_tasks(add_quantized_loss(job), has_references=bool(prepared.references))
     planned = _check_kernels(job, planned, prepared, ctx)
-    if part is not None:
-        until = part.end_step
+    if federated_round is not None:
+        until = federated_round.end_step
 
     # After running out of memory, `handle_oom` either raises or lets the next attempt take less.
     while True:
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(job, ctx))
         if planned.keeps_attention:
             planned = ctx.broadcast_from_rank0(partial(_choose_recomputation, job, planned, ctx))
-        options = _TrainerOptions(micro_batch, until, callbacks, promote)
+        options = _TrainerOptions(micro_batch, until, callbacks, promote, federated_round)
         matmul_precision = allow_tf32() if job.train.tf32 else nullcontext()
         try:
             with matmul_precision:
-                return _attempt(job, planned, prepared, ctx, options, started=started, part=part)
+                return _attempt(job, planned, prepared, ctx, options, started=started)
         except StepOutOfMemoryError as error:
             oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank, keeps_attention=planned.keeps_attention)
         # Handled outside `except`, where the traceback would keep the model in memory.
@@ -185,7 +196,6 @@ def _attempt(
     options: _TrainerOptions,
     *,
     started: float,
-    part: LocalRound | None,
 ) -> Result:
     """Makes one attempt at the run: resumes from the last checkpoint, trains, then saves and evaluates the model."""
     # A method that slices prunes the model first. Training the smaller model is then called its recovery.
@@ -197,14 +207,14 @@ def _attempt(
             return _make_stopped_result(ctx, started)
 
     with catch_oom(step=None):
-        trainer = _make_trainer(job, plan, prepared, ctx, options, part=part, recovery=recovery)
-    if part is not None:
-        part.begin(trainer)
+        trainer = _make_trainer(job, plan, prepared, ctx, options, recovery=recovery)
+    if options.federated_round is not None:
+        options.federated_round.begin(trainer)
     ctx.begin_attempt(trainer.last_logged_step)
 
     result = None  # what the callbacks get after an error
     try:
-        result = _train_and_finish(trainer, started=started, part=part, recovery=recovery)
+        result = _train_and_finish(trainer, options, started=started, recovery=recovery)
         return result
     except EvaluationStoppedError:
         result = _make_stopped_result(ctx, started)
@@ -215,28 +225,30 @@ def _attempt(
 
 
 def _train_and_finish(
-    trainer: Trainer, *, started: float, part: LocalRound | None, recovery: Recovery | None
+    trainer: Trainer, options: _TrainerOptions, *, started: float, recovery: Recovery | None
 ) -> Result:
     """Trains on all ranks; rank 0 then saves, evaluates and registers the model. Raises EvaluationStoppedError if the
     run is asked to stop after its last step."""
     ctx = trainer.ctx
+    federated_round = options.federated_round
     prepare_s = time.time() - started
 
     with watch_for_hangs(ctx, trainer.job.resources.step_timeout_s):
-        if part is None and trainer.plan.steps:  # otherwise nothing is saved from this model
+        if federated_round is None and trainer.plan.steps:  # otherwise nothing is saved from this model
             with catch_oom(None, activity=GATHERING):
                 check_save(trainer.policy.parallel, trainer.job.adapter, ctx)
         with _reporting_divergence(ctx):
             is_done = trainer.train()
-        if part is not None:
-            part.end(trainer)
+        if federated_round is not None:
+            federated_round.end(trainer)
         if not is_done:
             return _make_stopped_result(ctx, started)
 
         peaks = trainer.gather_peak_memory()
         eval_started = time.time()
         with catch_oom(None, activity=GATHERING):
-            if part is None:  # a probe holds training rows, and a site's folder may be in the federation's store
+            # A probe holds training rows, and a site's folder may be in the federation's store.
+            if federated_round is None:
                 save_probe(trainer)
             trained = _make_trained_model(trainer, recovery)
         is_saved = _finish_together(trainer, trained)
@@ -273,9 +285,9 @@ def _train_jointly(
     job: TrainJob, plan: TrainPlan, end: int, *, prepared: PreparedTraining, ctx: RunContext, options: _TrainerOptions
 ) -> Trainer:
     """Trains the dense model up to step `end` while its pruning masks are searched, as an attempt of its own."""
-    options = replace(options, until=min(end, options.until or end), promote=None)
+    options = replace(options, until=min(end, options.until or end), promote=None, federated_round=None)
     with catch_oom(step=None):
-        trainer = _make_trainer(job, plan, prepared, ctx, options, part=None)
+        trainer = _make_trainer(job, plan, prepared, ctx, options)
     ctx.begin_attempt(trainer.last_logged_step)
 
     result = None  # what the callbacks get after an error
@@ -296,7 +308,6 @@ def _make_trainer(
     ctx: RunContext,
     options: _TrainerOptions,
     *,
-    part: LocalRound | None,
     recovery: Recovery | None = None,
 ) -> Trainer:
     """Loads the model, and assembles the batch source and the callbacks that `job` needs."""
@@ -307,7 +318,8 @@ def _make_trainer(
             pruned_job = pruned_job.model_copy(update={"adapter": Lora(r=4)})
         policy = make_policy(pruned_job, plan, recovery.prepared, ctx)
     else:
-        policy = make_policy(job, plan, prepared, ctx, base_deltas=part.base_deltas if part else {})
+        base_deltas = options.federated_round.base_deltas if options.federated_round else {}
+        policy = make_policy(job, plan, prepared, ctx, base_deltas=base_deltas)
 
     pad_token_id = get_pad_token_id(prepared.tokenizer)
     collator = MicroBatchCollator(policy, ctx, pad_token_id=pad_token_id, micro_batch=options.micro_batch)
@@ -491,7 +503,7 @@ def _finish_together(trainer: Trainer, trained: TrainedModel) -> bool:
         # The engine may take the other ranks' GPUs, so rank 0 waits here until they have freed them.
         with ctx.sync_errors():
             if ctx.rank != 0:
-                trained.release(ctx.folder / job.kept)
+                trained.release(ctx.folder / job.artifact_kind)
     return on_shards
 
 

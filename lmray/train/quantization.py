@@ -104,8 +104,8 @@ class QuantizedResult:
     @cached_property
     def _unquantized(self) -> Path:
         job = self.job
-        saved = self.ctx.folder / self.job.kept
-        if job.kept == "model":
+        saved = self.ctx.folder / self.job.artifact_kind
+        if job.artifact_kind == "model":
             return saved
         base = self.prepared.model
         trust_remote_code = job.model.trust_remote_code

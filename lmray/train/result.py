@@ -69,14 +69,14 @@ def evaluate_and_register(
     ctx = trainer.ctx
     details = _collect_details(trainer, {}, peaks)
     kept = _make_kept_candidate(job, ctx.folder, details)
-    verifications: dict[str, Verification] = {job.kept: _verify(trainer, kept)}
+    verifications: dict[str, Verification] = {job.artifact_kind: _verify(trainer, kept)}
     if job.quantize:
         try:
             quantize_final_model(trainer, trained)
             verifications[job.result_folder] = _verify(trainer, Candidate.from_details(details))
         except ArtifactError as error:
             if _registers(job):  # what was trained is registered all the same
-                unquantized = _register(job, kept, verifications[job.kept], is_result=False)
+                unquantized = _register(job, kept, verifications[job.artifact_kind], is_result=False)
                 error.hint = f"{error.hint}; what was trained is registered as `{unquantized.ref}`"
             raise
     elif drops_quantization(job):
@@ -229,7 +229,7 @@ def _save_result(
         candidate = Candidate.from_details(details)
         if job.quantize:  # what was trained becomes an artifact too, and the parent of the quantized model
             kept = _make_kept_candidate(job, folder, details)
-            parent = _register(job, kept, verifications[job.kept], is_result=False)
+            parent = _register(job, kept, verifications[job.artifact_kind], is_result=False)
             candidate = replace(candidate, parents=(parent.ref,))
         artifact = _register(job, candidate, verifications[job.result_folder], metrics=metrics)
         ref = artifact.ref
@@ -299,7 +299,7 @@ def _collect_details(
 ) -> dict[str, Any]:
     """The `details` of the run's result: where the model is, what it was made from, and how the run went."""
     job = trainer.job
-    kind = "model" if job.quantize else job.kept
+    kind = "model" if job.quantize else job.artifact_kind
     parents = tuple(trainer.prepared.model.parents)
     initial_adapter = find_initial_adapter(job)
     if initial_adapter is not None:
@@ -326,7 +326,7 @@ def _collect_details(
         "plain_text": not trainer.prepared.examples.has_chats,
         "has_system_messages": SYSTEM in trainer.prepared.examples.features,
     }
-    if job.kept == "adapter" and not drops_quantization(job):
+    if job.artifact_kind == "adapter" and not drops_quantization(job):
         origin["quantization"] = job.model.quantization
     details["origin"] = {name: value for name, value in origin.items() if value}
     details["peak_memory_bytes_by_worker"] = list(peaks)
@@ -341,7 +341,9 @@ def _count_model_bytes(folder: Path) -> int:
 
 def _make_kept_candidate(job: TrainJob, folder: Path, details: Mapping[str, Any]) -> Candidate:
     """What the run in `folder` has saved before any `output.quantize`."""
-    return Candidate.from_details({**details, "kind": job.kept, job.kept: folder / job.kept, "quantize": None})
+    return Candidate.from_details(
+        {**details, "kind": job.artifact_kind, job.artifact_kind: folder / job.artifact_kind, "quantize": None}
+    )
 
 
 def _register(

@@ -26,6 +26,6 @@ def test_fsdp2_gives_the_curve_of_one_worker_with_the_same_micro_batches(adapter
         assert curve(two, name) == pytest.approx(curve(one, name), abs=1e-4)
     # The norm reaches 44, where one worker alone moves it by 1.5e-4 if the learning rate's last bit changes.
     assert curve(two, "train.grad_norm") == pytest.approx(curve(one, "train.grad_norm"), rel=1e-5)
-    saved = [load_file(next((run_folder(job) / job.kept).glob("*model.safetensors"))) for job in (one, two)]
+    saved = [load_file(next((run_folder(job) / job.artifact_kind).glob("*model.safetensors"))) for job in (one, two)]
     assert any(".experts." in name for name in saved[0])
     torch.testing.assert_close(*saved, atol=1e-4, rtol=0)

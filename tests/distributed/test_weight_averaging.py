@@ -32,5 +32,7 @@ def test_average_survives_resharding(tiny_model, tiny_data, tmp_path, adapter, s
     assert statuses == ["stopped", "stopped", "succeeded"]
     for name in ("train.loss", "eval.loss"):
         assert curve(jobs[0], name) == pytest.approx(curve(alone, name), abs=1e-5)
-    found, expected = (load_file(next((run_folder(job) / job.kept).glob("*.safetensors"))) for job in (jobs[0], alone))
+    found, expected = (
+        load_file(next((run_folder(job) / job.artifact_kind).glob("*.safetensors"))) for job in (jobs[0], alone)
+    )
     torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)

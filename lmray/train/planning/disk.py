@@ -72,9 +72,9 @@ def estimate_disk(
     if job.quantize:
         stored = get_stored_dtype(load_config(folder, trust_remote_code=job.model.trust_remote_code))
         merged = shape.base * (4 if job.quantize == "f32" else stored.itemsize)
-        unquantized = merged if job.kept == "adapter" else sizes["result"]
+        unquantized = merged if job.artifact_kind == "adapter" else sizes["result"]
         sizes["quantized"] = {"f32": 4 * shape.base, "merged": unquantized}.get(job.quantize, 2 * shape.base)
-        if job.kept == "adapter":  # the merged model is in scratch space meanwhile
+        if job.artifact_kind == "adapter":  # the merged model is in scratch space meanwhile
             sizes["gathered"] += merged
     share = _checkpoint_fraction(sizes, 1, job.resources.workers.min, has_rank0=True)
     scratch = _count_scratch(job, sizes, share=share, has_rank0=True)
@@ -184,7 +184,7 @@ def _list_store_needs(job: TrainJob, plan: DiskPlan, folder: Path) -> list[DiskN
     sizes = plan.disk_bytes
     if (folder / checkpoint_name(plan.steps)).is_dir():
         # An attempt that was killed after its last step has left files, which this one reuses or removes.
-        left = [path for name in (job.kept, "quantized", ".*.tmp") for path in folder.glob(f"{name}/*")]
+        left = [path for name in (job.artifact_kind, "quantized", ".*.tmp") for path in folder.glob(f"{name}/*")]
         num_bytes = _count_results(job, sizes) + _count_conversions(sizes) - count_bytes(left)
     else:
         num_bytes = sizes["store"] - count_bytes(folder.rglob("*"))

@@ -35,7 +35,7 @@ def needs_forward_only(task: Task) -> bool:
 
 def evaluates_on_shards(job: TrainJob, loading: str) -> bool:
     """Whether the ranks run such tasks together. They need weights that they can load again by part."""
-    is_converted = job.kept == "model" and (job.method.prunes or not job.method.is_generative)
+    is_converted = job.artifact_kind == "model" and (job.method.prunes or not job.method.is_generative)
     is_restorable = job.adapter.artifact_kind == "model" or not job.adapter.changes_base
     return loading == "by part" and is_restorable and not is_converted and not job.quantize
 

@@ -140,7 +140,7 @@ def add_evaluation_memory(
     if tasks:
         needed = max(needed, _estimate_task_bytes(job, tasks, prepared, shape, eval_batch, dtype))
         was_sharded = "gathered" in parts
-        weights = shape.loaded_bytes if was_sharded and job.kept == "model" else shape.weights_bytes
+        weights = shape.loaded_bytes if was_sharded and job.artifact_kind == "model" else shape.weights_bytes
         extra = max(extra, weights + parts["process"] + needed - parts["total"])
 
     if extra <= 0:

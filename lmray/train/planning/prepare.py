@@ -340,7 +340,7 @@ def _check_merge_base(job: TrainJob, model: ResolvedModel) -> None:
     if job.output is None or job.output.merge_base is None:
         return
     where = "output.merge_base"
-    if job.kept != "adapter":
+    if job.artifact_kind != "adapter":
         raise ConfigError(where, "is set, but the result is a full model", hint="remove it")
 
     # The job's chat settings may add tokens, and with them rows to the embedding: so the merge base gets them too.

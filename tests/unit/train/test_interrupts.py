@@ -46,7 +46,7 @@ def saved(job) -> list[int]:
 
 
 def weights(job) -> dict:
-    (path,) = (run_folder(job) / job.kept).glob("*model.safetensors")
+    (path,) = (run_folder(job) / job.artifact_kind).glob("*model.safetensors")
     return load_file(path)
 
 
