@@ -70,11 +70,11 @@ class SiteCapacity:
         return cls(
             site=site,
             rows=rows,
-            row_s=plan.flops["step"] / plan.rows_per_step / (flops_per_s * EFFICIENCY[1]),
+            row_s=plan.flops.step / plan.rows_per_step / (flops_per_s * EFFICIENCY[1]),
             fixed_bytes=total - micro * plan.row_bytes,
             row_bytes=plan.row_bytes,
             memory_bytes=site.memory_bytes or memory_bytes,
-            parameters=plan.model["trainable_parameters"],
+            parameters=plan.model.trainable_parameters,
             bits=BITS[plan.fields["model.quantization"] or plan.dtype],
         )
 

@@ -119,7 +119,7 @@ def reopen_unquantized(trainer: Trainer, trained: TrainedModel, saved: SavedMode
 def _fits_unquantized(trainer: Trainer) -> bool:
     device = trainer.ctx.device
     capacity = read_total_memory() if device == "cpu" else torch.cuda.get_device_properties(device).total_memory
-    num_bytes = trainer.plan.model["parameters"] * getattr(torch, trainer.plan.dtype).itemsize
+    num_bytes = trainer.plan.model.parameters * getattr(torch, trainer.plan.dtype).itemsize
     return num_bytes <= MAX_WEIGHTS_FRACTION * capacity
 
 

@@ -77,7 +77,7 @@ def make_policy(
     )
 
     release_heap()  # what loading has freed is in fragments too small for a step's tensors
-    aux_loss_coef = plan.model.get("router_aux_loss_coef")
+    aux_loss_coef = plan.model.router_aux_loss_coef
     return Policy(
         parallel,
         objective,
@@ -140,7 +140,7 @@ def _parallelize(
         parallel = sharding.parallelize(adapted, make_optimizer, ctx.device, dtype=plan.dtype, fill=fill)
 
     # Ranks get different numbers of images, or none, but must all take part in the vision tower's collectives.
-    image_inputs = get_image_inputs(parallel.model) if plan.data.get("images") else None
+    image_inputs = get_image_inputs(parallel.model) if plan.data.images else None
     if image_inputs and ctx.world_size > 1:
         image_inputs.is_trained = bool(job.model.vision.trained_parts)
         image_inputs.max_over_ranks = _make_tower_sync(job, sharding, parallel, ctx)
@@ -225,7 +225,7 @@ def configure_model(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> N
     set_packed_attention(model, plan.packed_attention)
 
     # The base model identifies the cached features even after training, because only frozen parts are cached.
-    identity = plan.model["digest"], plan.dtype, job.model.quantization
+    identity = plan.model.digest, plan.dtype, job.model.quantization
     enable_feature_cache(model, *identity, trained_parts=job.model.vision.trained_parts)
 
 
@@ -233,7 +233,7 @@ def attach_adapter(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> to
     """Attaches the job's freshly initialized adapter to `model`."""
     model.requires_grad_(False)  # the adapter then marks what is trained
     model = job.method.with_head(model)
-    token_ids = plan.model.get("token_ids", ())
+    token_ids = plan.model.token_ids
     return adapt_model(job, model, steps=plan.steps, token_ids=token_ids, rule=get_target_rule(plan.model))
 
 

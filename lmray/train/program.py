@@ -375,7 +375,7 @@ def _make_built_in_callbacks(
         if source.dispatcher is not None:
             callbacks.append(source.dispatcher)
     if job.method.needs_reference and get_data_kind(job.method) in ("pairs", "unpaired"):
-        callbacks.append(ReferenceCache(collator, source, num_rows=plan.data["rows"], rows_per_step=plan.rows_per_step))
+        callbacks.append(ReferenceCache(collator, source, num_rows=plan.data.rows, rows_per_step=plan.rows_per_step))
     if policy.method_callback is not None:
         callbacks.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
     if recovery is not None:
@@ -454,9 +454,9 @@ def _check_same_data(plan: TrainPlan, prepared: PreparedTraining, ctx: RunContex
     """Raises DataError unless this rank has read the model, dataset and teacher that the plan was made for. Each rank
     reads them itself, and one path may hold different files on two machines."""
     digests = {
-        "model": (prepared.model.digest, plan.model["digest"]),
-        "dataset": (prepared.digest, plan.data["digest"]),
-        "teacher": (prepared.teacher and prepared.teacher.digest, plan.model.get("teacher", {}).get("digest")),
+        "model": (prepared.model.digest, plan.model.digest),
+        "dataset": (prepared.digest, plan.data.digest),
+        "teacher": (prepared.teacher and prepared.teacher.digest, plan.model.teacher and plan.model.teacher["digest"]),
     }
     for what, (found, planned) in digests.items():
         if found != planned:

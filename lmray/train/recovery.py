@@ -42,6 +42,7 @@ from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.model import free_memory, make_policy
 from lmray.train.out_of_memory import catch_oom
 from lmray.train.planning.duration import count_token_flops
+from lmray.train.planning.facts import DataFacts, Flops, ModelFacts
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import compute_shape
@@ -124,7 +125,8 @@ def _with_masks(job: TrainJob, plan: TrainPlan) -> tuple[TrainJob, TrainPlan]:
     """Job and plan for the dense model under masks, without the kernels that would bypass them."""
     train = job.train.model_copy(update={"torch_compile": False})
     method = cast(PruningMethod, job.method).with_masks()
-    data: Any = {name: value for name, value in plan.data.items() if name != "prefix_sharing"}
+    data = DataFacts(plan.data)
+    data.pop("prefix_sharing", None)
     kernels = "plain" if plan.kernels == "liger" else plan.kernels
     return job.model_copy(update={"method": method, "train": train}), replace(plan, kernels=kernels, data=data)
 
@@ -236,15 +238,15 @@ def _plan_recovery(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -
     tuning = job.model_copy(update={"method": Sft()})
     shape = compute_shape(tuning, prepared, plan.steps, dtype=plan.dtype, attention=None)
     unsupported = {"fused": shape.fused_unsupported_reason, "liger": shape.liger_unsupported_reason}
-    data: Any = dict(plan.data)
+    data = DataFacts(plan.data)
     if shape.prefix_unsupported_reason:
         data.pop("prefix_sharing", None)
     return replace(
         plan,
-        model={**plan.model, "parameters": shape.total, "trainable_parameters": shape.trained},
+        model=ModelFacts(plan.model, parameters=shape.total, trainable_parameters=shape.trained),
         data=data,
         kernels="plain" if unsupported.get(plan.kernels) else plan.kernels,
-        flops={**plan.flops, **count_token_flops(job, shape, plan.data)},
+        flops=Flops(plan.flops | count_token_flops(job, shape, plan.data)),
     )
 
 

@@ -251,7 +251,7 @@ def _collect_model_metrics(
     """The model's parameter counts, and the metrics of its training and of its final evaluation."""
     metrics: dict[str, float] = {
         "model.parameters": trained.num_parameters,
-        "model.trainable_parameters": trainer.plan.model["trainable_parameters"] if trainer.plan.steps else 0,
+        "model.trainable_parameters": trainer.plan.model.trainable_parameters if trainer.plan.steps else 0,
         **_train_metrics(trainer),
     }
 
@@ -288,7 +288,7 @@ def _hash_scores(
     validation = hash_validation(prepared).tokens if prepared.eval_sequences else None
     for name in [name for name in metrics if is_score(name) and name not in digests]:
         digest = hash_method_score(
-            job, name, model=prepared.model.digest, data=trainer.plan.data["digest"], validation=validation
+            job, name, model=prepared.model.digest, data=trainer.plan.data.digest, validation=validation
         )
         digests[name] = digest or hash_loss(held_out)
     return digests

@@ -155,10 +155,10 @@ def scaffold_train_job(
     first = _decode(values, None).changed({"resources.gpus_per_worker": int(on_gpu)})
     prepared = prepare_training(first)
     plan = make_plan(first, prepared, machines=machines)
-    chosen = choose_hyperparameters(plan.data["rows"], plan.data["eval_examples"])
+    chosen = choose_hyperparameters(plan.data.rows, plan.data.eval_examples)
     # Decisions take one forward pass on any hardware. Generation is slow, and impossible on sharded weights.
     if first.data.question is not None:
-        chosen = select_by_decisions(chosen, plan.data["eval_examples"])
+        chosen = select_by_decisions(chosen, plan.data.eval_examples)
 
     speeds = [machine.flops_per_s[plan.dtype] for machine in machines if plan.dtype in machine.flops_per_s]
     flops_per_s = min(speeds) if speeds else measure_flops(plan.dtype, plan.device)
@@ -449,12 +449,12 @@ def _plan_with_free_name(
 def _summarize(plan: TrainPlan, chosen: Hyperparameters) -> list[str]:
     data = plan.data
     return [
-        f"lengths    {data['tokens_median']} (median), {data['tokens_max']} (longest) tokens per example, "
-        f"{data['dropped']} longer ones dropped",
+        f"lengths    {data.tokens_median} (median), {data.tokens_max} (longest) tokens per example, "
+        f"{data.dropped} longer ones dropped",
         *describe_images(data),
         *describe_labels(data),
-        *describe_unread(data["findings"]),
-        f"steps      {plan.steps} in {chosen.num_train_epochs} epoch(s), {data['eval_examples']} examples held out"
+        *describe_unread(data.findings),
+        f"steps      {plan.steps} in {chosen.num_train_epochs} epoch(s), {data.eval_examples} examples held out"
         + ", with early stopping" * chosen.load_best_model_at_end,
     ]
 

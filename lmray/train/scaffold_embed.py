@@ -147,7 +147,7 @@ def scaffold_embed_job(
         *_describe_sources(specs, prepared.examples, has_prompt=bool(decoded.model.prompts)),
         *_describe_example(prepared.examples.train[0], prepared.encoder.spec),
         f"loss       {plan.reasons['loss']}",
-        f"steps      {plan.steps}, {plan.data['eval_examples']} rows held out",
+        f"steps      {plan.steps}, {plan.data.eval_examples} rows held out",
     ]
     if split and not ranks:
         notes.append("warning    only the loss is evaluated: no validation query has relevant and irrelevant documents")

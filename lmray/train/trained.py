@@ -58,7 +58,7 @@ class TrainedModel:
     @property
     def num_parameters(self) -> int:
         """Parameters of the model, including the adapter's."""
-        return self._num_finalized or self.plan.model["parameters"]
+        return self._num_finalized or self.plan.model.parameters
 
     def save(self, folder: Path, progress: ProgressCallback = ignore_progress) -> None:
         """Makes `folder` the run's result, atomically: what was trained, or its conversion. Idempotent."""

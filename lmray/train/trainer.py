@@ -316,8 +316,8 @@ class Trainer:
             raise
 
     def _step_metrics(self, report: StepReport, lr: float, seconds: float) -> dict[str, float]:
-        per_token = self.plan.flops["token"]
-        per_supervised = self.plan.flops["supervised_token"]
+        per_token = self.plan.flops.token
+        per_supervised = self.plan.flops.supervised_token
         flops = report.num_computed_tokens * per_token + report.num_supervised * per_supervised
         return {
             "train.loss": report.loss,

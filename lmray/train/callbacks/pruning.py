@@ -59,7 +59,7 @@ class PruningCallback(TrainerCallback):
         is_inert = job.adapter.is_pure_lora and not (
             getattr(job.adapter, "lora_dropout", 0) or job.train.neftune_noise_alpha
         )
-        inputs = [plan.model["digest"], plan.data["digest"], plan.dtype, plan.kernels, dump(job.model), dump(job.data)]
+        inputs = [plan.model.digest, plan.data.digest, plan.dtype, plan.kernels, dump(job.model), dump(job.data)]
         self._calibration_key = inputs if is_inert else None
         """What the calibration depends on, if a new adapter does not change it."""
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import groupby
-from typing import Any, NotRequired, TypedDict, cast
+from typing import Any
 
 import numpy as np
 
@@ -21,15 +21,13 @@ from lmray.data.replay import ReplaySample, describe_replay
 from lmray.data.responses import HINT as RESPONSE_HINT
 from lmray.data.responses import find_response_problem, find_response_warning
 from lmray.data.sampling import SAMPLE_HINT
-from lmray.data.spec import ConcatMode
 from lmray.data.tokenization.image_spans import ImageSpan, find_image_spans
 from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.inference.protocol.tool_formats import get_tool_format
 from lmray.job import TrainJob
 from lmray.models.loading.load import read_stop_token_ids
-from lmray.train.planning.generation import GenerationWork
-from lmray.train.planning.label_facts import LabelFacts
+from lmray.train.planning.facts import DataFacts
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.unknown_tokens import describe_unknown_tokens
 
@@ -38,65 +36,6 @@ MAX_DROPPED_FRACTION = 0.05
 """Fraction of dropped or truncated examples above which the plan warns."""
 MIN_SUPERVISED_FRACTION = 0.01
 _TRAIN_COUNTS = ("train_examples", "train_tokens", "supervised_tokens", "rows", "dropped", "truncated")
-
-
-class DataFacts(TypedDict):
-    """The plan's `data`: counts of examples, sequences and tokens. The keys are stored."""
-
-    digest: str
-    formats: list[str]
-    train_examples: int
-    eval_examples: int
-    search_examples: NotRequired[int]
-    dropped: int
-    truncated: int
-    empty: int
-    """Examples without a completion token."""
-    empty_rows: list[str]
-    held_out_too: NotRequired[int]
-    names_left_out: NotRequired[bool]
-    bad_rows: NotRequired[dict[str, Any]]
-    row_counts: dict[str, Any]
-    findings: dict[str, Any]
-    replay: NotRequired[dict[str, Any]]
-    images: NotRequired[dict[str, int]]
-    mixture: dict[str, int]
-    max_length: int
-    train_tokens: int
-    eval_tokens: int
-    supervised_tokens: int
-    supervised_share: float
-    tokens_median: int
-    tokens_p90: int
-    tokens_p95: int
-    tokens_p99: int
-    tokens_max: int
-    rows: int
-    """Sequences per epoch."""
-    joined: ConcatMode | None
-    prefix_sharing: NotRequired[dict[str, Any]]
-    generation: NotRequired[list[GenerationWork]]
-    """The work of the completions after training: the tuned model's, then the base model's if it is evaluated."""
-    validation_generation: NotRequired[GenerationWork]
-    """The work of one worker's completions for `train.metric_for_best_model`, in all validations together."""
-    stop: dict[str, Any]
-    """The EOS token that ends the most examples."""
-    num_choices: NotRequired[int]
-    """Present if examples are decisions, which end with their one answer token and no EOS token."""
-    labels: NotRequired[list[LabelFacts]]
-    response_problem: NotRequired[str]
-    """Why the model's answers cannot be served or scored."""
-    response_warning: NotRequired[str]
-    """What text of the chat template stays in the model's answers, with a hint."""
-    unknown_tokens: NotRequired[str]
-    """Which examples have text that the tokenizer has no tokens for, with a hint."""
-    unparsed_tool_calls: NotRequired[bool]
-    """Present if the rows have tool calls, and an endpoint cannot parse them as the chat template writes them."""
-    bos: dict[str, Any]
-    pooling: NotRequired[str]
-    """The task of an embedder or a reranker. Its examples are rows; lengths are those of single texts or pairs."""
-    sample: NotRequired[dict[str, Any]]
-    """Only from `lmray check`: the rows sampled of its `sources`, and the sample's `warnings`. Counts are estimates."""
 
 
 def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
@@ -152,7 +91,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         facts |= {"pooling": encoder.spec.task, "max_length": min(max_length, encoder.spec.max_length)}
         facts |= {"train_examples": len(prepared.sequences), "eval_examples": len(prepared.eval_sequences)}
         facts |= {"train_tokens": tokens, "supervised_tokens": tokens, "supervised_share": 1.0}
-    return cast(DataFacts, _extrapolate(facts, prepared) if prepared.examples.samples else facts)
+    return DataFacts(_extrapolate(facts, prepared) if prepared.examples.samples else facts)
 
 
 def count_sequences(prepared: PreparedTraining) -> int:
@@ -188,15 +127,16 @@ def _extrapolate(facts: dict[str, Any], prepared: PreparedTraining) -> dict[str,
     scaled = {key: round(facts[key] * train) for key in _TRAIN_COUNTS}
     scaled |= {key: round(facts[key] * validation) for key in ("eval_examples", "eval_tokens")}
     sources = [{key: item[key] for key in ("source", "rows", "sampled")} for item in prepared.examples.samples]
-    warnings = [f"in the sample, {warning}" for warning in find_data_warnings(cast(DataFacts, facts))]
+    warnings = [f"in the sample, {warning}" for warning in find_data_warnings(facts)]
     return facts | scaled | {"mixture": {}, "sample": {"sources": sources, "warnings": warnings}}
 
 
-def describe_sample(facts: DataFacts) -> list[str]:
+def describe_sample(facts: Mapping[str, object]) -> list[str]:
     """The plan's lines about sampling, if the data is a sample."""
-    if "sample" not in facts:
+    facts = DataFacts(facts)
+    if not facts.sample:
         return []
-    sources = (f"{item['source']}: {item['sampled']} of {item['rows']} rows" for item in facts["sample"]["sources"])
+    sources = (f"{item['source']}: {item['sampled']} of {item['rows']} rows" for item in facts.sample["sources"])
     return [
         *(f"sampled    {source}" for source in sources),
         "           steps, examples to train on, tokens and time are extrapolated; other figures are the sample's,",
@@ -216,15 +156,16 @@ def _summarize_images(prepared: PreparedTraining) -> dict[str, int]:
     return counts | {"train_tokens": train.num_tokens, "eval_tokens": validation.num_tokens}
 
 
-def describe_images(facts: Mapping[str, Any]) -> list[str]:
+def describe_images(facts: Mapping[str, object]) -> list[str]:
     """The plan's line about images, if there are any."""
-    if not (images := facts.get("images")):
+    facts = DataFacts(facts)
+    if not (images := facts.images):
         return []
     counts = f"{images['train']} per epoch, {images['eval']} held out, {images['distinct']} distinct"
     tokens = f"{human_count(images['train_tokens'])} image tokens per epoch"
     each = images["train_tokens"] / max(1, images["train"])
-    share = images["train_tokens"] / facts["train_tokens"]
-    if "sample" in facts:
+    share = images["train_tokens"] / facts.train_tokens
+    if facts.sample:
         return [f"images     in the sample, {counts}; {each:.0f} tokens per image"]
     return [f"images     {counts}; {tokens} ({each:.0f} per image, {share:.0%} of all tokens)"]
 
@@ -234,7 +175,7 @@ def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
     table = prepared.train.examples
     sources = prepared.examples.mixture
     if prepared.replay is not None:
-        sources = (*sources, (prepared.replay.facts["source"], len(prepared.replay.table)))
+        sources = (*sources, (prepared.replay.facts.source, len(prepared.replay.table)))
     if len(sources) < 2:
         return {}
     ends = np.cumsum([count for _, count in sources])
@@ -271,48 +212,47 @@ def _count_bos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
     return {"token": tokenizer.bos_token, "id": bos, "examples": counts[0], "doubled": counts[1]}
 
 
-def find_data_warnings(facts: DataFacts) -> list[str]:
+def find_data_warnings(facts: Mapping[str, object]) -> list[str]:
     """Warnings about data that would train a bad model while the loss looks fine."""
-    if "sample" in facts:
-        return facts["sample"]["warnings"]
-    count = facts["train_examples"]
+    facts = DataFacts(facts)
+    if facts.sample:
+        return facts.sample["warnings"]
+    count = facts.train_examples
     warnings = []
-    if "held_out_too" in facts:
-        warnings.append(f"{facts['held_out_too']} training rows are also in the validation set and are not trained on")
-    if "names_left_out" in facts:
+    if facts.held_out_too:
+        warnings.append(f"{facts.held_out_too} training rows are also in the validation set and are not trained on")
+    if facts.names_left_out:
         warnings.append("the chat template ignores the `name` of a speaker: put it in the turn's text")
-    if "response_problem" in facts:
-        warnings.append(
-            f"lmray cannot score this model or serve its chat: {facts['response_problem']}; {RESPONSE_HINT}"
-        )
-    if "response_warning" in facts:
-        warnings.append(f"the model's answers will include other text: {facts['response_warning']}")
-    if "unknown_tokens" in facts:
-        warnings.append(facts["unknown_tokens"])
-    if "unparsed_tool_calls" in facts:
+    if facts.response_problem:
+        warnings.append(f"lmray cannot score this model or serve its chat: {facts.response_problem}; {RESPONSE_HINT}")
+    if facts.response_warning:
+        warnings.append(f"the model's answers will include other text: {facts.response_warning}")
+    if facts.unknown_tokens:
+        warnings.append(facts.unknown_tokens)
+    if facts.unparsed_tool_calls:
         found = "the chat template writes tool calls in a format that lmray's endpoints cannot parse"
         hint = "`model.chat_template=chatml` trains a format that they parse"
         warnings.append(f"{found}, so they will refuse requests with `tool_choice: auto`; {hint}")
-    if "bad_rows" in facts:
-        warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
-    warnings += _describe_findings(facts["findings"], facts["row_counts"])
-    if "pooling" in facts:
-        if facts["dropped"]:
-            dropped = f"{facts['dropped']} rows have a text of over {facts['max_length']} tokens, and are dropped"
+    if facts.bad_rows:
+        warnings.append(str(SkippedRows.from_dict(facts.bad_rows)))
+    warnings += _describe_findings(facts.findings, facts.row_counts)
+    if facts.pooling:
+        if facts.dropped:
+            dropped = f"{facts.dropped} rows have a text of over {facts.max_length} tokens, and are dropped"
             warnings.append(f"{dropped}: `data.over_long: truncate` keeps them")
         return warnings
 
-    num_without_eos = count - facts["stop"]["examples"] - facts.get("replay", {}).get("without_eos", 0)
-    if num_without_eos and "num_choices" not in facts:
+    num_without_eos = count - facts.stop["examples"] - (facts.replay or {}).get("without_eos", 0)
+    if num_without_eos and not facts.num_choices:
         warnings.append(f"{num_without_eos} of {count} examples do not end with the EOS token: raise `data.max_length`")
-    if facts["bos"]["doubled"]:
-        warnings.append(f"{facts['bos']['doubled']} of {count} examples begin with two {facts['bos']['token']} tokens")
-    lost = facts["dropped"] + facts["truncated"]
-    seen = count + facts["eval_examples"] + facts["dropped"] + facts["empty"]
+    if facts.bos["doubled"]:
+        warnings.append(f"{facts.bos['doubled']} of {count} examples begin with two {facts.bos['token']} tokens")
+    lost = facts.dropped + facts.truncated
+    seen = count + facts.eval_examples + facts.dropped + facts.empty
     if lost > MAX_DROPPED_FRACTION * seen:
-        warnings.append(f"{lost} of {seen} examples are over {facts['max_length']} tokens: raise `data.max_length`")
-    if facts["supervised_share"] < MIN_SUPERVISED_FRACTION and "num_choices" not in facts:
-        warnings.append(f"only {facts['supervised_share']:.2%} of the tokens are supervised")
+        warnings.append(f"{lost} of {seen} examples are over {facts.max_length} tokens: raise `data.max_length`")
+    if facts.supervised_share < MIN_SUPERVISED_FRACTION and not facts.num_choices:
+        warnings.append(f"only {facts.supervised_share:.2%} of the tokens are supervised")
     return warnings
 
 

@@ -12,7 +12,7 @@ import platform
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from lmray.common.units import human_bytes
 from lmray.components.sharding.base import Sharding
@@ -28,6 +28,7 @@ from lmray.scheduling.resources.hardware import Machine
 from lmray.store.runs.checkpoints import MAX_CHECKPOINTS, checkpoint_name
 from lmray.store.storage.files import LARGE_BYTES
 from lmray.store.storage.store import run_folder
+from lmray.train.planning.facts import ModelFacts
 
 SHRINK_HINT = "train an adapter, or with a smaller optimizer state (`train.optim`)"
 
@@ -39,7 +40,7 @@ class DiskPlan(Protocol):
     def disk_bytes(self) -> Mapping[str, int]: ...
 
     @property
-    def model(self) -> Mapping[str, Any]: ...
+    def model(self) -> ModelFacts: ...
 
     @property
     def steps(self) -> int: ...
@@ -197,8 +198,8 @@ def _list_node_needs(
 ) -> list[DiskNeed]:
     """Space needed on a node whose workers write `share` of a checkpoint."""
     sizes = plan.disk_bytes
-    source = plan.model["source"]
-    commit = plan.model["revision"]
+    source = plan.model.source
+    commit = plan.model.revision
     hint = "set TMPDIR on the workers to a larger volume"
     hint += ", or `resources.async_checkpoints=false`" if job.resources.async_checkpoints else ""
     needs = [DiskNeed("scratch", scratch, _count_scratch(job, sizes, share=share, has_rank0=has_rank0), hint)]

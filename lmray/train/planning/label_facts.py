@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, TypedDict
+from collections.abc import Iterator
 
 from lmray.components.tasks._labels import LabelTask
 from lmray.data.examples import DatasetSplits
@@ -11,18 +10,9 @@ from lmray.data.label_counts import count_labels
 from lmray.data.spellings import find_alike, quote_labels, show_label, split_label_sets
 from lmray.evaluate.completions import sample_evenly
 from lmray.job import TrainJob
+from lmray.train.planning.facts import DataFacts, LabelFacts
 
 LINE_CHARS = 100
-
-
-class LabelFacts(TypedDict):
-    """The rows of one label. The keys are stored."""
-
-    label: str
-    train: int
-    eval: int
-    scored: int
-    """The validation rows that `evaluate.max_examples` leaves."""
 
 
 def summarize_labels(job: TrainJob, examples: DatasetSplits) -> list[LabelFacts]:
@@ -45,12 +35,12 @@ def summarize_labels(job: TrainJob, examples: DatasetSplits) -> list[LabelFacts]
     return [LabelFacts(label=label, train=train[label], eval=held_out[label], scored=scored[label]) for label in labels]
 
 
-def describe_labels(data: Mapping[str, Any]) -> list[str]:
+def describe_labels(data: DataFacts) -> list[str]:
     """The lines about labels, if the plan's `data` has any."""
-    if "labels" not in data:
+    if not data.labels:
         return []
     lines = ["in the sample, rows to train on / held out:" if "sample" in data else "rows to train on / held out:"]
-    for facts in data["labels"]:
+    for facts in data.labels:
         entry = f"`{show_label(facts['label'])}` {facts['train']} / {facts['eval']},"
         if len(lines[-1]) + len(entry) > LINE_CHARS:
             lines.append(entry)
@@ -60,11 +50,11 @@ def describe_labels(data: Mapping[str, Any]) -> list[str]:
     return [f"labels     {lines[0]}", *(f"           {line}" for line in lines[1:])]
 
 
-def find_label_warnings(job: TrainJob, data: Mapping[str, Any]) -> Iterator[str]:
-    counts: list[LabelFacts] = data.get("labels", [])
+def find_label_warnings(job: TrainJob, data: DataFacts) -> Iterator[str]:
+    counts = data.labels
     for gap in _find_gaps(job, counts):
         yield f"in the sample, {gap}" if "sample" in data else gap
-    if counts and (rows := data["findings"].get("without_input")):
+    if counts and (rows := data.findings.get("without_input")):
         yield f"remove the rows that have a label and no input, such as {', '.join(rows)}"
 
     labels = [facts["label"] for facts in counts]

@@ -8,11 +8,10 @@ from __future__ import annotations
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any, NotRequired, TypedDict, cast
+from typing import Any
 
 from lmray.common.libraries import assume_installed
 from lmray.common.units import human_bytes, human_count
-from lmray.components.adapters.base import TargetRule
 from lmray.config import dump
 from lmray.data.batching.prefix_sharing import PrefixSharing
 from lmray.job import TrainJob
@@ -28,7 +27,6 @@ from lmray.train.planning.calibration import (
     record_calibration,
 )
 from lmray.train.planning.data_facts import (
-    DataFacts,
     count_sequences,
     describe_images,
     describe_sample,
@@ -40,6 +38,7 @@ from lmray.train.planning.disk import describe_disk, estimate_disk
 from lmray.train.planning.duration import count_step_flops, count_validations, estimate_flops
 from lmray.train.planning.episodes import check_episodes
 from lmray.train.planning.evaluation import check_decisions, check_evaluation_engine, plan_generation
+from lmray.train.planning.facts import DataFacts, Flops, ModelFacts
 from lmray.train.planning.identity import compute_identity, resume_defaults, resume_recovery
 from lmray.train.planning.job_memory import add_evaluation_memory
 from lmray.train.planning.judges import plan_judges
@@ -75,39 +74,6 @@ from lmray.train.planning.task_validation import (
 from lmray.train.planning.warnings import find_warnings
 
 
-class ModelFacts(TypedDict):
-    """The plan's `model`. Earlier versions reject unknown fields of a plan, so new facts go here or in `data`."""
-
-    source: str
-    revision: str | None
-    digest: str
-    parameters: int
-    trainable_parameters: int
-    disk_bytes: NotRequired[dict[str, int]]
-    """The disk space that the run needs, by part; see `lmray.train.planning.disk.estimate_disk`."""
-    host_bytes: NotRequired[dict[str, int]]
-    """What a worker holds in host memory beyond `memory_bytes`, by part."""
-    rope_scaling: NotRequired[dict[str, Any]]
-    chat_template: NotRequired[str]
-    chat_template_kwargs: NotRequired[dict[str, Any]]
-    add_tokens: NotRequired[list[str]]
-    token_ids: NotRequired[list[int]]
-    vocabulary: NotRequired[dict[str, Any]]
-    vision: NotRequired[dict[str, Any]]
-    teacher: NotRequired[dict[str, Any]]
-    judges: NotRequired[list[str]]
-    parts: NotRequired[list[str]]
-    """Lines of the plan about experts, router and vision tower."""
-    target_rule: NotRequired[TargetRule]
-    active_parameters: NotRequired[int]
-    router_aux_loss_coef: NotRequired[float]
-    prompts: NotRequired[dict[str, str]]
-    recovery: NotRequired[str]
-    """`sliced` if a pruning run trains the smaller model; absent if it trains the full one under masks."""
-    calibration_rows: NotRequired[int]
-    """The training sequences on which a pruning run calibrates, at most all."""
-
-
 @dataclass(frozen=True)
 class TrainPlan:
     """Everything known about a run before a worker starts. The field names are stored in `plan.json`."""
@@ -140,21 +106,25 @@ class TrainPlan:
     """Peak memory estimate for one worker, by part and in `total`."""
     row_bytes: int
     """Memory of one more sequence in the micro-batch."""
-    flops: Mapping[str, float]
-    """FLOPs of `step` (one optimizer step on all workers), `eval` (one validation pass) and `total` (the whole run);
-    for MFU, those of the forward and backward pass per `token`, and in addition per `supervised_token`."""
+    flops: Flops
     warnings: tuple[str, ...]
     """Valid settings that are probably unintended."""
+
+    def __post_init__(self) -> None:
+        # A plan that was read from JSON has plain dicts.
+        object.__setattr__(self, "model", ModelFacts(self.model))
+        object.__setattr__(self, "data", DataFacts(self.data))
+        object.__setattr__(self, "flops", Flops(self.flops))
 
     @property
     def disk_bytes(self) -> Mapping[str, int]:
         """The disk space that the run needs, by part. Empty in plans from earlier versions."""
-        return self.model.get("disk_bytes", {})
+        return self.model.disk_bytes or {}
 
     @property
     def host_bytes(self) -> Mapping[str, int]:
         """A worker's host memory beyond `memory_bytes`, by part. Empty in plans from earlier versions."""
-        return self.model.get("host_bytes", {})
+        return self.model.host_bytes or {}
 
     @property
     def stages_checkpoints(self) -> bool:
@@ -180,11 +150,12 @@ class TrainPlan:
     @property
     def prefix_sharing(self) -> PrefixSharing | None:
         """The settings for computing a prefix that examples share only once; None if prefix sharing is off."""
-        settings = self.data.get("prefix_sharing")
+        settings = self.data.prefix_sharing
         return PrefixSharing(**settings) if settings else None
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        tree = asdict(self)
+        return tree | {part: dict(tree[part]) for part in ("model", "data", "flops")}
 
     def lines(self) -> list[str]:
         """The plan as text, one fact per line."""
@@ -218,14 +189,14 @@ class TrainPlan:
         model = self.model
         lines = [
             f"run        {self.name}, key {self.run_key[:12]}",
-            f"model      {model['source']}, {human_count(model['parameters'])} parameters, "
-            f"{human_count(model['trainable_parameters'])} trained, {self.dtype} on {self.device}",
+            f"model      {model.source}, {human_count(model.parameters)} parameters, "
+            f"{human_count(model.trainable_parameters)} trained, {self.dtype} on {self.device}",
         ]
-        teacher = model.get("teacher")
+        teacher = model.teacher
         if teacher:
             lines.append(f"teacher    {teacher['summary']}")
-        lines += [f"judge      {summary}" for summary in model.get("judges", ())]
-        lines.append(f"steps      {self.steps} of {self.rows_per_step} rows, {self.data['rows']} rows an epoch")
+        lines += [f"judge      {summary}" for summary in model.judges]
+        lines.append(f"steps      {self.steps} of {self.rows_per_step} rows, {self.data.rows} rows an epoch")
         return lines + self._describe_reason("best step  ", "best_metric")
 
     def _describe_choices(self) -> list[str]:
@@ -253,39 +224,39 @@ class TrainPlan:
 
     def _describe_parameters(self) -> list[str]:
         model = self.model
-        share = model["trainable_parameters"] / model["parameters"]
+        share = model.trainable_parameters / model.parameters
         return [
-            f"trained    {human_count(model['trainable_parameters'])} of {human_count(model['parameters'])} parameters "
-            f"({share:.2%}), digest of the base {model['digest'][:12]}",
-            *model.get("parts", ()),
+            f"trained    {human_count(model.trainable_parameters)} of {human_count(model.parameters)} parameters "
+            f"({share:.2%}), digest of the base {model.digest[:12]}",
+            *model.parts,
         ]
 
     def _describe_examples(self) -> list[str]:
         data = self.data
-        lines = [f"data       {line}" for line in data["formats"]]
+        lines = [f"data       {line}" for line in data.formats]
 
-        num_search = data.get("search_examples", 0)
+        num_search = data.search_examples
         search = f"{num_search} for the mask search, " if num_search else ""
         lines.append(
-            f"data       {data['train_examples']} to train on, {search}{data['eval_examples']} held out, "
-            f"{data['dropped']} over {data['max_length']} tokens dropped, {data['truncated']} truncated"
+            f"data       {data.train_examples} to train on, {search}{data.eval_examples} held out, "
+            f"{data.dropped} over {data.max_length} tokens dropped, {data.truncated} truncated"
         )
-        if data["empty"]:
-            rows = ", ".join(data["empty_rows"])
-            lines.append(f"data       {data['empty']} without a completion token dropped: {rows}")
+        if data.empty:
+            rows = ", ".join(data.empty_rows)
+            lines.append(f"data       {data.empty} without a completion token dropped: {rows}")
 
-        lines.append(f"read       {describe_rows(data['row_counts'])}")
+        lines.append(f"read       {describe_rows(data.row_counts)}")
         lines += describe_labels(data)
-        lines += describe_unread(data["findings"])
+        lines += describe_unread(data.findings)
         return lines
 
     def _describe_tokens(self) -> list[str]:
         data = self.data
         return [
-            f"tokens     {human_count(data['train_tokens'])} per epoch, {data['supervised_share']:.0%} supervised",
+            f"tokens     {human_count(data.train_tokens)} per epoch, {data.supervised_share:.0%} supervised",
             *describe_images(data),
-            f"lengths    {data['tokens_median']} (median), {data['tokens_p90']} (p90), {data['tokens_p95']} (p95), "
-            f"{data['tokens_p99']} (p99), {data['tokens_max']} (longest) tokens per example",
+            f"lengths    {data.tokens_median} (median), {data.tokens_p90} (p90), {data.tokens_p95} (p95), "
+            f"{data.tokens_p99} (p99), {data.tokens_max} (longest) tokens per example",
         ]
 
     def _describe_memory(self) -> list[str]:
@@ -307,30 +278,30 @@ class TrainPlan:
 
     def _describe_chat(self) -> list[str]:
         lines = self._describe_reason("template   ", "chat_template")
-        tokens = ", ".join(self.model.get("add_tokens", ()))
+        tokens = ", ".join(self.model.add_tokens)
         if tokens:
             lines.append(f"new tokens {tokens}: their embedding and head rows are trained")
         return lines
 
     def _describe_mixture(self) -> list[str]:
-        tokens = self.data["mixture"]
-        total = self.data["train_tokens"]
+        tokens = self.data.mixture
+        total = self.data.train_tokens
         shares = ", ".join(f"{source} {count / total:.1%}" for source, count in tokens.items())
         return [f"mixture    {shares} of the tokens"] if tokens else []
 
     def _describe_chunking(self) -> list[str]:
-        concat_mode = self.data["joined"]
+        concat_mode = self.data.joined
         if not concat_mode:
             return []
         attention = {"through": "with cross-document attention", "apart": "without cross-document attention"}
-        sizes = f"{self.data['rows']} of {self.data['max_length']} tokens, the last may be shorter"
+        sizes = f"{self.data.rows} of {self.data.max_length} tokens, the last may be shorter"
         return [f"sequences  {sizes}: concatenated examples, {attention[concat_mode]}"]
 
     def _describe_special_tokens(self) -> list[str]:
-        if "pooling" in self.data or "num_choices" in self.data:
+        if self.data.pooling or self.data.num_choices:
             return []
-        eos = self.data["stop"]
-        bos = self.data["bos"]
+        eos = self.data.stop
+        bos = self.data.bos
         bos_name = "no BOS token" if bos["id"] is None else f"{bos['token']} (id {bos['id']})"
         return [
             f"EOS        {eos['token']} (id {eos['id']}): the last supervised token of {eos['share']:.0%} of examples",
@@ -484,7 +455,7 @@ def _assemble_plan(
         name=job.name,
         run_key=identity["run_key"],
         fields=identity["fields"],
-        model=cast(ModelFacts, model),
+        model=ModelFacts(model),
         data=data,
         machines=describe_machines(planner.machines),
         device=device,
@@ -499,7 +470,7 @@ def _assemble_plan(
         steps=steps,
         memory_bytes=memory,
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
-        flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
+        flops=Flops(add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps)),
         warnings=warnings,
     )
 
@@ -519,12 +490,12 @@ def _place(job: TrainJob, planner: Planner) -> Placement:
 
 def _add_best_metric(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> TrainPlan:
     """`plan` with what selects the best step, and the work that its task adds to the validations."""
-    data = plan.data.copy()
+    data = DataFacts(plan.data)
     if generation := plan_task_generation(job, prepared, shape, dtype=plan.dtype, steps=plan.steps):
         data["validation_generation"] = generation
 
     task_flops = count_task_flops(job, prepared, shape)
-    flops = dict(plan.flops)
+    flops = Flops(plan.flops)
     flops["eval"] += task_flops
     flops["total"] += count_validations(job, plan.steps) * task_flops
     reasons = {**plan.reasons, **describe_best_metric(job, prepared, plan.steps)}
@@ -536,7 +507,7 @@ def _add_judges(plan: TrainPlan, job: TrainJob, machines: Sequence[Machine]) -> 
     judges, memory = plan_judges(job, plan.memory_bytes, machines)
     if not judges:
         return plan
-    return replace(plan, model={**plan.model, "judges": judges}, memory_bytes=memory)
+    return replace(plan, model=ModelFacts(plan.model, judges=judges), memory_bytes=memory)
 
 
 def _add_recomputation(plan: TrainPlan, job: TrainJob, planner: Planner, placement: Placement) -> TrainPlan:
@@ -566,24 +537,24 @@ def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraini
         attention=plan.attention,
         kernels=plan.kernels,
         rows_per_step=plan.rows_per_step,
-        balances_load=bool(plan.model.get("router_aux_loss_coef")),
+        balances_load=bool(plan.model.router_aux_loss_coef),
     )
-    data = plan.data.copy()
+    data = DataFacts(plan.data)
     if choice.sharing:
         data["prefix_sharing"] = asdict(choice.sharing)
     reason = f"sharing {'on' if choice.sharing else 'off'}: {choice.reason}"
 
     # With no supervised token and no length, the count leaves out the output head and the attention scores.
-    saved_tokens = choice.saved_fraction * plan.rows_per_step * plan.data["train_tokens"] / plan.data["rows"]
+    saved_tokens = choice.saved_fraction * plan.rows_per_step * plan.data.train_tokens / plan.data.rows
     saved_flops = count_step_flops(shape, tokens=saved_tokens, supervised=0, seq_length=0)
-    step_flops = plan.flops["step"] - saved_flops
-    total_flops = plan.flops["total"] - job.method.estimate_step_cost(plan.steps) * saved_flops
+    step_flops = plan.flops.step - saved_flops
+    total_flops = plan.flops.total - job.method.estimate_step_cost(plan.steps) * saved_flops
 
     return replace(
         plan,
         data=data,
         reasons={**plan.reasons, "prefix_sharing": reason},
-        flops={**plan.flops, "step": step_flops, "total": total_flops},
+        flops=Flops(plan.flops, step=step_flops, total=total_flops),
     )
 
 
@@ -591,14 +562,14 @@ def _describe_data(job: TrainJob, prepared: PreparedTraining) -> DataFacts:
     """The plan's `data`."""
     data = summarize_data(prepared, max_length=job.data.max_length)
     data["joined"] = job.method.concat_mode
-    data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
+    data.findings["unused_columns"] = find_unused_columns(job, data.findings)
     if labels := summarize_labels(job, prepared.examples):
         data["labels"] = labels
     return data
 
 
 def _describe_model(
-    job: TrainJob, prepared: PreparedTraining, shape: ModelShape, *, dtype: str, data: Mapping[str, Any]
+    job: TrainJob, prepared: PreparedTraining, shape: ModelShape, *, dtype: str, data: DataFacts
 ) -> dict[str, Any]:
     """The part of the plan's `model` that does not depend on the placement; see `ModelFacts`."""
     resolved = prepared.model

@@ -79,17 +79,17 @@ class Preflight:
             fits = f"at most {self.max_micro_batch} sequences per micro-batch"
             lines.append(f"fits       {fits} in {USABLE_FRACTION:.0%} of {available} per worker")
         lines.append(describe_time(self.total_seconds, self.untimed))
-        if "validation_generation" in self.plan.data:
+        if self.plan.data.validation_generation:
             generating = human_seconds(self.validation_generation_seconds[1])
             lines.append(f"           about {generating} of it to generate completions at the validations")
-        num_completions = sum(work["completions"] for work in self.plan.data.get("generation", ()))
+        num_completions = sum(work["completions"] for work in self.plan.data.generation)
         if num_completions:
             generating = human_seconds(self.generation_seconds[1])
             lines.append(
                 f"           about {generating} of it to generate {num_completions} completions after training"
             )
         lines.append(
-            f"           steps and validation: {self.plan.flops['total']:.2e} FLOPs ({FORMULA}) at "
+            f"           steps and validation: {self.plan.flops.total:.2e} FLOPs ({FORMULA}) at "
             f"{self.efficiency[0]:.0%} to {self.efficiency[2]:.0%} of the {self.flops_per_s / 1e9:.0f} GFLOP/s "
             "measured here"
         )
@@ -133,18 +133,18 @@ def preflight(
     efficiency = choose_efficiency(plan.dtype, machines, on_gpu=on_gpu)
     # Rank 0 generates alone. Its engine can take the GPUs of the workers on its node, but no others.
     generation = estimate_generation_seconds(
-        plan.data.get("generation", ()),
+        plan.data.generation,
         job.evaluate.engine,
         flops_per_s=worker_speed,
         efficiency=efficiency,
         num_gpus=min(workers * resources.num_gpus, max(machine.gpus for machine in machines)),
     )
     # At a validation, each worker generates its share with the native engine.
-    share = plan.data.get("validation_generation")
+    share = plan.data.validation_generation
     validation_generation = estimate_generation_seconds(
         [share] if share else [], None, flops_per_s=worker_speed, efficiency=efficiency, num_gpus=resources.num_gpus
     )
-    total = add_seconds(estimate_seconds(plan.flops["total"], speed, efficiency), validation_generation, generation)
+    total = add_seconds(estimate_seconds(plan.flops.total, speed, efficiency), validation_generation, generation)
     untimed = list_untimed(job.evaluate)
     if job.method.rollout_config:
         untimed.append("rollouts")
@@ -157,7 +157,7 @@ def preflight(
         worker_memory_bytes=memory,
         max_micro_batch=max_batch,
         flops_per_s=flops_per_s,
-        step_seconds=estimate_seconds(plan.flops["step"], speed, efficiency),
+        step_seconds=estimate_seconds(plan.flops.step, speed, efficiency),
         total_seconds=total,
         cost=None if price is None else tuple(compute_cost(resources, duration, workers=workers) for duration in total),  # type: ignore[arg-type]
         warnings=tuple(warnings),

@@ -17,6 +17,7 @@ from lmray.models.rope import get_max_positions
 from lmray.models.saved import CONFIG, GGUF_CONFIGS
 from lmray.models.shape import ModelShape, read_shape
 from lmray.store.storage.files import read_json, sha256_json
+from lmray.train.planning.facts import DataFacts
 
 FIELD = "method.teacher.source"
 OTHER_VOCABULARY_HINT = "use a teacher of the student's family, or train `method: sft` on text that this teacher wrote"
@@ -48,18 +49,18 @@ class PreparedTeacher:
             )
         return self._shapes[dtype]
 
-    def to_record(self, dtype: str, data: Mapping[str, Any]) -> dict[str, Any]:
+    def to_record(self, dtype: str, data: DataFacts) -> dict[str, Any]:
         """The plan's `model.teacher`. `data`: the plan's."""
         identity = {"source": self.model.source, "revision": self.model.revision, "digest": self.digest}
         return identity | {"summary": self._describe(dtype, data)}
 
-    def _describe(self, dtype: str, data: Mapping[str, Any]) -> str:
+    def _describe(self, dtype: str, data: DataFacts) -> str:
         config = self.config
         size = human_count(self.get_shape(dtype).total)
         compared = f"all {self.num_tokens} logits" if config.top_k is None else f"top {config.top_k} logits"
         kept = "computed in every step"
         if config.top_k is not None and config.is_cached:  # an int32 and a float32 per logit, and the tail
-            kept = f"cached in LMRAY_CACHE, up to {human_bytes(data['supervised_tokens'] * (8 * config.top_k + 4))}"
+            kept = f"cached in LMRAY_CACHE, up to {human_bytes(data.supervised_tokens * (8 * config.top_k + 4))}"
         model = f"{self.model.source}, {size} parameters, {config.spec.quantization or dtype}"
         return f"{model}, digest {self.digest[:12]}: {compared}, {kept}"
 

@@ -11,7 +11,8 @@ from lmray.models.loading.bucket_models import CHECKSUMS, find_remote_file
 from lmray.models.loading.hub_models import list_shards
 from lmray.models.loading.source import ResolvedModel
 from lmray.train.planning.calibration import find_calibration_warnings
-from lmray.train.planning.data_facts import DataFacts, find_data_warnings
+from lmray.train.planning.data_facts import find_data_warnings
+from lmray.train.planning.facts import DataFacts
 from lmray.train.planning.label_facts import find_label_warnings
 from lmray.train.planning.parts import find_part_warnings
 from lmray.train.planning.placement import Planner

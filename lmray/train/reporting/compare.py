@@ -190,7 +190,7 @@ def _format_setting(value: Any) -> str:
 def _settings(run: RunRecord) -> dict[str, Any]:
     """The job by dotted key, and the model and data digests, which reveal the same job on changed data."""
     tree = {key: value for key, value in yaml.safe_load(run.job).items() if key not in NOT_COMPARED}
-    digests = {"model digest": run.plan.model["digest"][:12], "data digest": run.plan.data["digest"][:12]}
+    digests = {"model digest": run.plan.model.digest[:12], "data digest": run.plan.data.digest[:12]}
     return _flatten(tree) | digests
 
 

@@ -78,7 +78,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *_pruning_section(run),
         *_resources_section(run),
         *_data_section(run.data),
-        *_bad_rows_section(run.plan.data.get("bad_rows")),
+        *_bad_rows_section(run.plan.data.bad_rows),
         *_rollouts_section(run.rollouts, folder),
         *render_completions_section(run.completions, run=folder),
         render_heading("Metrics"),

@@ -1,0 +1,154 @@
+"""The parts `model`, `data` and `flops` of a training plan. Their field names are stored in `plan.json`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from lmray.common.facts import Facts
+
+if TYPE_CHECKING:
+    from lmray.components.adapters.base import TargetRule
+    from lmray.data.spec import ConcatMode
+    from lmray.train.planning.generation import GenerationWork
+
+
+class TeacherFacts(TypedDict):
+    source: str
+    revision: str | None
+    digest: str
+    summary: str
+
+
+class ModelFacts(Facts):
+    """The plan's `model`. Earlier versions reject unknown fields of a plan, so new facts go here or in `data`."""
+
+    source: str
+    revision: str | None
+    digest: str
+    parameters: int
+    trainable_parameters: int
+    disk_bytes: dict[str, int] | None = None
+    """The disk space that the run needs, by part; see `lmray.train.planning.disk.estimate_disk`."""
+    host_bytes: dict[str, int] | None = None
+    """What a worker holds in host memory beyond `memory_bytes`, by part."""
+    rope_scaling: dict[str, Any] | None = None
+    chat_template: str | None = None
+    chat_template_kwargs: dict[str, Any] | None = None
+    add_tokens: Sequence[str] = ()
+    token_ids: Sequence[int] = ()
+    vocabulary: dict[str, Any] | None = None
+    vision: dict[str, Any] | None = None
+    teacher: TeacherFacts | None = None
+    judges: Sequence[str] = ()
+    parts: Sequence[str] = ()
+    """Lines of the plan about experts, router and vision tower."""
+    target_rule: TargetRule | None = None
+    active_parameters: int | None = None
+    router_aux_loss_coef: float | None = None
+    prompts: dict[str, str] | None = None
+    recovery: str | None = None
+    """`sliced` if a pruning run trains the smaller model; absent if it trains the full one under masks."""
+    calibration_rows: int | None = None
+    """The training sequences on which a pruning run calibrates, at most all."""
+
+
+class LabelFacts(TypedDict):
+    """The rows of one label. The keys are stored."""
+
+    label: str
+    train: int
+    eval: int
+    scored: int
+    """The validation rows that `evaluate.max_examples` leaves."""
+
+
+class EosFacts(TypedDict):
+    token: str | None
+    id: int | None
+    examples: int
+    """The number of examples that end with any of the model's EOS tokens."""
+    share: float
+
+
+class BosFacts(TypedDict):
+    token: str | None
+    id: int | None
+    examples: int
+    """The number of examples that start with the BOS token."""
+    doubled: int
+    """The number of examples that start with two BOS tokens."""
+
+
+class DataFacts(Facts):
+    """The plan's `data`: counts of examples, sequences and tokens. The keys are stored."""
+
+    digest: str
+    formats: list[str]
+    train_examples: int
+    eval_examples: int
+    search_examples: int = 0
+    dropped: int
+    truncated: int
+    empty: int
+    """Examples without a completion token."""
+    empty_rows: list[str]
+    held_out_too: int = 0
+    names_left_out: bool = False
+    bad_rows: dict[str, Any] | None = None
+    row_counts: dict[str, Any]
+    findings: dict[str, Any]
+    replay: dict[str, Any] | None = None
+    images: dict[str, int] | None = None
+    mixture: dict[str, int]
+    max_length: int
+    train_tokens: int
+    eval_tokens: int
+    supervised_tokens: int
+    supervised_share: float
+    tokens_median: int
+    tokens_p90: int
+    tokens_p95: int
+    tokens_p99: int
+    tokens_max: int
+    rows: int
+    """Sequences per epoch."""
+    joined: ConcatMode | None
+    prefix_sharing: dict[str, Any] | None = None
+    generation: Sequence[GenerationWork] = ()
+    """The work of the completions after training: the tuned model's, then the base model's if it is evaluated."""
+    validation_generation: GenerationWork | None = None
+    """The work of one worker's completions for `train.metric_for_best_model`, in all validations together."""
+    stop: EosFacts
+    """The EOS token that ends the most examples."""
+    num_choices: int | None = None
+    """Present if examples are decisions, which end with their one answer token and no EOS token."""
+    labels: Sequence[LabelFacts] = ()
+    response_problem: str | None = None
+    """Why the model's answers cannot be served or scored."""
+    response_warning: str | None = None
+    """What text of the chat template stays in the model's answers, with a hint."""
+    unknown_tokens: str | None = None
+    """Which examples have text that the tokenizer has no tokens for, with a hint."""
+    unparsed_tool_calls: bool = False
+    """Whether the rows have tool calls, and an endpoint cannot parse them as the chat template writes them."""
+    bos: BosFacts
+    pooling: str | None = None
+    """The task of an embedder or a reranker. Its examples are rows; lengths are those of single texts or pairs."""
+    sample: dict[str, Any] | None = None
+    """Only from `lmray check`: the rows sampled of its `sources`, and the sample's `warnings`. Counts are estimates."""
+
+
+class Flops(Facts):
+    """The plan's `flops`: the estimated work of the run."""
+
+    step: float
+    """One optimizer step, on all workers together."""
+    eval: float
+    """One validation pass."""
+    total: float
+    """The whole run."""
+    token: float
+    """The forward and backward pass of one token, for the MFU."""
+    supervised_token: float
+    """What a supervised token costs in addition to `token`."""
