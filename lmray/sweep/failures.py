@@ -10,13 +10,11 @@ from typing import Any, Literal
 
 from lmray.job import SweepJob
 from lmray.sweep.formatting import format_value
-from lmray.sweep.record import Trial
+from lmray.sweep.record import FailureCause, Trial
 
 MAX_LISTED = 3
 """Maximum number of causes, regions or trials that a sentence names."""
 MAX_REASON_CHARACTERS = 200
-DIVERGENCE = re.compile(r"diverged\.json|\b(is|are) (nan|-?inf|not finite)\b")
-"""A trial's record has only its error's text."""
 VERBS = {"oom": "ran out of memory", "diverged": "diverged", "failed": "failed"}
 
 
@@ -24,7 +22,7 @@ VERBS = {"oom": "ran out of memory", "diverged": "diverged", "failed": "failed"}
 class FailureGroup:
     """Trials that failed alike. Field names are stored in `sweep.json`."""
 
-    cause: Literal["oom", "diverged", "failed"]
+    cause: FailureCause
     reason: str
     """The first line of the first one's error."""
     trials: tuple[str, ...]
@@ -54,11 +52,11 @@ def list_scored(trials: Sequence[Trial]) -> list[Trial]:
 
 def group_failures(trials: Sequence[Trial]) -> list[FailureGroup]:
     """The failed trials by cause, the largest group first."""
-    groups = defaultdict[tuple[Any, str], list[Trial]](list)
+    groups = defaultdict[tuple[FailureCause, str], list[Trial]](list)
     for trial in list_failed(trials):
         if trial.state == "oom":
             groups["oom", ""].append(trial)
-        elif DIVERGENCE.search(trial.error):
+        elif trial.cause == "diverged":
             groups["diverged", ""].append(trial)
         else:  # errors of one kind differ in their steps, sizes and trial ids
             groups["failed", re.sub(r"\d[\d.,]*", "0", _get_reason(trial))].append(trial)

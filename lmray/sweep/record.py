@@ -8,6 +8,7 @@ scheduler) or `error.json` (failed).
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,6 +21,7 @@ from lmray.store.metrics.events import read_events
 from lmray.store.storage.files import write_json
 
 TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
+FailureCause = Literal["oom", "diverged", "failed"]
 TRIAL_FILE = "trial.json"
 STOPPED_FILE = "stopped.json"
 ERROR_FILE = "error.json"
@@ -29,6 +31,9 @@ TIMED_METRICS_FILE = "measured.json"
 REMOVED_FILE = "weights_removed.json"
 """Written before a finished trial's result is removed."""
 REPEAT_INFIX = "-seed"
+LEGACY_DIVERGENCE = re.compile(r"diverged\.json|\b(is|are) (nan|-?inf|not finite)\b")
+"""How earlier releases, which stored no cause, recognized divergence in an error's text. A change of this pattern would
+change the conclusions of their sweeps."""
 
 
 @dataclass(frozen=True)
@@ -64,6 +69,8 @@ class Trial:
     num_examples: int = 0
     score_intervals: Mapping[str, tuple[float, float]] = field(default_factory=dict)
     """For the baseline, the same interval of the task's score by its name, if that is not the quality metric."""
+    cause: FailureCause | None = None
+    """Why the trial failed: `oom`, `diverged`, or `failed` for any other error. None if the trial has not failed."""
 
     @property
     def is_open(self) -> bool:
@@ -92,9 +99,19 @@ def mark_stopped(folder: Path, step: int) -> None:
     write_json(folder / STOPPED_FILE, {"step": step, "final": True})
 
 
-def mark_failed(folder: Path, error: str, *, state: TrialStatus = "failed", is_final: bool = True) -> None:
-    """Records the error that ended the trial in `folder`. `is_final`: a retry would fail again."""
-    write_json(folder / ERROR_FILE, {"error": redact_urls(error), "state": state, "final": is_final})
+def mark_failed(
+    folder: Path, error: str, *, state: TrialStatus = "failed", is_final: bool = True, has_diverged: bool = False
+) -> None:
+    """Records the error that ended the trial in `folder`.
+
+    Args:
+        state: `oom` if the trial ran out of memory, else `failed`.
+        is_final: Whether a retry would fail again.
+        has_diverged: Whether the error was a DivergenceError.
+    """
+    # Divergence is a cause and not a state, because earlier releases cannot rank a trial whose state they do not know.
+    cause = "diverged" if has_diverged else state
+    write_json(folder / ERROR_FILE, {"error": redact_urls(error), "state": state, "final": is_final, "cause": cause})
 
 
 def read_trials(folder: Path) -> tuple[Trial, ...]:
@@ -150,7 +167,17 @@ def read_trial(folder: Path) -> Trial:
         until=stored.get("until"),
         losses={event["step"]: event[metric] for event in events if metric in event},
         details=_localize_details(result, folder) if result else None,
+        cause=_get_cause(error) if state in ("failed", "oom") else None,
     )
+
+
+def _get_cause(error: Mapping[str, Any]) -> FailureCause:
+    """The cause in the content of an `error.json`. It is inferred if an earlier release wrote the file."""
+    if "cause" in error:
+        return error["cause"]
+    if error.get("state") == "oom":
+        return "oom"
+    return "diverged" if LEGACY_DIVERGENCE.search(error.get("error", "")) else "failed"
 
 
 def _localize_details(result: Mapping[str, Any], folder: Path) -> Mapping[str, Any] | None:

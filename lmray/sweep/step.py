@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from lmray.errors import LmrayError, OutOfMemoryError
+from lmray.errors import DivergenceError, LmrayError, OutOfMemoryError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.store.storage.retry import Retry
@@ -55,8 +55,10 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
     except Exception as error:
         is_final = isinstance(error, LmrayError) and error.final
         state = "oom" if isinstance(error, OutOfMemoryError) else "failed"
+        has_diverged = isinstance(error, DivergenceError)
+        text = str(error) or type(error).__name__
         with storage.syncing_up(Retry(), weights=False):
-            mark_failed(storage.folder, str(error) or type(error).__name__, state=state, is_final=is_final)
+            mark_failed(storage.folder, text, state=state, is_final=is_final, has_diverged=has_diverged)
         if not is_final:
             raise
     trial = read_trial(storage.folder)

@@ -15,8 +15,8 @@ def finished(name, rank, rate, loss):
     return Trial(name, {RANK: rank, RATE: rate}, "finished", {"eval.loss": loss})
 
 
-def failed(name, rank, rate, error, state="failed"):
-    return Trial(name, {RANK: rank, RATE: rate}, state, error=error)
+def failed(name, rank, rate, error, state="failed", cause=None):
+    return Trial(name, {RANK: rank, RATE: rate}, state, error=error, cause=cause or state)
 
 
 def test_failures_are_grouped_and_their_region_is_named(make):
@@ -26,7 +26,9 @@ def test_failures_are_grouped_and_their_region_is_named(make):
         finished("002", 16, 0.02, 2.0),
         failed("003", 4, 0.01, "run `trial-003`: 4 is too small\n  hint: more"),
         failed("004", 2, 0.02, "run `trial-004`: 2 is too small"),
-        failed("005", 8, 0.09, "run `trial-005`, step 3: the loss is 90; rows a:1: see x/diverged.json"),
+        failed(
+            "005", 8, 0.09, "run `trial-005`, step 3: the loss is 90; rows a:1: see x/diverged.json", cause="diverged"
+        ),
         failed("006", 16, 0.01, "Ray killed its worker", "oom"),
     ]
     _, _, causes, unknown, edges = describe_answer(job, trials)

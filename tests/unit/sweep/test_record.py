@@ -42,6 +42,27 @@ def test_trials_are_read_from_their_folders(tmp_path):
     assert {trial.id: trial.state for trial in read_trials(tmp_path)}["b"] == "unfinished", "it resumes"
 
 
+@pytest.mark.parametrize(
+    ("stored", "cause"),
+    [
+        ({"error": "step 3: the loss is 90; rows a:1: see x/diverged.json", "state": "failed"}, "diverged"),
+        ({"error": "the calibration statistics are not finite", "state": "failed"}, "diverged"),
+        ({"error": "the gradient norm is -inf"}, "diverged"),
+        ({"error": "the size is infeasible"}, "failed"),
+        ({"error": "the limit is inf", "state": "oom"}, "oom"),
+        ({"error": "the score is nan", "state": "failed", "cause": "failed"}, "failed"),
+    ],
+)
+def test_a_cause_is_inferred_only_if_none_is_stored(tmp_path, stored, cause):
+    place = tmp_path / "trials/001"
+    open_trial(place, {})
+    (place / "error.json").write_text(json.dumps(stored))
+    assert read_trials(tmp_path)[0].cause == cause
+
+    (place / "result.json").write_text(json.dumps({"metrics": {}}))
+    assert read_trials(tmp_path)[0].cause is None, "a result outranks an error"
+
+
 def trial(id, state="finished", loss=1.0, step=8, **values):
     metrics = {} if loss is None else {"eval.loss": loss, "model.parameters": 1000}
     own = values or {"adapter.r": 2, "train.learning_rate": 0.01}
