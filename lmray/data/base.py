@@ -22,11 +22,12 @@ class Example:
     """One conversation or one plain text. The last message is the reference completion for generation tasks."""
 
     messages: tuple[dict[str, Any], ...]
-    """`{"role": ..., "content": ...}`; the loss is computed on assistant turns. Empty if `text` is set.
+    """The turns, as `{"role": ..., "content": ...}`. The loss is computed on assistant turns. Empty if `text` is set.
 
-    An assistant turn may have `tool_calls` (`{"type": "function", "function": {"name", "arguments": {...}}}`, plus `id`
-    if the data has one); its content may then be empty. `tool` turns hold the results. `weight: 0` masks an assistant
-    turn out of the loss. A turn with `images` has one `lmray.data.chat.contents.IMAGE_MARK` in its content for each.
+    An assistant turn may have `tool_calls`, and its content may then be empty. A call has the form `{"type":
+    "function", "function": {"name", "arguments": {...}}}`, plus the `id` that the data may give it. `tool` turns hold
+    the results. `weight: 0` masks an assistant turn out of the loss. The content of a turn with `images` has a
+    `lmray.data.chat.contents.IMAGE_MARK` for each image.
     """
     where: str
     """`file:row`, for error messages."""
@@ -41,23 +42,25 @@ class Example:
     assistant_only_loss: bool = True
     """If False, the loss is computed on every token of the conversation."""
     rejected: tuple[dict[str, Any], ...] | None = None
-    """For preference pairs: the full rejected conversation, including the prompt. `messages` is the chosen one."""
+    """The rejected conversation of a preference pair, including the prompt. `messages` is the chosen conversation."""
     label: bool | None = None
     """For unpaired preferences (KTO): whether the completion is desirable."""
     negatives: tuple[str, ...] = ()
-    """For an embedder or a reranker, whose query is the prompt and whose document the completion: hard negatives."""
+    """Hard negatives for an embedder or a reranker: documents that do not answer the query. In such an example, the
+    prompt is the query, and the completion is the document."""
     relevance: float | None = None
-    """The relevance of that document, from 0 to 1. None: it is a positive."""
+    """How relevant the document in the completion is to the query, from 0 to 1. None marks a positive document."""
     is_class: bool = False
     """Whether the completion is not a document, but the class of the prompt."""
     other_documents: tuple[tuple[str, float], ...] = ()
-    """More documents of the query with their relevance, the most relevant first. None is above the completion's."""
+    """More documents for the query, each with its relevance, the most relevant first. No document here is more relevant
+    than the completion."""
     question: Question | None = None
-    """For a decision: what is asked about the prompt. The completion is one of its choices."""
+    """The question that a decision model is asked about the prompt. The completion is a choice of this question."""
 
     @property
     def retrieval_fields(self) -> dict[str, Any]:
-        """Those of the four fields for embedders and rerankers that are set."""
+        """The fields for embedders and rerankers by name, without the fields that are not set."""
         fields = {
             "negatives": self.negatives or None,
             "relevance": self.relevance,
@@ -68,7 +71,7 @@ class Example:
 
     @property
     def is_preference(self) -> bool:
-        """Whether it is a preference pair, or has a desirable/undesirable label."""
+        """Whether the example is a preference pair, or is labeled as desirable or undesirable."""
         return self.rejected is not None or self.label is not None
 
     @property
@@ -98,7 +101,8 @@ class Example:
 
     @property
     def completion(self) -> str:
-        """The last turn without its reasoning. If it only calls tools: the call as JSON, or an array of calls."""
+        """The text of the last turn, without its reasoning. A turn that only calls tools gives its call as a JSON
+        object, or several calls as a JSON array."""
         self._check_conversation()
         last = self.messages[-1]
         calls = [call["function"] for call in last.get("tool_calls", ())]
@@ -128,7 +132,7 @@ class Prompt:
     """Input for generation: a conversation awaiting its next turn, or plain text to continue."""
 
     messages: tuple[dict[str, Any], ...]
-    """As in `Example`, without the completion. Empty if `text` is set."""
+    """The turns so far, in the format of `Example.messages`. Empty if `text` is set."""
     where: str
     """`file:row`, for error messages."""
     tools: tuple[dict[str, Any], ...] | None = None
@@ -157,7 +161,8 @@ class Mapping(ComponentConfig):
     """Base class of data mappings, which convert rows to examples."""
 
     def read_rows(self, files: tuple[Path, ...], read: Callable[[Path], Iterator[DataRow]]) -> Iterator[DataRow]:
-        """Yields the rows of `files`; `read` reads one. To join files, override this and `list_input_files`."""
+        """Yields the rows of `files`. `read` yields the rows of a single file. To join files, override this method and
+        `list_input_files`."""
         for file in files:
             yield from read(file)
 
@@ -166,32 +171,37 @@ class Mapping(ComponentConfig):
         return files
 
     def list_archive_members(self) -> tuple[str, ...] | None:
-        """Default paths to read from an archive. None: the source must name a path."""
+        """Returns the paths to read from an archive if the source names no path. None means that the source must name a
+        path."""
         return None
 
     def accepts(self, row: DataRow) -> bool:
-        """False for rows to skip because they hold nothing to train on."""
+        """Whether `row` is used. Return False to skip a row that holds nothing to train on."""
         return True
 
     def describe_unused(self, row: DataRow) -> str | None:
-        """A note on content of `row` that is ignored although it may be meant for training."""
+        """Returns a note for the user if the mapping ignores content of `row` that may be meant for training."""
         return None
 
     @abstractmethod
     def to_example(self, row: DataRow) -> Example:
-        """Converts `row`. Raises DataError with the file, row and column."""
+        """Converts `row` to an example. For a bad row, raises DataError with the file, row and column."""
         raise NotImplementedError
 
     def to_prompt(self, row: DataRow) -> Prompt:
-        """The prompt of `row` without its completion; plain text is continued. Override this to accept rows that have
-        no completion. Raises DataError with the file, row and column."""
+        """Returns the prompt of `row`, without its completion. A row of plain text becomes a text to continue.
+
+        Override this method to accept rows that have no completion. For a bad row, it raises DataError with the file,
+        row and column.
+        """
         example = self.to_example(row)
         if example.text is not None:
             return Prompt((), row.where, text=example.text)
         return Prompt(example.prompt, row.where, tools=example.tools)
 
     def to_prompt_example(self, row: DataRow) -> Example:
-        """Like `to_example`, but a missing completion becomes an empty one. Raises DataError for plain text."""
+        """Converts `row` like `to_example`, but gives an empty completion to a row that has only a prompt. Raises
+        DataError for plain text."""
         try:
             example = self.to_example(row)
         except DataError:

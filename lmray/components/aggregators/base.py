@@ -20,31 +20,45 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class SiteUpdate:
-    """One site's update in a round."""
+    """The LoRA weights that one site sends in a round of federated training."""
 
     site: str
     weight: float
-    """Weight in the average, relative to the other sites'."""
+    """The site's weight in the average, relative to the weights of the other sites."""
     layers: Mapping[str, LowRank]
-    """By layer name."""
+    """The LoRA factors of each layer that the site trained, by the layer's name."""
 
 
 class Aggregator(ComponentConfig):
     """Base class of aggregators, which combine the sites' LoRA adapters. A subclass implements `aggregate_layer`."""
 
     averages: ClassVar[Literal["products", "factors"]] = "factors"
-    """`products`: B A is averaged, so sites may have any rank and scale, and each keeps training its own adapter.
-    `factors`: A and B are averaged, and all sites continue from the same adapter."""
+    """What the aggregator averages.
+
+    - `products`: the product B A. Sites may have any rank and scale, and each site keeps training its own adapter.
+    - `factors`: A and B separately. All sites continue from the same adapter.
+    """
     shares_a: ClassVar[bool] = False
     """Whether all sites must share a frozen A and train only B."""
     is_weighted: ClassVar[bool] = True
-    """Whether it uses the sites' weights."""
+    """Whether the aggregator uses `SiteUpdate.weight`."""
     supports_secure_aggregation: ClassVar[bool] = False
-    """Whether it needs only the sum of the sites' factors, never those of a single site."""
+    """Whether the aggregator needs only the sum of the sites' factors, and never the factors of a single site."""
 
     def aggregate(self, updates: Sequence[SiteUpdate], onto: Mapping[str, LowRank] | None = None) -> dict[str, LowRank]:
-        """Aggregates one or more `updates`. With a rule that averages products, they are deltas that are added to
-        `onto`. Raises ConfigError if the rule does not apply to these updates."""
+        """Combines the sites' updates, layer by layer.
+
+        Args:
+            updates: The updates of one or more sites.
+            onto: The global adapter so far, for an aggregator that averages products. The updates are then deltas, and
+                their average is added to this adapter.
+
+        Returns:
+            The factors of each layer, by name. A layer of `onto` that no site trained is returned unchanged.
+
+        Raises:
+            ConfigError: The aggregator cannot combine these updates.
+        """
         onto = onto or {}
         names = dict.fromkeys(name for update in updates for name in update.layers)
         by_layer = {name: [update for update in updates if name in update.layers] for name in names}
@@ -60,11 +74,12 @@ class Aggregator(ComponentConfig):
         return self.aggregate_layer([*parts, *previous], weights)
 
     def check(self, name: str, updates: Sequence[SiteUpdate]) -> None:
-        """Raises ConfigError if this rule cannot aggregate layer `name`."""
+        """Raises ConfigError if the aggregator cannot combine the `updates` of the layer `name`."""
 
     @abstractmethod
     def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
-        """Aggregates one layer: the weighted sum of `parts`. For a rule that averages factors, the weights sum to 1."""
+        """Returns the weighted sum of `parts`, which all belong to the same layer. For an aggregator that averages
+        factors, the `weights` sum to 1."""
 
 
 def check_same_ranks(rule: str, name: str, updates: Sequence[SiteUpdate]) -> None:

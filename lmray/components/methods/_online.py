@@ -20,7 +20,7 @@ class OnlineMethod(EpisodeArgs, Method, RenamedFields):
 
     data_kind: ClassVar[DataKind] = "prompts"
     num_trained: ClassVar[int | None] = None
-    """Completions per prompt that are trained on. None: all."""
+    """The number of each prompt's completions that are trained on. None means all completions."""
     validation_metrics: ClassVar[tuple[str, ...]] = ("eval.greedy_reward",)
 
     rewards: tuple[Annotated[Reward, Component(REWARDS)], ...] = ()
@@ -48,7 +48,8 @@ class OnlineMethod(EpisodeArgs, Method, RenamedFields):
         return 1.0
 
     def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
-        """The reward depends on how completions are sampled and scored, but not on how they are learned from."""
+        """Returns the settings for sampling and scoring completions. They define the validation reward, which does not
+        depend on how the method learns from the completions."""
         episodes = self.rollout_config.episodes
         return {
             **(dump_for_run_key(episodes) if episodes else {}),

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def count_pairs(batch: Batch) -> int:
-    """The number of pairs: consecutive examples form one."""
+    """The number of pairs in `batch`. Two consecutive examples form a pair."""
     return len(batch.completion_lengths) // 2
 
 
@@ -28,15 +28,17 @@ class PairLogprobs:
     """Log-probabilities of the chosen and rejected completions of P pairs, summed over their tokens."""
 
     policy_P2: torch.Tensor
-    """Under the policy, the model being trained."""
+    """The log-probabilities under the model being trained. Column 0 is the chosen completion, and column 1 is the
+    rejected completion."""
     reference_P2: torch.Tensor | None
-    """Under the reference model; None for a reference-free method."""
+    """The log-probabilities under the reference model. None for a method without a reference model."""
     lengths_P2: torch.Tensor
     """Completion lengths in tokens."""
 
     @property
     def log_ratios(self) -> torch.Tensor:
-        """(P, 2) log policy - log reference; without a reference model, log policy."""
+        """The policy's log-probabilities minus the reference model's log-probabilities, with shape (P, 2). Without a
+        reference model, nothing is subtracted."""
         return self.policy_P2 if self.reference_P2 is None else self.policy_P2 - self.reference_P2
 
 
@@ -54,11 +56,12 @@ class PreferenceMethod(Method):
 
     @abstractmethod
     def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
-        """(P,) the loss of each pair."""
+        """Returns the loss of each pair, with shape (P,)."""
         raise NotImplementedError
 
     def implicit_rewards(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
-        """(P, 2) implicit rewards, without `beta`: the model prefers the completion with the higher one."""
+        """Returns the implicit reward of each completion, with shape (P, 2), not scaled by `beta`. The model prefers
+        the completion with the higher reward."""
         return pair_logprobs.log_ratios
 
     def objective(self) -> Objective:
@@ -74,8 +77,11 @@ class PreferenceMethod(Method):
         return super().get_metric_settings(metric)
 
     def _identify_implicit_reward(self) -> list[float]:
-        """The implicit rewards of a made-up pair. They tell the kinds apart, also those of plug-ins: with a reference
-        model or without, summed or averaged over tokens."""
+        """Returns the implicit rewards of a made-up pair, as a fingerprint of the reward's formula.
+
+        The numbers show whether the formula uses a reference model, and whether it sums or averages over tokens. This
+        also works for the formulas of plug-ins.
+        """
         import torch
 
         reference_P2 = torch.tensor([[-5.0, -17.0]]) if self.needs_reference else None

@@ -53,16 +53,23 @@ class Policy(Protocol):
 
     @property
     def baseline(self) -> float | torch.Tensor:
-        """The mean of the objective's `baseline` in the current step, or else the last one."""
+        """The mean of `Objective.baseline` over the current training step. During validation, it is the mean over the
+        latest training step."""
         ...
 
     def logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
-        """(E,) log-probability of each example's supervised tokens, with gradient. `reference`: under the reference
-        model (the model before training) instead, without gradient."""
+        """Returns the log-probability of each example's supervised tokens, with shape (E,).
+
+        Args:
+            batch: The micro-batch.
+            reference: If True, the reference model (the model before training) is used, and the result has no gradient.
+                If False, the model being trained is used, and the result has a gradient.
+        """
         ...
 
     def token_logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
-        """(N,) the same per supervised token, row by row."""
+        """Returns the log-probability of each supervised token, row by row, with shape (N,). `reference` selects the
+        model, as in `logprobs`."""
         ...
 
     def reference_targets(self, batch: Batch) -> SoftTargets:
@@ -70,15 +77,16 @@ class Policy(Protocol):
         ...
 
     def teacher_targets(self, batch: Batch) -> SoftTargets:
-        """The same of the teacher in `Method.teacher_config`."""
+        """The teacher's predictions for the supervised tokens. `Method.teacher_config` names the teacher."""
         ...
 
     def pool(self, batch: Batch) -> torch.Tensor:
-        """(E, D) an embedder's vector or a reranker's logit for each example, with gradient."""
+        """Returns an embedder's vector or a reranker's logit for each example, with shape (E, D) and a gradient."""
         ...
 
     def record(self, name: str, values_N: torch.Tensor) -> None:
-        """Gives the micro-batch's value for each supervised token to the objective's token metric `name`."""
+        """Records a metric that has a value for each supervised token of the micro-batch. `name` is a metric in
+        `Objective.token_metrics`."""
         ...
 
 
@@ -88,20 +96,23 @@ class Objective:
 
     name: str
     loss: Callable[[Policy, Batch], torch.Tensor]
-    """Summed loss of a micro-batch: scalar, with gradient."""
+    """Returns the summed loss of a micro-batch, as a scalar with a gradient."""
     count: Callable[[Batch], int]
-    """A micro-batch's part of the loss's denominator; known before the forward pass."""
+    """Counts the items of a micro-batch, such as tokens or pairs, without a forward pass. The summed loss of a step is
+    divided by the step's total count."""
     eval_metrics: Callable[[Policy, Batch], Mapping[str, torch.Tensor]] | None = None
-    """Evaluation metrics of a held-out batch by name, with one value per counted item. None: the per-token loss."""
+    """Returns the metrics of a held-out batch by name, with a value for each item that `count` counts. If this field is
+    None, validation reports the per-token loss."""
     baseline: Callable[[Policy, Batch], torch.Tensor] | None = None
-    """A sum over a micro-batch, computed without gradient before the step. The loss reads its mean over the whole step
-    from `Policy.baseline`."""
+    """Returns a sum over a micro-batch, such as KTO's estimate of the KL divergence. It is called without gradients
+    before each step. `loss` can then read the mean over the whole step from `Policy.baseline`."""
     metric_for_best: str = "eval.loss"
     """The evaluation metric that selects the best step."""
     step_losses: StepLosses | None = None
     """Replaces `loss` in training, if a row's loss depends on the other rows of its step."""
     token_metrics: tuple[str, ...] = ()
-    """The metrics that `loss` passes to `Policy.record`. A step reports the mean of each over its supervised tokens."""
+    """The names of the metrics that `loss` passes to `Policy.record`. A step reports each metric's mean over the step's
+    supervised tokens."""
 
 
 @dataclass(frozen=True)
@@ -172,11 +183,15 @@ class Collectives(Protocol):
 
 
 class ModelFinalizer(Protocol):
-    """Converts the trained model into the one that is saved."""
+    """Converts the trained model into the model that is saved."""
 
     def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
-        """The model to save, with its weights rounded to `dtype` but held in the dtype of `adapted`. `adapted` is the
-        unsharded model with its adapter, and is consumed."""
+        """Returns the model to save.
+
+        Args:
+            adapted: The unsharded model with its adapter. It must not be used after this call.
+            dtype: The dtype to which the weights are rounded. The result still holds them in the dtype of `adapted`.
+        """
         ...
 
     def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
@@ -236,7 +251,10 @@ class MethodCallback(ABC):
 
 
 class Method(ComponentConfig):
-    """Base class of training methods. A subclass implements `objective`, and sets `data_kind` for other data."""
+    """Base class of training methods. A subclass implements `objective`.
+
+    A method trains on conversations and texts, unless it sets `data_kind`.
+    """
 
     prunes: ClassVar[bool] = False
     """Whether the result is a smaller model."""
@@ -247,12 +265,12 @@ class Method(ComponentConfig):
     is_generative: ClassVar[bool] = True
     """Whether the result generates text, so that evaluation tasks apply. If not, `finalizer` makes a full model."""
     pooling: ClassVar[PoolingTask | None] = None
-    """`embed` or `rerank`, if it trains such a model instead of a language model."""
+    """`embed` if the method trains an embedder, `rerank` for a reranker, and None for a language model."""
     needs_reference: ClassVar[bool] = False
     """Whether the loss needs the reference model."""
     validation_metrics: ClassVar[tuple[str, ...]] = ()
-    """The names that the objective's `eval_metrics` returns, so that sweeps and gates can use them. Its
-    `metric_for_best` need not be listed."""
+    """The names of the metrics that `Objective.eval_metrics` returns, so that sweeps and gates can use them.
+    `Objective.metric_for_best` need not be listed."""
 
     @property
     def concat_mode(self) -> ConcatMode | None:
@@ -272,7 +290,10 @@ class Method(ComponentConfig):
 
     @property
     def has_own_conversion(self) -> bool:
-        """Whether a subclass overrides a hook that shapes the result. Its finalizer then gets the model in memory."""
+        """Whether a plug-in overrides `with_head`, `finalizer` or `make_callback`, which shape the saved model.
+
+        The finalizer of such a method gets the whole model in memory. The value is False for a method that `slices`.
+        """
         hooks = (self.with_head, self.finalizer, self.make_callback)
         # `lmray.train.conversion` does the work of these modules' hooks, from folder to folder.
         known = {
@@ -285,7 +306,8 @@ class Method(ComponentConfig):
 
     @property
     def saves_classifier(self) -> bool:
-        """Whether the result is the base model as a sequence classifier, which a merge can write without loading it."""
+        """Whether the result is the base model as a sequence classifier. A merge can write such a result without
+        loading the model."""
         return False
 
     @property
@@ -295,26 +317,34 @@ class Method(ComponentConfig):
 
     @property
     def teacher_config(self) -> TeacherConfig | None:
-        """The teacher, if it is a second model."""
+        """The teacher's settings. None if the method has no teacher, or if the model is its own teacher."""
         return None
 
     @property
     def reserved_fraction(self) -> float:
-        """Fraction of the training examples that is reserved as search rows, and not used to train weights."""
+        """The fraction of the training examples that is set aside for the method's own search, such as the search for
+        pruning masks. These examples do not train the weights."""
         return 0.0
 
     @property
     def rollout_config(self) -> RolloutConfig | None:
-        """The rollout settings of an online method; None for an offline one."""
+        """The rollout settings of an online method. None for an offline method."""
         return None
 
     def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
-        """(P, K) advantages of the K completions for each of P prompts. Completions with advantage 0 are left out of
-        training. The objective reads them from `batch.extras["advantage"]`."""
+        """Turns the rewards of K completions for each of P prompts into advantages, with shape (P, K).
+
+        Completions whose advantage is 0 are left out of training. The objective reads the advantages from
+        `batch.extras["advantage"]`.
+        """
         raise NotImplementedError(f"{self.name} is not an online method")
 
     def partial_advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
-        """`advantages` where some rewards are NaN. A completion without a reward is left out of its group."""
+        """Computes the advantages when some completions have no reward, which NaN marks.
+
+        A completion without a reward is left out of its prompt's group, and gets the advantage 0. If a prompt has fewer
+        than two rewards, all of its completions get the advantage 0.
+        """
         advantages_PK = rewards_PK.new_zeros(rewards_PK.shape)
         for number, rewards_K in enumerate(rewards_PK):
             is_scored_K = ~rewards_K.isnan()
@@ -329,11 +359,11 @@ class Method(ComponentConfig):
 
     @property
     def has_own_metrics(self) -> bool:
-        """Whether it validates by rollouts or by its objective's `eval_metrics`, rather than by the per-token loss."""
+        """Whether validation uses rollouts or `Objective.eval_metrics`, rather than the per-token loss."""
         return self.rollout_config is not None or self.objective().eval_metrics is not None
 
     def has_reference(self, example: Example) -> bool:
-        """Whether the completion of a validation row is a good answer, with which tasks may compare the model's."""
+        """Whether a validation example has a good answer, with which tasks may compare the model's answer."""
         kind = get_data_kind(self)
         if kind == "unpaired":
             return example.label is not False
@@ -342,8 +372,12 @@ class Method(ComponentConfig):
         return True
 
     def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
-        """The settings that are part of the formula of the validation metric `metric`. A sweep ranks by it only trials
-        that agree in them. Default: none for the per-token loss, the name if the unit is `fraction`, else all."""
+        """Returns the method's settings that are part of the formula of the validation metric `metric`.
+
+        A sweep compares trials by a metric only if the trials agree in these settings. By default, the per-token loss
+        depends on no setting, a metric with the unit `fraction` depends on the method's name, and any other metric
+        depends on all settings.
+        """
         is_token_loss = metric == "eval.loss" and self.objective().eval_metrics is None and not self.pooling
         if is_token_loss:
             return {}
@@ -355,7 +389,8 @@ class Method(ComponentConfig):
         """Raises ConfigError if `model` (with its adapter, on the meta device) cannot be trained for `steps` steps."""
 
     def get_train_defaults(self, *, is_full: bool) -> Mapping[str, Any]:
-        """Its own defaults of fields of `train`. `is_full`: whether the model's own weights are trained."""
+        """Returns the method's defaults for fields of the job's `train` section. `is_full` says whether the model's own
+        weights are trained."""
         return {}
 
     def warnings(self) -> tuple[str, ...]:
@@ -367,7 +402,8 @@ class Method(ComponentConfig):
         return None
 
     def count_steps_to_budget(self, steps: int) -> int:
-        """The step of a run of `steps` from which the model has its final size; 0 if it has from the start."""
+        """Returns the step from which a pruned model has its final size, in a run of `steps` steps. Returns 0 if the
+        model has its final size from the start."""
         return 0
 
     def estimate_step_cost(self, steps: int) -> float:
@@ -375,16 +411,23 @@ class Method(ComponentConfig):
         return steps
 
     def with_head(self, model: Any) -> Any:
-        """`model`, possibly on the meta device, with the head to train: by default its own. A new head is trained with
-        any adapter. Raises ConfigError if the model cannot take it."""
+        """Returns `model` with the output head to train. By default, the model keeps its own head.
+
+        `model` may be on the meta device. A new head is trained whichever adapter the job uses.
+
+        Raises:
+            ConfigError: The model cannot take the new head.
+        """
         return model
 
     def finalizer(self) -> ModelFinalizer | None:
-        """The finalizer, unless a `MethodCallback` provides one. None: the adapter saves the model."""
+        """Returns the finalizer that converts the trained model into the saved model, or None if the adapter saves the
+        model. If the method has a `MethodCallback`, the callback's finalizer is used instead."""
         return None
 
     def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback | None:
-        """The method's state for a run of `steps` optimizer steps, if it has any."""
+        """Creates the callback that holds the method's state during a run of `steps` optimizer steps. Returns None if
+        the method has no state."""
         return None
 
 

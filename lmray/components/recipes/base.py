@@ -21,14 +21,15 @@ Turns = tuple[dict[str, Any], ...]
 
 @dataclass(frozen=True)
 class TeacherRequest:
-    """One prompt for the teacher, with what it was made from."""
+    """One prompt for the teacher, with the real data from which the prompt was made."""
 
     prompt: Prompt
     parents: tuple[int, ...]
-    """Ids of the real prompts or the passage; see `lmray.data.provenance`."""
+    """The ids of the real prompts, or of the passage, that the request was made from; see `lmray.data.provenance`."""
     seed: Example | None = None
-    """The first example that it was made from."""
+    """The first example that the request was made from, if it was made from examples."""
     passage: str | None = None
+    """The passage that the request was made from, if it was made from a document."""
 
 
 @dataclass(frozen=True)
@@ -40,28 +41,28 @@ class TeacherSample:
     failure: str | None = None
     """The reason why the completion is of no use, if there is one."""
     logprob: float | None = None
-    """Mean log-probability of its tokens, if the recipe asks for it."""
+    """The mean log-probability of the completion's tokens, if the recipe sets `needs_logprobs`."""
     tool_calls: tuple[dict[str, Any], ...] = ()
-    """Its calls, if the prompt has tools. `text` is then what it says beside them."""
+    """The teacher's tool calls, if the prompt has tools. `text` then holds the text beside the calls."""
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """A row that may be kept, or a completion that gave none."""
+    """A generated row that may be kept. If `reason` is set, it records a row or a completion that is dropped."""
 
     messages: Turns = ()
     tools: tuple[dict[str, Any], ...] | None = None
     facts: Mapping[str, Any] = field(default_factory=dict)
-    """Further entries of its provenance."""
+    """Further entries for the row's `provenance` column."""
     reason: str | None = None
-    """Why it is dropped."""
+    """Why the candidate is dropped. None if it may be kept."""
     detail: str = ""
     """The evidence for `reason`."""
 
 
 @dataclass
 class RecipeInput:
-    """The real data that a recipe may use, and the record of what it reads and skips."""
+    """The real data that a recipe may use. The recipe also records here what it reads and skips."""
 
     examples: Sequence[Example]
     """The training rows."""
@@ -70,16 +71,20 @@ class RecipeInput:
     bad_rows: BadRows = "error"
     random_seed: int = 0
     lines: list[str] = field(default_factory=list)
-    """One line per source, for the plan."""
+    """A line about each source that the recipe has read, which the plan shows."""
     skipped: dict[str, list[str]] = field(default_factory=dict)
-    """Locations of what the teacher does not see, by reason."""
+    """The locations of the rows and documents that the teacher does not see, grouped by the reason."""
 
     def skip(self, where: str, reason: str) -> None:
         """Records that the row or document at `where` is left out."""
         self.skipped.setdefault(reason, []).append(where)
 
     def select(self, examples: Iterable[Example], find_reason: Callable[[Example], str | None]) -> list[Example]:
-        """The text-only conversations among `examples` that are not held out, unless `find_reason` gives a reason."""
+        """Returns the examples that the teacher may see, and records the other examples in `skipped`.
+
+        An example is skipped if it is plain text, has an image, has no user text, or shares its prompt with a
+        validation row. It is also skipped if `find_reason` returns a reason for it.
+        """
         selected = []
         for example in examples:
             if reason := self._find_reason(example) or find_reason(example):
@@ -108,14 +113,14 @@ class Recipe(ComponentConfig):
     max_prompts: Annotated[int, Field(ge=1)] | None = None
     """Maximum number of prompts for the teacher, counted from the first. Default: all."""
     placeholders: ClassVar[tuple[str, ...]]
-    """Names that `prompt` may have in braces. It must have the first."""
+    """The names that `prompt` may have in braces. The first name is required."""
     demonstrations: ClassVar[tuple[tuple[str, str], ...]] = ()
-    """Few-shot turns before the default prompt, without which small teachers stray: pairs of a text for the first
-    placeholder and a reply."""
+    """Few-shot examples, without which small teachers stray from the task. Each example is a pair of a text for the
+    first placeholder and the reply. The examples are used only with the default `prompt`."""
     needs_examples: ClassVar[bool] = False
-    """Whether it makes its prompts from `data.train`."""
+    """Whether the recipe makes its prompts from the rows of `data.train`."""
     excluded_from_run_key: ClassVar[frozenset[str]] = frozenset()
-    """Fields that only select among the teacher's completions."""
+    """The fields that are left out of the run key, because they only select among the teacher's completions."""
 
     @field_validator("prompt")
     @classmethod
@@ -126,29 +131,32 @@ class Recipe(ComponentConfig):
 
     @property
     def needs_logprobs(self) -> bool:
-        """Whether it reads the log-probabilities of the teacher's completions."""
+        """Whether the recipe reads the log-probabilities of the teacher's completions."""
         return False
 
     def check_num_samples(self, count: int) -> None:
-        """Raises ValueError if it cannot work with `count` completions per prompt."""
+        """Raises ValueError if the recipe cannot work with `count` completions per prompt."""
 
     @abstractmethod
     def make_requests(self, data: RecipeInput) -> list[TeacherRequest]:
-        """The teacher's prompts, the same in every process. Raises DataError or ConfigError for unreadable input."""
+        """Returns the teacher's prompts, which must be the same in every process. Raises DataError or ConfigError for
+        unreadable input."""
         raise NotImplementedError
 
     def make_candidates(self, request: TeacherRequest, samples: Sequence[TeacherSample]) -> Iterator[Candidate]:
-        """At least one candidate from the completions of `request`."""
+        """Yields at least one candidate from the teacher's completions of `request`. By default, each completion goes
+        through `parse`, and a failed or unparsable completion gives a candidate with a `reason`."""
         for sample in samples:
             parsed = [] if sample.failure else self.parse(request, sample.text)
             yield from parsed or [Candidate(reason=sample.failure or "unparsable", detail=sample.text)]
 
     def parse(self, request: TeacherRequest, text: str) -> list[Candidate]:
-        """The rows in one completion; none if it is not in the form that was asked for."""
+        """Returns the rows in the completion `text`, or an empty list if the text does not have the requested form."""
         raise NotImplementedError(f"{self.name} implements neither `parse` nor `make_candidates`")
 
     def fill(self, **values: str) -> str:
-        """`prompt` with its placeholders replaced. Other braces, and those in `values`, stay text."""
+        """Returns `prompt` with its placeholders replaced by `values`. Other braces in the prompt, and all braces in
+        the values, are left as they are."""
         return re.sub(rf"\{{({'|'.join(self.placeholders)})\}}", lambda match: values[match[1]], self.prompt)
 
     def make_prompt(self, where: str, **values: str) -> Prompt:
@@ -163,7 +171,10 @@ class Recipe(ComponentConfig):
 
 
 def list_parents(example: Example) -> tuple[int, ...]:
-    """The parents of a row made from `example`: its prompt, or its own parents if it is model-generated."""
+    """Returns the ids of the real data behind `example`, for `TeacherRequest.parents`.
+
+    A real example gives the id of its prompt. A model-generated example gives the parents in its provenance.
+    """
     return read_parents(example.columns) or (hash_prompt(example, None),)
 
 

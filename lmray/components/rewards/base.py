@@ -24,18 +24,23 @@ class RewardInput:
     example: Example
     """The prompt and the dataset's expected answer."""
     text: str
-    """The full completion, including reasoning content. Of an episode: its last turn."""
+    """The full completion, including reasoning content. For an episode with tools, this is the last turn."""
     num_tokens: int
     """The completion's length in tokens."""
     token_ids: tuple[int, ...] = ()
     open_markers: ReasoningMarkers | None = None
-    """The reasoning block that the prompt left open."""
+    """The markers of the reasoning block, such as `<think>`, that the prompt left open. `text` then begins inside the
+    block. None if the prompt left no block open."""
     messages: tuple[dict[str, Any], ...] = ()
-    """Of an episode: all messages after the prompt, with tool calls and their results."""
+    """For an episode with tools, all messages after the prompt, including the tool calls and their results."""
 
     @property
     def conversation(self) -> Example:
-        """`example`, whose prompt goes on with all messages of an episode before its last turn."""
+        """The example as the model saw it before its last turn.
+
+        For an episode of several turns, the earlier turns and the tool results are appended to the prompt. The last
+        message is still the dataset's expected answer. For a single turn, this is `example` itself.
+        """
         turns = [index for index, message in enumerate(self.messages) if message["role"] == "assistant"]
         if len(turns) < 2:
             return self.example
@@ -64,18 +69,22 @@ class Reward(ComponentConfig):
     weight: Annotated[float, Field(allow_inf_nan=False)] = 1.0
     """Weight of this reward in the sum of all rewards; 0 ignores it, and a negative weight makes it a penalty."""
     reads_prompt_as_text: ClassVar[bool] = False
-    """Whether it judges a completion by the prompt's text, and so would miss an image."""
+    """Whether the reward reads the prompt as text only, and so would miss an image in the prompt."""
 
     def check(self, *, storage: str | None) -> None:
         """Raises ConfigError, ArtifactError or DataError for a missing requirement, before any model is loaded."""
 
     def needs_expected(self) -> bool:
-        """True if it compares with the dataset's expected answer."""
+        """Whether the reward compares a completion with the dataset's expected answer."""
         return False
 
     def check_examples(self, examples: Iterable[Example]) -> None:
-        """Raises DataError for a row without the expected answer that this reward compares with, or with an image that
-        it would miss."""
+        """Checks that the reward can score completions for all `examples`.
+
+        Raises:
+            DataError: An example lacks the expected answer that the reward needs, or has an image that the reward would
+                miss.
+        """
         needs_expected = self.needs_expected()
         if not needs_expected and not self.reads_prompt_as_text:
             return
@@ -90,23 +99,34 @@ class Reward(ComponentConfig):
                 raise DataError(example.where, problem, hint=hint)
 
     def dry_run(self, example: Example) -> None:
-        """For `lmray check`: scores one completion, if that is cheap and can fail. Scoring errors propagate."""
+        """Scores one completion for `lmray check`, and lets any error propagate. The default does nothing. Override it
+        if scoring is cheap and can fail."""
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         """Creates the scoring function; called once per worker."""
         return lambda completions: [self.score(completion) for completion in completions]
 
     def score_new_rows(self, rows: Sequence[RewardInput], *, storage: str | None, folder: Path) -> list[float | str]:
-        """As a filter of synthetic data: each row's reward, or the reason why it has none. `folder` is the run's."""
+        """Scores generated rows, when the reward is used as a filter of synthetic data.
+
+        Args:
+            rows: The generated rows.
+            storage: The location of the job's store.
+            folder: The run's folder.
+
+        Returns:
+            For each row, its reward, or a text that says why the row has no reward.
+        """
         scores = self.make_scorer(storage=storage, device="cpu")(rows)
-        return [0.0 if math.isnan(score) else score for score in scores]  # it adds nothing to the row's sum
+        return [0.0 if math.isnan(score) else score for score in scores]  # NaN adds nothing to the row's sum
 
     def reads_environment(self) -> bool:
-        """True if it scores an episode by `score_episode`, while the environment is open."""
+        """Whether the reward needs an episode's environment. If so, `score_episode` scores each episode while its
+        environment is still open."""
         return False
 
     def score_episode(self, completion: RewardInput, environment: Any) -> Any:
-        """The reward of one episode or None, or an awaitable of that."""
+        """Returns the reward of one episode, or None if the reward does not apply. The method may be `async`."""
         raise NotImplementedError(f"{self.name} does not read environments")
 
     def score(self, completion: RewardInput) -> float:

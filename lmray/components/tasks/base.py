@@ -32,27 +32,39 @@ class ScoredExample:
     scores: dict[str, float]
     """What the task's `score` returned."""
     statistics: tuple[float, ...] = ()
-    """Sufficient statistics of a corpus-level metric."""
+    """What the task's `statistics` returned: the numbers from which a corpus-level metric, such as BLEU, is
+    computed."""
 
 
 class Task(ComponentConfig):
     """Base class of the tasks. A task needs one kind of model output, scores each example and aggregates the scores."""
 
     needs: ClassVar[ModelOutput] = "loss"
-    """`answers`: generated completions, for `score`. `choices`: the log-likelihood of each choice, for `score_choices`.
-    `loss`: only the held-out loss. Without the job's data: `own_loss`, the loss on the task's own text, and `model`,
-    the model itself, for `run`. `pooling`: the outputs of an embedder or a reranker. `decisions`: the probabilities of
-    the choices of a question. `episodes`: turns with tools."""
+    """What the task needs from the model.
+
+    - `answers`: generated completions, which are passed to `score`.
+    - `choices`: the log-likelihood of each choice, which is passed to `score_choices`.
+    - `decisions`: the probability of each choice of a question.
+    - `episodes`: conversations in which the model uses tools.
+    - `pooling`: the outputs of an embedder or a reranker.
+    - `loss`: only the loss on the held-out rows.
+    - `own_loss`: the loss on the task's own text. The job's data is not used.
+    - `model`: the model itself, which is passed to `run`. The job's data is not used.
+    """
 
     metrics: ClassVar[tuple[str, ...]] = ()
-    """Patterns of its metric names, without `eval.`; which ones appear depends on the data. Empty: the task's name,
-    but a plug-in must list them. For a plug-in's, higher is better, unless `register_metric` says otherwise."""
+    """The names or glob patterns of the task's metrics, without `eval.`. The data decides which metrics appear.
+
+    A built-in task that lists no metrics reports a metric with the task's name. A plug-in must list its metrics. Higher
+    values of a plug-in's metric count as better, unless `register_metric` says otherwise.
+    """
 
     needs_idle_machine: ClassVar[bool] = False
-    """Whether its metrics depend on machine load, so that a sweep evaluates it after its trials."""
+    """Whether the task's metrics depend on the machine's load. A sweep evaluates such a task after the trials."""
 
     is_deferred: ClassVar[bool] = False
-    """Whether its completions are scored after those of all targets are generated, instead of by `score`."""
+    """Whether scoring waits until all evaluated models have generated their completions, as it does for a judge.
+    `score` is not called for such a task."""
 
     @classmethod
     def __pydantic_init_subclass__(cls, **options: Any) -> None:
@@ -71,23 +83,24 @@ class Task(ComponentConfig):
 
     @property
     def generates(self) -> bool:
-        """Whether it samples from the model, which takes an engine."""
+        """Whether the task samples from the model, and so needs an inference engine."""
         return self.needs in ("answers", "episodes")
 
     @property
     def needs_base(self) -> bool:
-        """Whether it compares completions with those of the base model."""
+        """Whether the task compares the model's completions with the base model's completions."""
         return False
 
     def reports(self, metric: str) -> bool:
-        """Whether `metric`, such as `eval.f1` or `base.f1`, is one of those that it lists."""
+        """Whether `metric`, such as `eval.f1` or `base.f1`, is among the task's `metrics`."""
         return any(fnmatchcase(metric.partition(".")[2], name) for name in self.metrics or (self.name,))
 
     def check(self) -> None:
-        """Raise ConfigError or DataError if a dependency, such as a package or a benchmark, is missing."""
+        """Raises ConfigError or DataError if a dependency, such as a package or a benchmark, is missing."""
 
     def for_examples(self, examples: Sequence[Example]) -> Self:
-        """A copy with data-dependent settings, such as labels, filled in. Raises DataError for unsuitable data."""
+        """Returns the task with the settings that depend on `examples`, such as the labels, filled in. Raises DataError
+        if the examples do not suit the task."""
         return self
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
@@ -103,14 +116,19 @@ class Task(ComponentConfig):
         raise NotImplementedError(f"{self.name} has no choices")
 
     def score_choices(self, example: Example, log_likelihoods: Sequence[float]) -> dict[str, float]:
-        """The scores of one example by name, each from 0 to 1, from the log-likelihood in nats of each choice."""
+        """Returns the example's scores by name, each from 0 to 1. `log_likelihoods` has the log-likelihood of each
+        choice, in nats."""
         raise NotImplementedError(f"{self.name} has no choices")
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
-        """Metrics of a loaded model, reported as `eval.NAME`; `NAME_stderr` is the standard error of NAME."""
+        """Evaluates a loaded model, and returns its metrics by name. A metric `NAME` is reported as `eval.NAME`, and
+        `NAME_stderr` holds its standard error."""
         raise NotImplementedError(f"{self.name} does not run the model itself")
 
     def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        """Metrics over one or more examples, as `eval.NAME`. Default: each score's mean; a missing score is 0."""
+        """Combines the scores of one or more examples into metrics. A metric `NAME` is reported as `eval.NAME`.
+
+        The default is the mean of each score. An example that lacks a score counts as 0.
+        """
         names = {name for item in scored for name in item.scores}
         return {name: sum(item.scores.get(name, 0.0) for item in scored) / len(scored) for name in sorted(names)}

@@ -34,9 +34,9 @@ class TrackerSession(Protocol):
     """An open run in a tracker. Used by one thread."""
 
     id: str
-    """The tracker's id for the run, by which it can be reopened."""
+    """The tracker's id for the run. `Tracker.open` gets this id to reopen the run."""
     last_step: int
-    """The last step that the tracker reports to have; 0 if it has none or cannot tell."""
+    """The last step whose metrics the tracker already has. It is 0 if the tracker has no steps, or cannot tell."""
 
     def log(self, step: int, time_s: float, metrics: Mapping[str, float]) -> None:
         """Sends the metrics of one step, taken at Unix time `time_s`."""
@@ -47,30 +47,39 @@ class TrackerSession(Protocol):
         ...
 
     def finish(self, status: str) -> None:
-        """Ends the session as `succeeded`, `stopped` (it may be reopened), or `failed`."""
+        """Ends the session. `status` is `succeeded`, `stopped` or `failed`. A stopped session may be reopened."""
         ...
 
 
 class Tracker(ComponentConfig):
-    """Base class of trackers. Secrets are never fields: its library reads them from the worker's environment."""
+    """Base class of trackers, which send a run's metrics to a service or a viewer.
+
+    Secrets are never fields. The tracker's library reads secrets from the worker's environment.
+    """
 
     package: ClassVar[str] = ""
-    """The optional package that it needs; empty if lmray's dependencies suffice."""
+    """The optional package that the tracker needs. It is empty if lmray's dependencies suffice."""
 
     group: Annotated[Name | None, OmitDefaultFromRunKey()] = None
     """Run group: its runs are shown side by side, with their hyperparameters. Default for a trial: its sweep's name."""
 
     def with_group(self, group: str) -> Self:
-        """This tracker with `group`, unless it already has one."""
+        """Returns a copy of the tracker in `group`. A tracker that already has a group keeps its group."""
         return self.model_copy(update={"group": self.group or group})
 
     def check(self) -> None:
-        """Raises ConfigError if the package that it needs is not installed."""
+        """Raises ConfigError if `package` is not installed."""
         if self.package and find_spec(self.package) is None:
             hint = 'pip install "lmray[trackers]", here and on the workers, or leave it out of `report_to`'
             raise ConfigError("report_to", f"`{self.name}` needs the package `{self.package}`", hint=hint)
 
     @abstractmethod
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> TrackerSession:
-        """Opens `run`, or resumes its session `session_id`, which has received the steps up to `after`."""
+        """Opens a new session for a run, or reopens the run's earlier session.
+
+        Args:
+            run: The description of the run.
+            session_id: The `id` of the session to reopen, or None for a new session.
+            after: The last step that the earlier session has received.
+        """
         raise NotImplementedError

@@ -31,39 +31,44 @@ PackedSequence = tuple[TokenizedExample, ...]
 
 @dataclass(frozen=True)
 class Batch:
-    """A micro-batch."""
+    """A micro-batch: the examples of one forward pass.
+
+    It has B sequences of T tokens. A sequence may hold several packed examples. In all, the batch has E examples and N
+    supervised tokens, which are the tokens that contribute to the loss.
+    """
 
     input_ids_BT: torch.Tensor
-    """int64; right-padded."""
+    """The token ids (int64), padded on the right."""
     position_ids_BT: torch.Tensor
-    """int64; restarts at 0 in every example."""
+    """The position of each token (int64). Positions restart at 0 in every example."""
     labels_BT: torch.Tensor
-    """int64; IGNORED where there is no loss, which includes the first token of every example."""
+    """The label of each token (int64). It is IGNORED where there is no loss, as at the first token of every example."""
     num_supervised: int
     """The number of tokens that contribute to the loss."""
     num_tokens: int
-    """Excludes padding."""
+    """The number of tokens, without padding."""
     lengths: tuple[tuple[int, ...], ...] = ()
-    """Example lengths, per sequence."""
+    """For each sequence, the lengths of its examples in tokens."""
     completion_lengths: tuple[int, ...] = ()
     """Number of supervised tokens per example, in batch order."""
     is_desirable: tuple[bool, ...] = ()
-    """KTO label per example, in batch order."""
+    """Whether each example is labeled as desirable (for KTO), in batch order."""
     cu_seqlens_E: torch.Tensor | None = None
-    """int32; FlashAttention's cumulative lengths in a flattened batch, padding counted as an example. None if a mask
-    marks the boundaries."""
+    """The boundaries of the examples in a flattened batch, as FlashAttention's cumulative lengths (int32). The padding
+    counts as an example. None if an attention mask marks the boundaries."""
     extras: Mapping[str, torch.Tensor] = field(default_factory=dict)
     """The examples' `TokenizedExample.extras`, concatenated."""
     images: tuple[Image, ...] = ()
     """The examples' images, in batch order."""
     row_indices: tuple[int, ...] = ()
-    """Indices of its rows in the training data; empty for a held-out batch."""
+    """The indices of the batch's rows in the training data. Empty for a held-out batch."""
     prefix_tree: PrefixTree | None = None
-    """What the decoder runs on instead, if prefixes are shared. All other fields ignore it."""
+    """The batch's tokens with each shared prefix stored once, or None if prefixes are not shared. The decoder runs on
+    this tree instead of `input_ids_BT`. All other fields describe the batch without sharing."""
     first_lengths: tuple[int, ...] = ()
-    """For a pooling model: each example's tokens of type 0."""
+    """For an embedder or a reranker, the number of tokens in each example's first segment, whose token type is 0."""
     num_forks: int = 0
-    """The examples that continue an episode whose first turns are in another row."""
+    """The number of examples that continue an episode whose first turns are in another row."""
 
     @property
     def num_computed_tokens(self) -> int:
@@ -72,12 +77,12 @@ class Batch:
 
     @property
     def computed_token_counts(self) -> torch.Tensor:
-        """For each token that the decoder computes, flattened, the number of examples it stands for; 0 for padding."""
+        """The number of examples that share each token that the decoder computes, as a flat tensor. Padding has 0."""
         return (self.token_mask if self.prefix_tree is None else self.prefix_tree.counts_RS).flatten()
 
     @property
     def example_lengths(self) -> torch.Tensor:
-        """(B, T) int64; length of the example that each token belongs to, 1 for padding."""
+        """The length of the example that each token belongs to, as int64 with shape (B, T). Padding has 1."""
         lengths_BT = torch.ones_like(self.input_ids_BT, device="cpu")
         for row, lengths in enumerate(self.lengths):
             lengths_E = torch.tensor(lengths)
@@ -86,7 +91,7 @@ class Batch:
 
     @property
     def token_mask(self) -> torch.Tensor:
-        """(B, T) bool; False for padding."""
+        """A mask with shape (B, T) that is True for the examples' tokens, and False for padding."""
         mask_BT = torch.zeros_like(self.input_ids_BT, dtype=torch.bool, device="cpu")
         for row, lengths in enumerate(self.lengths):
             mask_BT[row, : sum(lengths)] = True
@@ -98,7 +103,7 @@ class Batch:
         return Targets.from_labels(self.labels_BT, self.num_supervised)
 
     def to_device(self, values: torch.Tensor | Sequence[float]) -> torch.Tensor:
-        """Host `values` as a tensor on the batch's device, without a host synchronization."""
+        """Copies `values` from the host to a tensor on the batch's device, without waiting for the device."""
         return copy_to_device(values, self.input_ids_BT.device)
 
     @property
@@ -119,7 +124,7 @@ class Batch:
         return self._map_tensors(torch.Tensor.pin_memory)
 
     def to(self, device: str) -> Batch:
-        """Copies to `device`, from the host without waiting for it."""
+        """Returns the batch with its tensors on `device`. A copy from the host does not wait for the device."""
         return self._map_tensors(lambda tensor: tensor.to(device, non_blocking=tensor.device.type == "cpu"))
 
     def _map_tensors(self, transform: Callable[[torch.Tensor], torch.Tensor]) -> Batch:
@@ -135,16 +140,16 @@ class Batch:
         )
 
     def sum_by_example(self, values_N: torch.Tensor) -> torch.Tensor:
-        """(E,) per-example sums of `values_N`."""
+        """Sums the values of each example's supervised tokens. The shape goes from (N,) to (E,)."""
         indices_N = self._example_indices()
         return values_N.new_zeros(len(self.completion_lengths)).index_add(0, indices_N, values_N)
 
     def expand_to_tokens(self, values_E: torch.Tensor) -> torch.Tensor:
-        """(N,) each example's value, repeated for its supervised tokens."""
+        """Repeats each example's value for each of its supervised tokens. The shape goes from (E,) to (N,)."""
         return values_E.index_select(0, self._example_indices())
 
     def _example_indices(self) -> torch.Tensor:
-        """(N,) example index of each supervised token."""
+        """The index of the example that each supervised token belongs to, with shape (N,)."""
         counts_E = self.to_device(self.completion_lengths)
         # Without `output_size`, PyTorch would wait for the device to learn the sum of the counts.
         return torch.repeat_interleave(counts_E, output_size=self.num_supervised)

@@ -32,7 +32,15 @@ class FilterStream(Protocol):
     """True once the filter has ended the text; nothing more may be pushed."""
 
     def push(self, piece: str, *, last: bool) -> tuple[str, Sequence[str]]:
-        """Returns the text that is safe to emit and the kind of each new match. `last` marks the final chunk."""
+        """Filters the next piece of the text.
+
+        Args:
+            piece: The text that has arrived since the previous call.
+            last: Whether the text ends with this piece.
+
+        Returns:
+            The text that is now safe to emit, and the kind of each new match.
+        """
         ...
 
 
@@ -49,6 +57,7 @@ class TextFilter(ComponentConfig):
 
     @property
     def title(self) -> str:
+        """The name under which responses, logs and metrics show the filter."""
         return self.label or self.name
 
     @property
