@@ -112,9 +112,9 @@ def bench(
         str,
         typer.Argument(
             metavar="NAME",
-            help="train, align, federate, serve, speculation, endpoint, autoscaling, soak, prune, prune-speed, sweep, "
-            "sweep-grids, preparing, memory, rope, vision, little-data, convert, convert-parity, contention, console, "
-            "calibration, embed, decide, submit, sharing",
+            help="train, align, federate, serve, speculation, endpoint, autoscaling, soak, prune, prune-speed, "
+            "prune-accuracy, sweep, sweep-grids, preparing, memory, rope, vision, little-data, convert, convert-parity, "
+            "contention, console, calibration, embed, decide, submit, sharing",
         ),
     ],
 ) -> None:
