@@ -16,11 +16,12 @@ from dataclasses import asdict, dataclass
 from lmray.common.redaction import REDACTED, redact
 
 COMMAND_KEY = "lmray.command"
-"""Holds the encoded command in a submission's metadata."""
+"""The key of a submission's metadata that holds the encoded command."""
 DESTINATION_VARIABLE = "LMRAY_DOWNLOAD_TO"
-"""Set for a remote command whose files the client downloads: the client's folder, for messages and the audit log."""
+"""The environment variable that names the client's folder when the client downloads the files of a remote command.
+Messages and the audit log show that folder."""
 COMMAND_VARIABLE = "LMRAY_COMMAND_LINE"
-"""Holds the encoded command for `lmray check` and `lmray runs download` on a cluster."""
+"""The environment variable that holds the encoded command for `lmray check` and `lmray runs download` on a cluster."""
 _SECRET_FIELD = re.compile(r"(api[_-]?key|secret|password|(access|api|auth|hf)[_-]token)['\"]?\s*[=:]", re.IGNORECASE)
 """Marks a secret in the settings of a plug-in or an engine. lmray's own fields take secrets from files."""
 
@@ -39,7 +40,10 @@ class CommandLine:
         return shlex.join([*self.start, *kept, *added, *self.options])
 
     def encode(self) -> str:
-        """Without credentials, since Ray shows a submission's metadata and variables to everybody."""
+        """Returns the command as JSON.
+
+        Credentials are redacted, since Ray shows a submission's metadata and variables to everybody.
+        """
         parts = {part: list(map(redact, words)) for part, words in asdict(self).items()}
         for index, override in enumerate(self.overrides):
             if _SECRET_FIELD.search(override):
@@ -56,7 +60,7 @@ SUBMITTING = ContextVar[CommandLine | None]("lmray_submitting_command", default=
 
 @contextmanager
 def submit_as(command: CommandLine) -> Iterator[None]:
-    """Makes `command` that of the jobs which are submitted within the block."""
+    """Records `command` as the command line of every job that is submitted within the block."""
     token = SUBMITTING.set(command)
     try:
         yield

@@ -22,8 +22,11 @@ from lmray.errors import CheckpointError, LmrayError
 
 
 def is_retryable(error: BaseException) -> bool:
-    """Whether a restart may help after `error`. It does not after wrong input, divergence or OOM, which recur, nor
-    after a store has exhausted its own retries."""
+    """Whether a restart may help after `error`.
+
+    Wrong input, divergence and OOM would recur. A restart does not help either once a store has used up its own
+    retries.
+    """
     return not (isinstance(error, CheckpointError) or (isinstance(error, LmrayError) and error.final))
 
 
@@ -40,7 +43,8 @@ def unwrap_errors() -> Iterator[None]:
 
 
 def find_lmray_error(error: BaseException) -> LmrayError | None:
-    """The LmrayError that `error` is, or wraps as a cause or a worker's failure."""
+    """Returns the first LmrayError among `error`, its causes and its workers' failures; None if there is no such
+    error."""
     pending = [error]
     seen = set()
     while pending:

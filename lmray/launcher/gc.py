@@ -1,4 +1,4 @@
-"""Which of the jobs' records, files and submissions `lmray gc` removes, and their removal from the store."""
+"""Chooses the job records, job files and Ray submissions that `lmray gc` removes, and removes the stored files."""
 
 from __future__ import annotations
 
@@ -23,19 +23,22 @@ _JOB_FILES = (job_files.JOB_FILE, job_files.MANIFEST_FILE, job_files.LOG_FILE)
 
 @dataclass(frozen=True)
 class JobGarbage:
-    """What goes from a store's jobs, and what stays."""
+    """The job records and files to remove from a store, and the records to keep."""
 
     records: Sequence[JobRecord]
-    """Oldest first."""
+    """The records to remove, oldest first."""
     files: Mapping[str, int]
-    """Size in bytes, by key, of those records and their files, and of old files whose record is gone."""
+    """The size in bytes, by key, of the records to remove, of their files, and of old files whose record is gone."""
     inputs: Mapping[str, int]
-    """Likewise, of the uploaded inputs that no other job refers to."""
+    """The size in bytes, by key, of the old uploaded inputs that no remaining job refers to."""
     kept: Sequence[JobRecord]
 
 
 def list_needed(stored: Sequence[JobRecord]) -> list[JobRecord]:
-    """Of all records of a store, the jobs that run or wait, and the lost ones that are yet to be resumed."""
+    """Returns the jobs that run or wait, and the lost jobs that are yet to be resumed.
+
+    `stored` must hold all records of the store.
+    """
     by_name = defaultdict[str, list[JobRecord]](list)
     for record in stored:
         by_name[record.name].append(record)
@@ -46,7 +49,7 @@ def _awaits_resumption(record: JobRecord, namesakes: Sequence[JobRecord]) -> boo
     if record.state != "lost" or not record.has_job_file:
         return False
 
-    # A step comes back with its pipeline, and a team's job from the team's own record.
+    # A step is resumed with its pipeline, and a team's job is resumed from the team's own record.
     if record.origin == "pipeline" or (record.origin == "managed" and record.kind != "serve"):
         return False
 
@@ -54,16 +57,22 @@ def _awaits_resumption(record: JobRecord, namesakes: Sequence[JobRecord]) -> boo
     if successor is None:
         return True
 
-    # A new job of the same name that has only failed has not taken over its work.
+    # A new job of the same name has not taken over the lost job's work if the new job has only failed.
     return not successor.resumes and find_successor(record, namesakes, passes_failed=True) is None
 
 
 def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collection[str]) -> list[JobRecord]:
-    """Of all records of a store, oldest first, those of the jobs that ended before `before` and are not needed.
-    `in_use`: further jobs that stay, each by its id, its name or its `TIME-ID`."""
+    """Returns the records that may be removed, because their jobs ended long ago and are not needed.
+
+    Args:
+        stored: All records of the store, oldest first.
+        before: Only jobs that ended before this time are chosen, in seconds since the epoch.
+        in_use: Further jobs to keep, each given by its id, its name or its `TIME-ID`.
+    """
     needed = list_needed(stored)
     spared = {*in_use, *map(get_record_name, needed)}
-    spared |= {record.resumes for record in needed}  # its successor may not have saved its own files yet
+    # A job that resumes another job may not have saved its own files yet.
+    spared |= {record.resumes for record in needed}
 
     chosen = []
     kept_work = set[tuple[bool, str]]()
@@ -88,8 +97,15 @@ def plan_job_removal(
     in_use: Collection[str],
     stored: Sequence[JobRecord] | None = None,
 ) -> JobGarbage:
-    """`sizes` has all keys of the store, and `stored` all its records if the caller has read them. For `in_use`, see
-    `choose_records`."""
+    """Chooses the job records, job files and uploaded inputs to remove. Removes nothing yet.
+
+    Args:
+        store: The store that holds the jobs.
+        sizes: The size in bytes of every key of the store.
+        before: Only jobs and files older than this time are chosen, in seconds since the epoch.
+        in_use: Further jobs to keep, each given by its id, its name or its `TIME-ID`.
+        stored: All records of the store, if the caller has read them already.
+    """
     record_keys = sorted(key for key in sizes if key.startswith(f"{records.FOLDER}/"))
     if stored is None:
         stored = read_records(store, record_keys)
@@ -118,8 +134,18 @@ def plan_job_removal(
 
 
 def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = ()) -> JobGarbage:
-    """Removes `garbage`, and returns it without what has come into use since it was planned. A kill leaves files
-    without a record, which the next collection takes. `in_use` has `TIME-ID` of the jobs that are needed now."""
+    """Removes the planned records and files, except for the jobs and inputs that have come into use since the plan.
+
+    If the process is killed midway, it leaves files without a record. The next `lmray gc` removes those files.
+
+    Args:
+        store: The store that holds the jobs.
+        garbage: The plan from `plan_job_removal`.
+        in_use: The `TIME-ID` of each job that is needed now.
+
+    Returns:
+        The part of `garbage` that was removed.
+    """
     current = read_records(store, [get_record_key(record) for record in garbage.records])
     planned = {get_record_name(record): record for record in garbage.records}
     needed_names = {record.name for record in current if record != planned[get_record_name(record)]}
@@ -128,11 +154,12 @@ def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = 
     spared = {name for name, record in planned.items() if record.name in needed_names}
     files = {key: size for key, size in garbage.files.items() if _get_owner(key) not in spared}
 
-    # A folder goes as a whole unless it has a file that lmray did not write.
+    # A job's folder is removed as a whole, unless it has a file that lmray did not write.
     foreign = {_get_owner(key) for key in store.list(job_files.FOLDER) if key not in files}
     own_files = [key for key in files if key.startswith(f"{job_files.FOLDER}/")]
 
-    # The lost ones first, and oldest first, for the reason in `choose_records`: a bucket removes a batch in any order.
+    # Remove the records of lost jobs first, oldest first. A bucket removes a batch in any order, and without its
+    # successor's record, a lost job would be resumed twice.
     for record in removed:
         if record.state == "lost":
             store.remove(get_record_key(record))
@@ -141,18 +168,24 @@ def remove_jobs(store: Store, garbage: JobGarbage, *, in_use: Collection[str] = 
     for name in sorted(set(map(_get_owner, own_files)) - foreign):
         store.remove(f"{job_files.FOLDER}/{name}/")
 
-    # A job that has begun meanwhile does not upload again what it finds in the store.
+    # Read the manifests again: a job that has begun meanwhile relies on the inputs that it found in the store.
     inputs = _drop_referenced(store, garbage.inputs, store.list(job_files.FOLDER))
     _remove_keys(store, inputs)
     return JobGarbage(removed, files, {key: garbage.inputs[key] for key in inputs}, garbage.kept)
 
 
 def choose_submissions(ended_at: Mapping[str, float | None], *, before: float, needed: Collection[str]) -> list[str]:
-    """The submissions that ended before `before`. `ended_at`: of all that the cluster has, by id; None for one that has
-    not ended. `needed`: ids that stay, among them those of the remaining records."""
+    """Returns the ids of the Ray submissions that may be deleted.
+
+    Args:
+        ended_at: The end time of every submission of the cluster, by id; None if the submission has not ended.
+        before: Only submissions that ended before this time are chosen.
+        needed: The ids to keep, including the ids of all remaining job records.
+    """
     old = {id for id, ended in ended_at.items() if ended is not None and ended < before and id not in needed}
 
-    # A job's next submission gets the number after the cluster's highest, which must be no remaining job's.
+    # A job's next submission is numbered after its highest number on the cluster. Keep the submission with that number,
+    # or the next submission could get the id of a remaining job.
     kept_stems = {_split_id(id)[0] for id in (*needed, *(ended_at.keys() - old))}
     highest = {_split_id(id)[0]: id for id in sorted(ended_at, key=_split_id)}
     return sorted(old - {id for stem, id in highest.items() if stem in kept_stems})
@@ -166,13 +199,16 @@ def _split_id(id: str) -> tuple[str, int]:
 
 
 def _get_owner(key: str) -> str:
-    """`TIME-ID` of the job to which the key of a record or of a file beside it belongs."""
+    """Returns the `TIME-ID` of the job that owns `key`, which is the key of a job record or of a job's file."""
     folder, name = key.split("/")[:2]
     return name.removesuffix(".json") if folder == records.FOLDER else name
 
 
 def _drop_referenced(store: Store, inputs: Collection[str], keys: Iterable[str]) -> list[str]:
-    """The `inputs` that none of the manifests among `keys` names. A damaged one still counts with what it has."""
+    """Returns the `inputs` that no manifest among `keys` names.
+
+    A damaged manifest still protects the inputs whose digests can be read in it.
+    """
     if not inputs:
         return []
     manifests = [key for key in keys if key.startswith(job_files.FOLDER) and key.endswith(job_files.MANIFEST_FILE)]

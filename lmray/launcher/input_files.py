@@ -36,12 +36,15 @@ IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".ti
 
 
 def format_job(job: Job) -> str:
-    """`job` as a job file that needs no other."""
+    """Returns `job` as the text of a self-contained job file."""
     return yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
 
 
 def collect_job_files(job: Job) -> JobFiles:
-    """The files of `job` as this process sees them. Raises ConfigError for a plug-in that has been edited."""
+    """Collects the job file, plug-ins and uploaded inputs of `job`, as this process sees them.
+
+    Raises ConfigError for a plug-in that has been edited.
+    """
     files: dict[str, Path | bytes] = {}
     plugins = []
     for plugin in job.list_plugins():
@@ -64,7 +67,10 @@ def collect_job_files(job: Job) -> JobFiles:
 
 
 def _make_uploads_relative(job: Job, root: Path) -> Job:
-    """`job` without absolute paths into the uploaded working directory `root`, which the next cluster has elsewhere."""
+    """Returns `job` with relative paths in place of absolute paths into the uploaded working directory `root`.
+
+    The next cluster unpacks that directory elsewhere.
+    """
     changes = {}
     for key, text, _ in list_paths(job):
         if Path(text).is_absolute() and Path(text).resolve().is_relative_to(root):
@@ -73,8 +79,14 @@ def _make_uploads_relative(job: Job, root: Path) -> Job:
 
 
 def list_plugin_files(plugin: Plugin) -> dict[str, Path]:
-    """The Python files of `plugin`, and an installed package's data, by their path below an import root; nothing if it
-    has compiled code. Raises ConfigError if it has been edited."""
+    """Lists the Python files of `plugin`, and also its data files if it is an installed package.
+
+    Returns:
+        Each file by its path below an import root. The result is empty if the plug-in has compiled code.
+
+    Raises:
+        ConfigError: The plug-in has been edited since it was loaded.
+    """
     check_source(plugin)
     specs = [spec for module in plugin.modules if (spec := find_source(module))]
     packages = [spec for spec in specs if spec.submodule_search_locations]
@@ -86,7 +98,7 @@ def list_plugin_files(plugin: Plugin) -> dict[str, Path]:
 
 
 def make_plugin_metadata(plugins: Sequence[Plugin]) -> dict[str, str]:
-    """The files by which Python finds the entry points of `plugins`: the text of each, by its path."""
+    """Returns the text, by path, of the `.dist-info` files in which Python finds the entry points of `plugins`."""
     texts: dict[str, str] = {}
     for plugin in sorted(plugins, key=lambda plugin: (plugin.group, plugin.name)):
         if plugin.distribution is not None:
@@ -109,8 +121,14 @@ def list_secret_files(job: Job) -> set[Path]:
 
 
 def select_inputs(key: str, files: Sequence[Path], secrets: Collection[Path]) -> list[Path]:
-    """Those of `files`, which the job's field `key` names, that may be copied: no `secrets`, and of an image folder,
-    which may be a whole project, only the images."""
+    """Returns the files that may be copied.
+
+    Args:
+        key: The dotted key of the job's field that names the files. An `image_folder` may be a whole project, so only
+            its images are copied.
+        files: The files that the field names.
+        secrets: The resolved paths of files with secrets, which are never copied.
+    """
     if key.rpartition(".")[2] == "image_folder":
         files = [file for file in files if file.suffix.lower() in IMAGE_SUFFIXES]
     return [file for file in files if file.resolve() not in secrets]
@@ -162,7 +180,10 @@ def _is_skipped(name: str) -> bool:
 
 
 def list_uploaded_inputs(job: Job, root: Path) -> dict[str, Path]:
-    """The files that `job` reads in the uploaded working directory `root`, by their path in it. No secrets."""
+    """Returns the files that `job` reads in the uploaded working directory `root`, by their path below `root`.
+
+    Files with secrets are left out.
+    """
     files: list[Path] = []
     secrets = list_secret_files(job)
     for key, text, annotation in list_paths(job):
@@ -191,7 +212,8 @@ def _list_strings(tree: Any) -> Iterator[str]:
 
 
 def _find_unmarked_files(text: str, root: Path) -> list[Path]:
-    """The files behind a value whose field is not marked as a path: a choice of a sweep, or `MODULE:FUNCTION`."""
+    """Returns the files that `text` names although its field is not marked as a path. Such a text is a file among a
+    sweep's choices, or a `MODULE:FUNCTION` reference."""
     if re.fullmatch(REFERENCE, text):
         module = text.partition(":")[0]
         spec = find_source(module)

@@ -35,7 +35,7 @@ def get_files_prefix(record: JobRecord) -> str:
 
 
 def read_log(store: Store, record: JobRecord) -> str | None:
-    """The job's log, which lags by some seconds while it runs; None if it has none."""
+    """Returns the job's stored log, or None if there is no log. A running job's log lags by some seconds."""
     content = store.get(f"{get_files_prefix(record)}/{LOG_FILE}")
     if content is None:
         return None
@@ -47,9 +47,11 @@ def save_log(store: Store, record: JobRecord, text: str) -> None:
 
 
 def save_job(store: Store, record: JobRecord, job: Job) -> None:
-    """Keeps `job` with its plug-ins and uploaded inputs beside `record`, in place of an earlier one. A running job
-    calls `lmray.launcher.tracker.report_job` instead, which also tells its record."""
-    from lmray.launcher.input_files import collect_job_files  # a supervisor does without job types
+    """Stores `job` with its plug-ins and uploaded inputs beside `record`, replacing any job stored there.
+
+    A running job calls `lmray.launcher.tracker.report_job` instead, which also updates the record.
+    """
+    from lmray.launcher.input_files import collect_job_files  # a supervisor must not load the job classes
 
     save_job_files(store, record, collect_job_files(job))
 
@@ -74,7 +76,7 @@ def save_job_files(store: Store, record: JobRecord, job_files: JobFiles) -> None
 
 def restore_job_files(store: Store, record: JobRecord, target: Path) -> JobFiles:
     """Writes the job file, the plug-ins and the inputs of `record` into the empty folder `target`. Raises ArtifactError
-    if the store lacks one of them, or has it damaged."""
+    if a file is missing or damaged in the store."""
     prefix = get_files_prefix(record)
     hint = "submit the job's file again; it resumes from its last checkpoint"
     text = store.get(f"{prefix}/{JOB_FILE}")
@@ -114,7 +116,7 @@ def find_inputs(store: Store, record: JobRecord) -> dict[str, str]:
 
 
 def _read_manifest(store: Store, record: JobRecord) -> dict[str, Any] | None:
-    """None if it is missing or corrupt."""
+    """Returns the job's parsed `files.json`, or None if that file is missing or corrupt."""
     try:
         tree = json.loads(store.get(f"{get_files_prefix(record)}/{MANIFEST_FILE}") or b"")
         return {"files": dict(tree["files"]), "folder": str(tree["folder"]), "runtime_env": dict(tree["runtime_env"])}

@@ -13,7 +13,7 @@ from lmray.common.redaction import SECRET_VARIABLE, names_file, redact
 from lmray.store.metrics.progress_state import ProgressState
 
 HEAD_BYTES = 64 * 2**10
-"""What is kept of a long log's beginning, which has the plan."""
+"""How much of a long log's beginning is kept. The beginning holds the job's plan."""
 TAIL_BYTES = 448 * 2**10
 GAP = b"[... lines are left out here ...]\n"
 PROGRESS_INTERVAL_S = 10.0
@@ -21,12 +21,12 @@ HARMLESS_VARIABLE = re.compile(
     r"(LMRAY|RAY|NCCL|GLOO|CUDA|TORCH|PYTORCH|OMP|MKL|HF|TRANSFORMERS|TOKENIZERS|VLLM|WANDB|MLFLOW|LC)_\w+"
     r"|PYTHON\w+|PATH|LANG|TZ|AWS_(DEFAULT_REGION|REGION|PROFILE|ENDPOINT_URL)|\w+_(PATH|FILE|DIR)"
 )
-"""The variables that are settings, unless their name or their value says otherwise."""
+"""Matches the environment variables that count as settings, unless the name or the value looks like a secret."""
 HARMLESS_VALUE = re.compile(r"\d{0,3}|true|false|yes|no|on|off", re.IGNORECASE)
 
 
 class JobLog:
-    """The lines of a job that has no log file. Its memory is bounded. Thread-safe."""
+    """Holds the log of a job that has no log file, in a bounded amount of memory. Thread-safe."""
 
     def __init__(self) -> None:
         self._head = bytearray()
@@ -49,7 +49,7 @@ class JobLog:
                 self._has_gap = True
 
     def add_progress(self, state: ProgressState) -> None:
-        """Adds a line every PROGRESS_INTERVAL_S, and one when a task is complete."""
+        """Logs the progress at most every PROGRESS_INTERVAL_S, and also when a task is complete."""
         now = time.monotonic()
         is_due = now >= self._progress_due or state.done == state.total
         if is_due and (state.what, state.done) != self._last_progress:
@@ -66,7 +66,7 @@ class JobLog:
 
 def find_log_file(submission_id: str) -> Path | None:
     """The file into which Ray writes the output of this submission."""
-    # It is stderr of this process or, if that is redirected, of the session's leader.
+    # The log file is the stderr of this process or, if stderr is redirected, of the session's leader.
     for pid in (os.getpid(), os.getsid(0)):
         with suppress(OSError):
             path = Path(f"/proc/{pid}/fd/2").readlink()
@@ -87,14 +87,17 @@ def read_log_file(path: Path) -> str:
 
 
 def _join_ends(head: bytes, tail: bytes) -> str:
-    """Keeps whole lines only: a secret that is cut would not be recognized."""
+    """Joins the beginning and the end of a log.
+
+    Partial lines are dropped, because redaction would not recognize a secret that is cut in two.
+    """
     whole_head = head[: head.rfind(b"\n") + 1]
     whole_tail = tail.partition(b"\n")[2]
     return (whole_head + GAP + whole_tail).decode(errors="replace")
 
 
 def is_harmless_variable(name: str, value: str) -> bool:
-    """Whether an environment variable is known to hold no secret. It may name a secret's file."""
+    """Whether an environment variable is known to hold no secret. The path of a secret's file is not a secret."""
     is_named_secret = SECRET_VARIABLE.search(name) is not None and not names_file(name)
     if is_named_secret or redact(value, {}) != value:
         return False

@@ -26,25 +26,37 @@ PAGE_SIZE = 200
 MAX_NAMED = 20
 """How many ids an error lists."""
 STATUSES = {"waiting": "running", "stopping": "running", "lost": "failed"}
-"""A record's state -> Ray's word for it, where that differs."""
+"""Ray's status for each state of a record that Ray calls by another name."""
 
 
 def read_stored_jobs(store: Store, *, limit: int | None) -> tuple[list[JobRecord], int]:
-    """The latest `limit` records, and the number of older ones, which are not read."""
+    """Returns the latest `limit` records, and the number of older records. The older records are not read."""
     keys = list_record_keys(store)
     num_older = max(0, len(keys) - limit) if limit else 0
     return read_records(store, keys[num_older:]), num_older
 
 
 def list_resumable(store: Store) -> list[JobRecord]:
-    """The jobs that `lmray jobs resume --lost` would bring back, whose records and files must stay. Reads all records.
-    Other records are to be removed oldest first: it is a later record that says that a lost job has been taken over."""
+    """Reads all records, and returns the jobs that `lmray jobs resume --lost` would resume.
+
+    The records and files of these jobs must stay. Delete other records oldest first: without its successor's record, a
+    lost job would be resumed twice.
+    """
     return select_lost(read_records(store, list_record_keys(store)))
 
 
 def find_stored_job(store: Store, id: str, *, since: float | None = None) -> JobRecord | None:
-    """The latest record of the job with this id or name, or of the only one whose id has that prefix. Raises
-    ConfigError for several. `since`: when Ray started the job of this id, which rules out an earlier cluster's."""
+    """Returns the latest record of a job, or None if no job matches.
+
+    Args:
+        store: The store that holds the records.
+        id: The job's id, its name, or a prefix of its id, tried in this order.
+        since: When Ray started the job with exactly this id. An older record is from an earlier cluster, and does not
+            match.
+
+    Raises:
+        ConfigError: Several active jobs have the name, or several ids have the prefix.
+    """
     keys = list_record_keys(store)
     exact_keys = select_record_keys(keys, id, is_exact=True)
     record = next((one for one in reversed(read_records(store, exact_keys[-PAGE_SIZE:])) if one.id == id), None)
@@ -54,7 +66,7 @@ def find_stored_job(store: Store, id: str, *, since: float | None = None) -> Job
     if record is not None:
         return record
 
-    # A name is not part of the key. Most lookups end on the newest page.
+    # A job's name is not part of its key, so the records must be read. Most lookups end on the newest page.
     for end in range(len(keys), 0, -PAGE_SIZE):
         page = read_records(store, keys[max(0, end - PAGE_SIZE) : end])
         named = [one for one in page if one.name == id]
@@ -69,8 +81,16 @@ def find_stored_job(store: Store, id: str, *, since: float | None = None) -> Job
 
 
 def choose_by_name(name: str, jobs: Mapping[str, T], active_ids: Sequence[str]) -> T:
-    """The job that `name` means among `jobs`, which have that name and are in order: the active one, or else the
-    latest. Raises ConfigError if several are active."""
+    """Returns the active job called `name`, or else the latest job of that name.
+
+    Args:
+        name: The name that the user gave.
+        jobs: The jobs of that name by id, oldest first.
+        active_ids: The ids of the jobs that have not ended.
+
+    Raises:
+        ConfigError: Several of the jobs are active.
+    """
     if len(active_ids) > 1:
         hint = "give the id of one"
         raise ConfigError(
@@ -86,13 +106,17 @@ def make_ambiguity_error(prefix: str, ids: Sequence[str]) -> ConfigError:
 
 
 def is_same_job(record: JobRecord, info: Any) -> bool:
-    """Whether Ray's entry `info` is that of `record`. An earlier cluster may have had a job of the same id."""
+    """Whether Ray's entry `info` and `record` describe the same job.
+
+    An earlier cluster may have had a job with the same id.
+    """
     return info.submission_id == record.id and record.created_at >= (info.start_time or 0) / 1000 - CLOCK_SKEW_S
 
 
 def is_control_job(info: Any) -> bool:
     """Whether Ray's entry is a short job that carries a command, such as `lmray endpoints update`, to the cluster."""
-    if not info.metadata:  # Ray's monitor writes an entry that was deleted within a second of its end again, blank
+    # If an entry is deleted within a second of its job's end, Ray's monitor writes it again without metadata.
+    if not info.metadata:
         return COMMAND_ID.fullmatch(info.submission_id or "") is not None
     kind = info.metadata.get("lmray.kind", "")
     return kind == "command" or kind.startswith("endpoints ")
@@ -105,7 +129,14 @@ def merge_jobs(
     *,
     shows_control_jobs: bool = False,
 ) -> list[dict[str, Any]]:
-    """Rows in the order of their start. `infos`: Ray's `JobDetails`. `published`: their records, from the cluster."""
+    """Merges Ray's entries and the job records into one row for each job, ordered by start time.
+
+    Args:
+        infos: Ray's entry for each submission.
+        published: The copies of the submissions' records that the cluster serves, by id.
+        stored: The records in the store, oldest first.
+        shows_control_jobs: Whether to list the short jobs that only carry a command to the cluster.
+    """
     by_id = {info.submission_id: info for info in infos if shows_control_jobs or not is_control_job(info)}
     latest = {record.id: record for record in stored}
     records = dict(published)
@@ -140,8 +171,10 @@ def _get_submitter(info: Any | None) -> str | None:
 
 
 def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
-    """A job's row in the list, with None where a value is unknown. `state` is the word that people read. `status` is
-    Ray's coarser one, which released programs read."""
+    """Builds a job's row in the list, with None for each unknown value.
+
+    `state` is the word that people read. `status` is Ray's coarser word, which released programs read.
+    """
     if info is None:
         assert record is not None
         status = STATUSES.get(record.state, record.state)

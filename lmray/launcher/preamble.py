@@ -26,7 +26,11 @@ logger = get_logger(__name__)
 
 
 class TrainPreamble:
-    """Preamble of training. `result` is set if the run is already done. `place`: the run's key in its store."""
+    """Fetches the run, and prepares and checks a training job before it starts.
+
+    `place` is the run's key in its store, which is given for a sweep's trial. The attribute `result` is set if the run
+    is already done.
+    """
 
     def __init__(self, job: TrainJob, place: str | None = None):
         from lmray.train.planning.identity import load_stored_plan
@@ -48,14 +52,17 @@ class TrainPreamble:
             logger.info(line)
 
     def make_plan(self, job: TrainJob, machines: Sequence[Any] = ()) -> Any:
-        """Plans for `machines`, by default this one. A step of its own: on a cluster, the nodes may come later."""
+        """Plans the training for `machines`, by default for this machine.
+
+        Planning is a separate step, because a cluster's nodes may arrive later.
+        """
         from lmray.train.planning.plan import make_plan
 
         return make_plan(job, self.prepared, machines=machines, previous=self._earlier_plan)
 
 
 class EvaluatePreamble:
-    """Preamble of an evaluation."""
+    """Prepares an evaluation job before it starts, and checks that its run folder can be written."""
 
     def __init__(self, job: EvaluateJob):
         from lmray.evaluate.prepare import prepare_evaluation
@@ -66,7 +73,7 @@ class EvaluatePreamble:
 
 
 class GeneratePreamble:
-    """Preamble of batch inference. `result` is set if the run is already done."""
+    """Fetches the run, and plans and checks batch inference. `result` is set if the run is already done."""
 
     def __init__(self, job: BatchJob, *, logs_plan: bool):
         from lmray.generate.plan import check_can_start, plan_generation
@@ -83,7 +90,13 @@ class GeneratePreamble:
 
 @contextmanager
 def lock_run(storage: RunStorage, *, progress: bool = False, remote: bool = False) -> Iterator[None]:
-    """Holds the run's write lock and displays its progress. `remote`: also syncs down what other nodes write."""
+    """Holds the run's write lock during the block.
+
+    Args:
+        storage: The storage of the run.
+        progress: Whether to display the run's progress.
+        remote: Whether to keep downloading what other nodes write to the run.
+    """
     with (
         storage.write_lock(),
         storage.syncing_down() if remote else nullcontext(),
@@ -94,7 +107,10 @@ def lock_run(storage: RunStorage, *, progress: bool = False, remote: bool = Fals
 
 
 def _report_resumes(folder: Path, *, is_logged: bool) -> AbstractContextManager[None]:
-    """Says from which step a training goes on, whoever has restarted its workers."""
+    """Watches the run in `folder` during the block, and reports each step from which the training resumes.
+
+    This works no matter who has restarted the workers.
+    """
     report = get_reporter()
     known = _read_last_attempt(folder)
 
@@ -114,5 +130,5 @@ def _report_resumes(folder: Path, *, is_logged: bool) -> AbstractContextManager[
 def _read_last_attempt(folder: Path) -> Attempt | None:
     try:
         return read_attempts(folder)[-1]
-    except (IndexError, OSError, ValueError):  # none yet, or the store is unavailable
+    except (IndexError, OSError, ValueError):  # there is no attempt yet, or the store is unavailable
         return None

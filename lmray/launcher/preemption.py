@@ -18,7 +18,7 @@ INBOX_VARIABLE = "LMRAY_PREEMPTION_INBOX"
 
 @dataclass(frozen=True)
 class Notice:
-    """Tells the holder of a lease to save and let go."""
+    """Tells a preempted job or trial to save its work and release its resources to `endpoint`."""
 
     endpoint: str
     deadline_s: float

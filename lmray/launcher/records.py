@@ -1,4 +1,7 @@
-"""Job records in the store: `jobs/TIME-ID.json`. The time orders them, and tells apart the jobs of two clusters."""
+"""Job records in the store, at `jobs/TIME-ID.json`.
+
+The time orders the records, and tells apart jobs that had the same id on two clusters.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +30,14 @@ HEARTBEAT_S = 30.0
 LOST_AFTER_S = 180.0
 """A job counts as lost when its unfinished record has not been written for this long."""
 RESUMES_KEY = "lmray.resumes"
-"""The key of a submission's metadata that has `TIME-ID` of the record that it resumes."""
+"""The key of a submission's metadata that holds the `TIME-ID` of the job that the submission resumes."""
 PREEMPTED_KEY = "lmray.preempted_by"
-"""The key of a submission's metadata that names the endpoint to which the job that it resumes had given way."""
+"""The key of a submission's metadata that names the endpoint that had preempted the job which is being resumed."""
 logger = get_logger(__name__)
 
 
 def make_record(id: str, *, retries: int = 0) -> JobRecord:
-    """The record of a job of this process."""
+    """Creates the record of a job that this process runs or supervises."""
     host = socket.gethostname()
     return JobRecord(
         id,
@@ -52,7 +55,7 @@ def encode_record(record: JobRecord) -> bytes:
 
 
 def decode_record(content: Any) -> JobRecord | None:
-    """The record in `content`, JSON or its parsed object; None if it holds none."""
+    """Decodes a record from JSON text or from parsed JSON. Returns None if `content` is not a valid record."""
     try:
         tree = dict(json.loads(content) if isinstance(content, bytes | str) else content)
         tree["attempts"] = tuple(_build(DriverAttempt, attempt) for attempt in tree["attempts"])
@@ -63,13 +66,16 @@ def decode_record(content: Any) -> JobRecord | None:
 
 
 def _build(cls: type[T], tree: Mapping[str, Any]) -> T:
-    """Skips the fields of a later release."""
+    """Builds the dataclass `cls` from `tree`. Unknown fields, which a later release may have written, are skipped."""
     names = {field.name for field in fields(cls)}  # type: ignore[arg-type]  # it is a dataclass
     return cls(**{name: value for name, value in tree.items() if name in names})
 
 
 def save_record(record: JobRecord, location: str, *, creates_store: bool) -> bool:
-    """One attempt. Returns False if `open_record_store` opens none."""
+    """Writes `record` to the store at `location`, without retries.
+
+    Returns False if the store's folder does not exist and `creates_store` is False.
+    """
     store = open_record_store(location, creates_store=creates_store)
     if store is None:
         return False
@@ -78,7 +84,11 @@ def save_record(record: JobRecord, location: str, *, creates_store: bool) -> boo
 
 
 def open_record_store(location: str, *, creates_store: bool) -> Store | None:
-    """Without `creates_store`, returns None until a store's folder exists: refused jobs leave none."""
+    """Opens the store at `location`, without retries.
+
+    Returns None if the store's folder does not exist and `creates_store` is False. So a job that is refused leaves no
+    new store behind.
+    """
     from lmray.store.storage.store import open_store
 
     store = open_store(location, retry=None)
@@ -98,18 +108,22 @@ def get_record_key(record: JobRecord) -> str:
 
 
 def list_record_keys(store: Store, id_prefix: str = "") -> list[str]:
-    """Oldest first."""
+    """Returns the keys of the records whose job id may start with `id_prefix`, oldest first."""
     return select_record_keys(store.list(FOLDER), id_prefix)
 
 
 def select_record_keys(keys: Sequence[str], id_prefix: str, *, is_exact: bool = False) -> list[str]:
-    """Those of `keys` that may be of a job whose id has this prefix, or is exactly that."""
+    """Returns the `keys` whose job id may start with `id_prefix`, or may equal it if `is_exact`. A key holds a
+    simplified id, so only the record can confirm a match."""
     start = _to_key_part(id_prefix) + (".json" if is_exact else "")
     return [key for key in keys if key.partition("-")[2].startswith(start)]
 
 
 def read_records(store: Store, keys: Sequence[str]) -> list[JobRecord]:
-    """The records at `keys`, in that order, `lost` if their process is gone. Warns of a corrupt one."""
+    """Reads the records at `keys`, in that order.
+
+    An unfinished job whose process is gone is returned as `lost`. A corrupt record is left out, with a warning.
+    """
     from lmray.store.storage.store import read_all
 
     records = []
@@ -127,8 +141,11 @@ def mark_lost(record: JobRecord) -> JobRecord:
 
 
 def replace_record(store: Store, record: JobRecord, changed: JobRecord) -> bool:
-    """Writes `changed` in place of `record`, whose process is gone. Returns False if anybody has written it since it
-    was read: that process after all, or another caller."""
+    """Writes `changed` in place of `record`, the record of a job whose process is gone.
+
+    Returns False if the stored record has changed since `record` was read. Another caller may have written it, or the
+    job's process may be alive after all.
+    """
     key = get_record_key(record)
     content = store.get(key)
     stored = decode_record(content)
@@ -150,13 +167,16 @@ def _is_alive(record: JobRecord) -> bool:
             os.kill(record.pid, 0)
         except ProcessLookupError:
             return False
-        except PermissionError:  # another user's
+        except PermissionError:  # the process exists, and belongs to another user
             pass
     return time.time() - record.updated_at < LOST_AFTER_S
 
 
 def _get_pid_namespace() -> int:
-    """A container may have its host's name, but has other process ids."""
+    """Returns the id of this process's PID namespace, or 0 if that is unknown.
+
+    A container may have its host's name, but has other process ids.
+    """
     return os.stat("/proc/self/ns/pid").st_ino if os.path.exists("/proc/self/ns/pid") else 0
 
 

@@ -19,11 +19,12 @@ CPU_QUOTA_FILE = Path("/sys/fs/cgroup/cpu.max")
 
 
 def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
-    """`job` with an explicit `storage` and `cpus_per_worker`, since workers may not see this process's environment.
-    Raises CapacityError if the workers do not fit on `machines`, by default this one."""
+    """Returns `job` with an explicit `storage` and `cpus_per_worker`, since workers may have another environment.
+    Raises CapacityError if the workers do not fit on `machines`, by default on this machine."""
     resources: Resources = job.resources
     if not machines:
-        from lmray.scheduling.resources.hardware import get_local_machine  # imports torch, unlike an endpoint's driver
+        # `get_local_machine` imports torch, which an endpoint's driver must not load.
+        from lmray.scheduling.resources.hardware import get_local_machine
 
         local = get_local_machine()
         machines = [replace(local, cpus=min(local.cpus, _read_cpu_quota(CPU_QUOTA_FILE)))]
@@ -56,8 +57,11 @@ def _read_cpu_quota(path: Path) -> float:
 
 
 def make_gpu_variables(resources: Resources, *, spans_gpus: bool = False) -> dict[str, str]:
-    """Variables that hide the GPUs from a CPU worker: libraries would allocate on the first, which is another job's.
-    A worker whose engine `spans_gpus` would take all that it sees, so it sees only its own, as on Ray."""
+    """Returns the environment variables that limit which GPUs a local worker sees.
+
+    A CPU worker sees no GPU: libraries would allocate memory on the first GPU, which belongs to another job. A worker
+    whose engine `spans_gpus` would take every visible GPU, so it sees only its own GPUs, as on Ray.
+    """
     if resources.num_gpus and not spans_gpus:
         return {}
     count = math.ceil(resources.num_gpus)

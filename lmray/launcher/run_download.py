@@ -36,7 +36,7 @@ class StoredFile:
     key: str
     num_bytes: int
     sha256: str | None = None
-    """Known for an uploaded input."""
+    """The file's digest, which is known only for an uploaded input."""
 
 
 def list_run_files(store: Store, run: str) -> dict[str, StoredFile]:
@@ -51,8 +51,16 @@ def list_run_files(store: Store, run: str) -> dict[str, StoredFile]:
 
 
 def select_files(run: str, files: Mapping[str, StoredFile], patterns: Sequence[str]) -> dict[str, StoredFile]:
-    """Those of `files` that `patterns` name, as files, folders or globs; without any, those in no subfolder. Raises
-    ArtifactError for a pattern that names none."""
+    """Returns the files of a run that `patterns` select.
+
+    Args:
+        run: The run's name, for the error message.
+        files: All files of the run, by path.
+        patterns: Files, folders or globs. Without patterns, the files at the top of the run's folder are selected.
+
+    Raises:
+        ArtifactError: A pattern matches no file.
+    """
     if not patterns:
         return {path: file for path, file in files.items() if "/" not in path}
 
@@ -70,7 +78,7 @@ def select_files(run: str, files: Mapping[str, StoredFile], patterns: Sequence[s
 
 
 def list_entries(files: Mapping[str, StoredFile], folder: str = "") -> list[str]:
-    """The paths of what lies directly in `folder`; those of subfolders end with a slash."""
+    """Returns the paths of the files and subfolders directly in `folder`. A subfolder's path ends with a slash."""
     start = f"{folder}/" if folder else ""
     entries = set()
     for path in files:
@@ -81,7 +89,8 @@ def list_entries(files: Mapping[str, StoredFile], folder: str = "") -> list[str]
 
 
 def find_job_inputs(store: Store, run: str, files: Mapping[str, StoredFile], job_file: str) -> dict[str, StoredFile]:
-    """What must lie beside `job_file`, one of the run's `files`, so that it runs. Warns of data that is gone."""
+    """Returns the uploaded data and plug-ins that must lie beside `job_file` for the job to run again. `job_file` is a
+    path among the run's `files`. Logs a warning for data that is gone."""
     key = files[job_file].key
     inputs = {}
     if (writer := _find_writer(store, run, key)) is not None:
@@ -115,7 +124,7 @@ def _find_writer(store: Store, run: str, key: str) -> JobRecord | None:
 
 
 def copy_files(store: Store, files: Mapping[str, StoredFile], folder: Path, progress: ProgressCallback) -> None:
-    """Writes `files` into the empty `folder`. Raises ArtifactError for one that has vanished or is damaged."""
+    """Writes `files` into the empty `folder`. Raises ArtifactError if a file has vanished or is damaged."""
 
     def copy(name: str, file: StoredFile) -> None:
         path = join_inside(folder, name)

@@ -15,7 +15,7 @@ _is_sigterm_watched = False
 
 
 def enable_stop_signals() -> None:
-    """Lets SIGTERM and SIGINT reach this process, whatever it has inherited."""
+    """Lets SIGTERM and SIGINT reach this process, even if it was started with SIGTERM blocked or SIGINT ignored."""
     if not _is_sigterm_watched:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # a local Ray's processes inherit it blocked
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a shell's background job
@@ -23,9 +23,12 @@ def enable_stop_signals() -> None:
 
 
 def watch_sigterm(on_sigterm: Callable[[int], None]) -> None:
-    """From now on, calls `on_sigterm` in a thread with the process id of each SIGTERM's sender, and then interrupts the
-    main thread as Ctrl-C does. Call it in the main thread, before any other starts: a handler cannot learn the sender,
-    and waiting for a signal works only if all threads block it."""
+    """Starts a thread that passes the sender's process id of each SIGTERM to `on_sigterm`. The thread then interrupts
+    the main thread, as Ctrl-C does.
+
+    Call this in the main thread, before any other thread starts. A signal handler cannot learn the sender, and waiting
+    for a signal works only if all threads block that signal.
+    """
     global _is_sigterm_watched
     _is_sigterm_watched = True
     enable_stop_signals()
@@ -42,7 +45,7 @@ def watch_sigterm(on_sigterm: Callable[[int], None]) -> None:
 
 
 def find_session_starter() -> int:
-    """The id of the process that started this one's session; 0 if that cannot be told."""
+    """Returns the process id of the parent of this process's session leader, or 0 if that is unknown."""
     try:
         status = Path(f"/proc/{os.getsid(0)}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -56,7 +59,10 @@ def treat_sigterm_as_interrupt() -> AbstractContextManager[None]:
 
 
 def _interrupt(number: int, frame: Any) -> None:
-    """Calls the handler directly: the driver of a submitted job may have SIGINT blocked or ignored."""
+    """Calls the SIGINT handler.
+
+    Sending the signal would not do: the driver of a submitted job may have SIGINT blocked or ignored.
+    """
     handler = signal.getsignal(signal.SIGINT)
     if not callable(handler):
         raise KeyboardInterrupt

@@ -22,7 +22,10 @@ DRAIN_TIMEOUT_S = 2.0
 
 
 def can_pickle(job: Any) -> bool:
-    """Whether a child process can load `job`. Not with classes defined in a script: only Ray pickles them by value."""
+    """Whether a child process can unpickle `job`.
+
+    It cannot if the job uses a class that a script defines, since only Ray pickles such classes by value.
+    """
     try:
         return b"__main__" not in pickle.dumps(job)
     except (pickle.PicklingError, AttributeError, TypeError):
@@ -30,19 +33,31 @@ def can_pickle(job: Any) -> bool:
 
 
 def call_in_subprocess(function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
-    """Returns or raises as `function` does in a child with the extra variables `environment`. Raises KeyboardInterrupt
-    if the child was stopped without a result, RemoteError if it died."""
+    """Calls `function` in a child process, and returns its result or raises its error.
+
+    Args:
+        function: The function to call, which is pickled.
+        *arguments: The function's arguments, which are pickled too.
+        **environment: Extra environment variables of the child.
+
+    Raises:
+        KeyboardInterrupt: The child was stopped without a result.
+        RemoteError: The child died.
+    """
     return _unpack_outcome(supervise(Call(function, arguments, environment)))
 
 
 def call_in_driver(function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
-    """Like `call_in_subprocess`, for the work of the job that this thread runs: its record gets the attempts."""
+    """Like `call_in_subprocess`, but the child is the driver of this thread's job, whose record lists each attempt."""
     return _unpack_outcome(supervise(Call(function, arguments, environment), get_tracker()))
 
 
 @contextmanager
 def start_in_subprocess(function: Callable[..., Any], *arguments: Any) -> Iterator[Future[Any]]:
-    """Like `call_in_subprocess`, but the child runs during the block. If it outlasts the block, it is killed."""
+    """Like `call_in_subprocess`, but yields a future and runs the child during the block.
+
+    A child that outlasts the block is killed.
+    """
     child: Future[subprocess.Popen[bytes]] = Future()
 
     def on_start(process: subprocess.Popen[bytes]) -> None:
@@ -62,8 +77,10 @@ def start_in_subprocess(function: Callable[..., Any], *arguments: Any) -> Iterat
 def call_in_named_subprocess(
     name: str, function: Callable[..., Any], *arguments: Any, tracker: JobTracker | None = None, **environment: str
 ) -> Any:
-    """Like `call_in_subprocess`, from any thread; logs its messages and its output with `name` before each line.
-    `tracker`: the job whose driver the child is."""
+    """Like `call_in_subprocess`, but logs the child's messages and output with `name` before each line.
+
+    Any thread may call this. With a `tracker`, the child is the driver of the tracker's job.
+    """
 
     def log(line: LogLine) -> None:
         if tracker is not None:
@@ -76,7 +93,7 @@ def call_in_named_subprocess(
 def call_in_logged_subprocess(
     log_text: Callable[[str], None], function: Callable[..., Any], *arguments: Any, **environment: str
 ) -> Any:
-    """Like `call_in_subprocess`, from any thread; passes its messages and its output to the callback as plain text."""
+    """Like `call_in_subprocess`, but passes the child's messages and output to `log_text`. Any thread may call this."""
 
     def log(line: LogLine) -> None:
         prefix = "warning: " if line.level == logging.WARNING else ""

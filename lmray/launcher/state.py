@@ -16,8 +16,12 @@ from lmray.store.metrics.progress_state import ProgressState
 State = Literal["waiting", "running", "stopping", "succeeded", "failed", "stopped", "lost"]
 FINAL_STATES = ("succeeded", "failed", "stopped", "lost")
 Origin = Literal["", "local", "submission", "pipeline", "managed"]
-"""What started a job, and so who brings it back: its own command (`local`), `lmray jobs resume` (`submission`), its
-`pipeline`, or what has `managed` it, such as the team service or KubeRay. Empty in the record of an earlier release."""
+"""What started a job, which decides who resumes it.
+
+A `local` job is resumed by its own command, a `submission` by `lmray jobs resume`, and a step by its `pipeline`. A
+`managed` job is resumed by its manager, such as the team service or KubeRay. Records of earlier releases have an empty
+origin.
+"""
 
 
 @dataclass(frozen=True)
@@ -35,16 +39,18 @@ class DriverAttempt:
     resumed_step: int | None = None
     """The step of the checkpoint that the driver resumed from, if any."""
     preempted_by: str = ""
-    """The endpoint for which the driver was told to stop. Such an end uses no retry."""
+    """The endpoint that preempted the driver, if any. A preemption does not use up a retry."""
 
 
 @dataclass(frozen=True)
 class JobRecord:
-    """All that is known of a job. Only the process `pid` writes it, for as long as it lives. Times are seconds since
-    the epoch."""
+    """All that is known of a job.
+
+    While the process `pid` lives, no other process writes the record. Times are seconds since the epoch.
+    """
 
     id: str
-    """The job's id, which is that of its Ray submission if it has one."""
+    """The job's id. A submitted job has the id of its Ray submission."""
     created_at: float
     updated_at: float = 0.0
     host: str = ""
@@ -74,18 +80,21 @@ class JobRecord:
     restart: bool = False
     """Whether the job was started with `--restart`."""
     has_archived: bool = False
-    """Whether `--restart` has done its work. The run that exists now is this job's own, and is resumed."""
+    """Whether `--restart` has archived the earlier run. The run that exists now is this job's own, and is resumed."""
     is_interrupted: bool = False
     """Whether the job was told to stop because its machine or cluster shuts down."""
     resumes: str = ""
     """`TIME-ID` of the record that this job resumes, if any."""
     had_turn: bool = False
-    """Whether the job that it resumes had left the queue when it was lost."""
+    """Whether this job resumes a lost job that had already left the queue."""
     resumed_as: str = ""
-    """The id under which the job is submitted again. Written before that happens, as a claim."""
+    """The id under which the job is submitted again.
+
+    It is written before the submission, so that two commands cannot both resume the job.
+    """
     resumed_at: float = 0.0
     lmray_version: str = ""
-    """The lmray that runs the job. Empty in the record of an earlier release."""
+    """The version of lmray that runs the job. Empty in the record of an earlier release."""
     preempted_by: str = ""
     """The endpoint to which the job gives way, from the notice until its next driver starts."""
 
@@ -100,7 +109,8 @@ class JobRecord:
 
     @property
     def may_launch(self) -> bool:
-        """Whether the supervisor should start a driver now: the first, or the successor of one that died."""
+        """Whether the supervisor should start a driver now: the first driver, or a replacement for a driver that died
+        or was preempted."""
         if self.state not in ("waiting", "running") or self.outcome is not None or self.has_driver:
             return False
         if not self.attempts:
@@ -109,7 +119,7 @@ class JobRecord:
         last = self.attempts[-1]
         if last.preempted_by:
             return True
-        if not last.cause:  # it ended by itself
+        if not last.cause:  # the driver ended by itself
             return False
 
         # Deaths count from the last attempt that saved work, so a job that keeps advancing is not given up.
@@ -127,10 +137,10 @@ class JobFiles:
     files: Mapping[str, Path | bytes] = field(default_factory=dict)
     """Plug-ins and uploaded inputs, by their path in the working directory of a submission."""
     folder: str = "."
-    """Where the job's relative paths start: a folder in that working directory, or an absolute one. They are not
-    rewritten, because run keys include some of them."""
+    """The folder where the job's relative paths start, either absolute or within the submission's working directory.
+    The paths are not rewritten, because run keys include some of them."""
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
-    """The packages and variables that its submission asked Ray for, without secrets."""
+    """The packages and variables that the job's submission asked Ray for, without secrets."""
 
 
 @dataclass(frozen=True)
@@ -147,8 +157,11 @@ class Described:
 
 @dataclass(frozen=True)
 class Resolved:
-    """The job file is decoded. The first such event counts, or an endpoint's last update: a restarted driver reports
-    the job that it was started with again."""
+    """The job file has been decoded, and the job's files can be stored.
+
+    Only the first such event counts, unless a later event is an endpoint's update. A restarted driver reports its
+    original job again, which must not undo an update.
+    """
 
     job_files: JobFiles
     is_update: bool = False
@@ -161,7 +174,7 @@ class JobFileSaved:
 
 @dataclass(frozen=True)
 class Archived:
-    """The driver has archived the earlier run, if there was one; or it has moved that back."""
+    """The driver has archived any earlier run, as `--restart` asks. With `is_undone`, it has restored that run."""
 
     is_undone: bool = False
 
@@ -243,7 +256,7 @@ class Ended:
     """The supervisor is done with the job."""
 
     is_lost: bool = False
-    """True if the supervisor has vanished instead. Whoever reads its record concludes that."""
+    """True if the supervisor has vanished instead of finishing. A reader of the record then applies this event."""
 
 
 Event = (
@@ -298,7 +311,8 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
             if record.outcome is None and not record.preempted_by:
                 return _change_attempt(replace(record, preempted_by=event.endpoint), preempted_by=event.endpoint)
         case Returned():
-            # An error too may be the interruption's doing. If it is not, the next driver meets it again.
+            # The preemption may have caused an error too. If the error has another cause, the next driver meets it
+            # again.
             if _is_giving_way(record) and event.outcome.get("status") in ("stopped", "failed"):
                 return record
             return replace(record, outcome=event.outcome)
@@ -324,7 +338,8 @@ def _is_giving_way(record: JobRecord) -> bool:
 
 
 def _end_preempted_attempt(record: JobRecord, death: str, now: float) -> JobRecord:
-    """The attempt gets a `cause` even if its driver has saved, since earlier releases show only that field."""
+    """Ends the attempt of a preempted driver, and marks the job as waiting. The attempt gets a `cause` even if its
+    driver has saved, since earlier releases show only that field."""
     cause = f"was preempted by endpoint `{record.preempted_by}`"
     if death:
         cause += f" and {death}"
@@ -350,7 +365,7 @@ def _choose_final_state(record: JobRecord, *, is_lost: bool) -> State:
     status = (record.outcome or {}).get("status")
     if status in ("succeeded", "already-done"):  # even if a stop was requested, or the supervisor vanished afterwards
         return "succeeded"
-    if record.is_interrupted:  # an error too is then the shutdown's doing
+    if record.is_interrupted:  # an error during a shutdown is blamed on the shutdown
         return "lost"
     if status is not None:
         return status
@@ -364,8 +379,11 @@ def _choose_final_state(record: JobRecord, *, is_lost: bool) -> State:
 
 
 def explain(record: JobRecord) -> str:
-    """Why the job is not running, and whether it was restarted, as the rest of a sentence that begins with "The job".
-    Empty if it runs undisturbed, or ran so."""
+    """Says why the job is not running, and whether it was restarted.
+
+    Returns:
+        The rest of a sentence that begins with "The job". The text is empty if the job runs or ran undisturbed.
+    """
     parts = []
     if record.state == "failed":
         error = (record.outcome or {}).get("error")

@@ -70,7 +70,7 @@ class SupervisedProcess:
 
     @classmethod
     def is_restarted(cls) -> bool:
-        """Whether this process replaces one that died."""
+        """Whether this process is a restart of an earlier driver of the job."""
         return cls.current is not None and cls.current.attempt > 0
 
     def finish_imports(self) -> None:

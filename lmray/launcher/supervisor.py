@@ -47,7 +47,10 @@ OOM_KILL_HINT = "the kernel kills a process that runs out of memory; `lmray chec
 
 @dataclass(frozen=True)
 class Call:
-    """A function to call in a new process, which does not run `__main__` again. It and its arguments are pickled."""
+    """A function to call in a new process, which does not run `__main__` again.
+
+    The function and its arguments are pickled.
+    """
 
     function: Callable[..., Any]
     arguments: tuple[Any, ...] = ()
@@ -59,8 +62,8 @@ class Call:
     """Whether the child's log records go to this process's handlers. If not, the child prints them itself, in order
     with its progress display."""
     is_signaled_directly: bool = False
-    """Whether whoever signals this process also signals the child, as Ray does. The supervisor then repeats the
-    signal only once the child has sent `Started`: until then, a second one could kill the child while it saves."""
+    """Whether whoever signals this process also signals the child, as Ray does. The supervisor then repeats the signal
+    only once the child has sent `Started`: until then, a second signal could kill the child while it saves."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +74,7 @@ class LogLine:
     level: int = logging.INFO
     logger_name: str = __name__
     is_printed: bool = False
-    """Whether the child has printed it itself, so that it is only for the job's stored log."""
+    """Whether the child has already printed the line, so that the parent only adds it to the job's stored log."""
 
     def log(self) -> None:
         get_logger(self.logger_name).log(self.level, self.text.rstrip("\n"))
@@ -157,10 +160,19 @@ def supervise(
     has_queue: bool = False,
 ) -> ExitInfo:
     """Runs `call` in a child process, and restarts it for as long as the job's record allows (`JobRecord.may_launch`).
-    Returns how the last child exited. The first SIGINT or SIGTERM asks the child to stop, the second kills it.
 
-    With a `tracker`, which keeps a job's record, the child is the driver of that job and reports its events to it.
-    `has_queue` lets a preemptible job be preempted. This function then returns, and its caller waits for a new turn.
+    The first SIGINT or SIGTERM asks the child to stop, and the second signal kills it.
+
+    Args:
+        call: The function that the child runs.
+        tracker: Keeps a job's record. If given, the child is the driver of that job, and reports events to the tracker.
+        log: Receives the child's log lines and the supervisor's own messages.
+        on_start: Is called with each new child process.
+        has_queue: Lets a preemptible job be preempted. This function then returns, and its caller waits for a new turn
+            in the queue.
+
+    Returns:
+        How the last child exited.
     """
     is_driver = tracker is not None
     tracker = tracker or JobTracker()  # any other child needs a record too, which counts its attempts
@@ -168,7 +180,7 @@ def supervise(
 
     with collect_signals() as signals:
         while True:
-            if signals:  # also one that came while no child ran: it must prevent the next launch
+            if signals:  # a signal that came while no child ran must prevent the next launch too
                 exit_info.num_signals = len(signals)
                 tracker.apply(StopRequested())
             if not tracker.record.may_launch:
@@ -246,8 +258,13 @@ class _Monitor:
         self._exit_info = ExitInfo()
 
     def wait(self, child: subprocess.Popen[bytes], signals: list[int], *, forwards_first: bool) -> ExitInfo:
-        """Returns how the child exited. `signals` grows as this process receives them. `forwards_first` is False if
-        the child gets the first signal directly from its sender."""
+        """Waits for the child to exit, and returns how it exited.
+
+        Args:
+            child: The process to wait for.
+            signals: The stop signals that this process has received. The list grows during the wait.
+            forwards_first: False if the child gets the first signal directly from its sender.
+        """
         num_handled = 0
         idle = threading.Event()  # never set: waiting for it is a sleep
         while True:
@@ -267,7 +284,7 @@ class _Monitor:
         return self._exit_info
 
     def _stop_child(self, child: subprocess.Popen[bytes], num_signals: int, *, forwards_first: bool) -> None:
-        """Asks the child to stop after the first signal, and kills it after any further one."""
+        """Asks the child to stop after the first signal, and kills it after any further signal."""
         self._drain()  # a `Started` that is still in the pipe changes what happens below
         self._tracker.apply(StopRequested())
         if num_signals > 1:

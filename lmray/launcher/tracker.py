@@ -1,5 +1,8 @@
-"""Keeps the record of a job: applies its events, and writes it, the job's files and its log from threads, so that no
-outage holds up the job."""
+"""Keeps the record of a job up to date with the job's events.
+
+Background threads write the record, the job's files and its log, so that an outage of the store does not hold up the
+job.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ if TYPE_CHECKING:
 POLL_S = 0.25
 RETRY_S = 2.0
 STORE_INTERVAL_S = 10.0
-"""Interval at which the log and mere progress are written to the store. Any other change is written at once."""
+"""The interval at which the log and the progress are stored. Any other change of the record is written at once."""
 FINAL_WRITE_S = 30.0
 """How long a job that has ended waits for a bucket to take its last record."""
 FAILURES_BEFORE_WARNING = 6
@@ -56,9 +59,16 @@ _REPORTER = ContextVar[Reporter | None]("lmray_job_reporter", default=None)
 
 
 class JobTracker:
-    """The record of one job. Within its `with` block it is written to the store that `Described` names; the block's end
-    ends the job. `submission_id`, `retries`: those of a Ray submission. The `origin` is by default `local`, and
-    `managed` for a submission. Thread-safe."""
+    """Keeps the record of one job. Thread-safe.
+
+    Within the tracker's `with` block, the record is written to the store that the event `Described` names. The end of
+    the block ends the job.
+
+    Args:
+        submission_id: The id of the job's Ray submission, if the job was submitted.
+        retries: How often a driver that dies is restarted.
+        origin: What started the job. The default is `managed` for a submission, and otherwise `local`.
+    """
 
     def __init__(self, submission_id: str | None = None, *, retries: int = 0, origin: Origin = ""):
         self._is_submitted = submission_id is not None
@@ -69,7 +79,7 @@ class JobTracker:
         self.log_file = find_log_file(submission_id) if submission_id else None
         """Ray's log of the submission, which has all output."""
         self.log = JobLog()
-        """The log of a job without such a file."""
+        """The log of a job that has no `log_file`."""
         self.job_files: JobFiles | None = None
         self._storage = ""
         self._logs_progress = False
@@ -100,14 +110,14 @@ class JobTracker:
         return polling(lambda: writer.poll(self.record), interval_s=POLL_S, name="lmray-record", wait_s=FINAL_WRITE_S)
 
     def copy_to(self, write: Callable[[JobRecord], object], *, interval_s: float) -> None:
-        """Like `follow`, until the job has ended."""
+        """Calls `write` with the record when it changes, from now until the job has ended."""
         self._writers.enter_context(self.follow(write, interval_s=interval_s))
 
     def log_messages(self) -> None:
         """Adds this process's messages and the job's progress to the log, until the job has ended."""
 
         def add(line: logging.LogRecord) -> bool:
-            if _REPORTER.get() in (None, self):  # else it is from a thread that runs another job
+            if _REPORTER.get() in (None, self):  # otherwise the message is from a thread that runs another job
                 self.log.add(format_message(line))
             return True
 
@@ -126,14 +136,14 @@ class JobTracker:
         return redact(text)
 
     def open_store(self) -> Store | None:
-        """The job's store; None while that is unknown, or must not be created."""
+        """Opens the job's store. Returns None while the store is unknown, or a local job's store does not exist yet."""
         if not self._storage:
             return None
         return open_record_store(self._storage, creates_store=self._is_submitted)
 
     def __enter__(self) -> JobTracker:
         self.copy_to(self._save, interval_s=STORE_INTERVAL_S)
-        # A thread of its own: large inputs must not hold up the record's heartbeat.
+        # The files get their own thread, because large inputs must not hold up the record's heartbeat.
         files = _FilesWriter(self)
         self._files_writer.enter_context(
             polling(files.poll, interval_s=POLL_S, name="lmray-job-files", wait_s=FINAL_WRITE_S)
@@ -153,7 +163,10 @@ class JobTracker:
 
 
 def _redact_event(event: Event) -> Event:
-    """`event` without credentials in the text that it adds to a record. The job's files keep theirs, to resume it."""
+    """Returns `event` without credentials in the text that it adds to a record.
+
+    The job's files keep their credentials, which are needed to resume the job.
+    """
     match event:
         case Returned():
             return replace(event, outcome=redact_urls(event.outcome))
@@ -190,7 +203,7 @@ class _FilesWriter:
                 return
             self._save_log(store)
             self._save_files(store)
-        except Exception as error:  # as for the record, the job itself decides whether it can go on
+        except Exception as error:  # a failed write never ends the job, which decides itself if it can go on
             self._num_failures += 1
             if self._num_failures == FAILURES_BEFORE_WARNING:
                 logger.warning(f"the job's files and log cannot be stored, so it may not be resumable: {error}")
@@ -213,8 +226,11 @@ class _FilesWriter:
 
 
 class _Writer:
-    """Writes a changed record, mere progress only every `interval_s`, and any record every HEARTBEAT_S. A write that
-    raises, or returns False, is tried again."""
+    """Passes a job's record to `write` whenever a write is due.
+
+    A change is written at once, but a change of progress alone only every `interval_s`. An unchanged record is written
+    every HEARTBEAT_S. A write that raises, or returns False, is tried again.
+    """
 
     def __init__(self, write: Callable[[JobRecord], object], interval_s: float):
         self._write = write
@@ -274,7 +290,8 @@ def reporting_to(reporter: Reporter) -> Iterator[None]:
 
 @contextmanager
 def track_unless_supervised() -> Iterator[Reporter]:
-    """The reporter of a job that runs in the block: to its supervisor if this is a driver, else to a new tracker."""
+    """Yields the function that receives the events of a job that runs in the block. A driver's events go to its
+    supervisor. If nobody keeps the job's record yet, they go to a new tracker."""
     if (reporter := _REPORTER.get()) is not None:
         yield reporter
         return
@@ -284,17 +301,18 @@ def track_unless_supervised() -> Iterator[Reporter]:
 
 
 def get_reporter() -> Reporter:
-    """Takes the events of the job that this thread runs, from any thread; drops them if there is no such job."""
+    """Returns the function that receives the events of this thread's job. Any thread may call that function. If this
+    thread runs no job, the events are dropped."""
     return _REPORTER.get() or (lambda event: None)
 
 
 def get_tracker() -> JobTracker | None:
-    """The tracker of the job that this thread runs, if it is in this process."""
+    """Returns the tracker of this thread's job, or None if this process does not keep the job's record."""
     return reporter if isinstance(reporter := _REPORTER.get(), JobTracker) else None
 
 
 def describe_job(kind: str, name: str, request: Any, storage: str | None) -> Described:
-    """The event that tells a record what its job is. `request` is the job's `ResourceRequest`."""
+    """Returns the event that gives a record the job's kind, name, owner, resources and store."""
     from lmray.config.places import store_place
     from lmray.store.audit.log import get_default_actor
 
@@ -302,14 +320,19 @@ def describe_job(kind: str, name: str, request: Any, storage: str | None) -> Des
 
 
 def report_job(job: Job, report: Reporter, *, is_update: bool = False) -> None:
-    """Tells the job's record what `job` is, and has it kept beside the record. `is_update`: `job` is what an endpoint
-    has been updated to, and replaces the one that it was started with."""
+    """Describes `job` in its record, and has the job's files stored beside the record.
+
+    Args:
+        job: The decoded job.
+        report: Receives the job's events.
+        is_update: Whether `job` is an endpoint's update, which replaces the job that the endpoint was started with.
+    """
     from lmray.launcher.input_files import collect_job_files
 
     report(describe_job(job.kind, job.name, job.request_resources(), job.storage))
     try:
         job_files = collect_job_files(job)
-    except (LmrayError, OSError, ValueError) as error:  # no reason not to run it
+    except (LmrayError, OSError, ValueError) as error:  # the job can run without stored files
         logger.warning(f"the job's files cannot be stored, so `lmray jobs resume` will not have them: {error}")
     else:
         report(Resolved(job_files, is_update))
@@ -317,8 +340,9 @@ def report_job(job: Job, report: Reporter, *, is_update: bool = False) -> None:
 
 @contextmanager
 def observing_messages(observe: Callable[[logging.LogRecord], bool]) -> Iterator[None]:
-    """Calls `observe`, which returns True, with each message of this process within the block."""
-    # A filter, since a further handler would count as the program's own, and silence the default one.
+    """Calls `observe` with each message that this process logs within the block. `observe` must return True."""
+    # `observe` is added as a filter. A further handler would count as the program's own handler, and would silence the
+    # default handler.
     handlers = logging.getLogger(ROOT).handlers[:1]
     for handler in handlers:
         handler.addFilter(observe)
@@ -336,7 +360,7 @@ def format_message(line: logging.LogRecord) -> str:
 
 
 def report_error(error: BaseException, report: Reporter) -> None:
-    """Reports the exception that ends a job. An exit is none: its reason is known."""
+    """Reports the exception that ends a job. SystemExit is not reported, because its reason is already known."""
     if isinstance(error, KeyboardInterrupt):
         report(StopRequested())
     elif isinstance(error, Exception):

@@ -1,4 +1,4 @@
-"""The warning for a job that computes on CPUs beside GPUs."""
+"""The warning for a job that computes on CPUs although GPUs are available."""
 
 from __future__ import annotations
 

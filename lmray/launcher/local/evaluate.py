@@ -1,4 +1,4 @@
-"""Single-worker evaluation without Ray: in this process if it is the job's driver, else in a new one."""
+"""Single-worker evaluation without Ray. It runs in this process if that is the job's driver, else in a new process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Single-worker batch inference without Ray: in this process if it is the job's driver, else in a new one."""
+"""Single-worker batch inference without Ray.
+
+It runs in this process if that is the job's driver, else in a new process.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Single-worker training without Ray: in this process if it is the job's driver, else in a new one."""
+"""Single-worker training without Ray. It runs in this process if that is the job's driver, else in a new process."""
 
 from __future__ import annotations
 
@@ -20,8 +20,11 @@ logger = get_logger(__name__)
 
 
 def train(job: TrainJob, *, progress: bool = True) -> Result:
-    """Trains `job` on this machine. Raises planning errors and CapacityError before anything is written, and the
-    training's error once `resources.max_failures` is exceeded."""
+    """Trains `job` on this machine.
+
+    Planning errors and CapacityError are raised before anything is written. A retryable error of the training is raised
+    once `resources.max_failures` is exceeded.
+    """
     preamble = TrainPreamble(job)
     if preamble.result is not None:
         return preamble.result
@@ -47,12 +50,12 @@ def _train_supervised(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining
             ) as context,
         ):
             return train_program(job, context, plan=plan, prepared=prepared)
-    except KeyboardInterrupt:  # before there was a step to save
+    except KeyboardInterrupt:  # the run was interrupted before it had a step to save
         return Result("stopped", folder)
 
 
 class _Context(LocalContext):
-    """Once the steps begin, a signal no longer interrupts: the trainer saves a checkpoint first."""
+    """A context in which, once the steps have begun, a stop signal lets the trainer save a checkpoint first."""
 
     def begin_attempt(self, step: int) -> None:
         super().begin_attempt(step)

@@ -23,7 +23,7 @@ from lmray.store.storage.store import Store
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _HISTORY_FILE = re.compile(r"stages\.json|(evaluations|score-digests|log)/[^/]+\.json")
-"""What lmray keeps in an artifact's folder beside the versions."""
+"""Matches the files that lmray keeps in an artifact's folder beside the versions."""
 
 
 @dataclass(frozen=True)
@@ -32,15 +32,18 @@ class Removal:
 
     versions: tuple[Artifact, ...]
     files: Mapping[str, int]
-    """Size in bytes, by key, of the files that only `versions` use; without versions, of those that none uses."""
+    """The size in bytes, by key, of the files that only `versions` use.
+
+    If `versions` is empty, these are the old files that no version uses.
+    """
     retained: Mapping[str, str] = field(default_factory=dict)
     """Requested versions that are retained, each with the reason."""
     ignored_runs: Collection[str] = ()
     """Runs whose references do not count."""
     by_name: Collection[str] = ()
-    """The versions that were selected by `NAME` alone, which never takes a rollback target."""
+    """The versions that were selected by a bare `NAME`. Such a selection never removes the target of a rollback."""
     reader: StoreReader | None = field(default=None, compare=False, repr=False)
-    """Has the records that the plan has read."""
+    """The reader that made the plan. It caches the records, so that `remove` need not read them all again."""
 
     @property
     def num_bytes(self) -> int:
@@ -48,9 +51,18 @@ class Removal:
 
 
 def plan_removal(registry: Artifacts, refs: Sequence[str], *, ignored_runs: Collection[str] = ()) -> Removal:
-    """Plans the removal of `refs`; a bare `NAME` selects all its unreferenced versions, and no `refs` the old files
-    that no version lists. Raises ArtifactError if an explicitly named version is referenced, if all selected versions
-    are, or if a record cannot be read. `ignored_runs`: see `References`."""
+    """Chooses the versions and files to remove. Removes nothing yet.
+
+    Args:
+        registry: The model registry to remove from.
+        refs: The versions to remove. A bare `NAME` selects all unreferenced versions of that artifact. If `refs` is
+            empty, the old files that no version lists are selected.
+        ignored_runs: Runs whose references do not count; see `References`.
+
+    Raises:
+        ArtifactError: An explicitly named version is referenced, all selected versions are referenced, or a record
+            cannot be read.
+    """
     return _plan(registry, StoreReader(registry.store), refs, ignored_runs, by_name=())
 
 
@@ -95,8 +107,14 @@ def _plan(
 
 
 def remove(registry: Artifacts, removal: Removal) -> Removal:
-    """Carries out `removal` and returns what was removed, which omits files that have been referenced since it was
-    planned. Raises ArtifactError if one of its versions is now referenced."""
+    """Carries out `removal`, after checking the references again under the removal lock.
+
+    Returns:
+        The versions and files that were removed. A file that has come into use since the plan is kept.
+
+    Raises:
+        ArtifactError: A version in `removal` has been referenced since the plan.
+    """
     store = registry.store
     reader = removal.reader or StoreReader(store)
     with removal_lock(store) as renew:
@@ -123,7 +141,11 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
 def _find_retained(
     references: References, requested: Mapping[str, Artifact], explicit: Collection[str]
 ) -> dict[str, list[Reference]]:
-    """The `requested` versions that something needs which is not being removed. `explicit` may be rollback targets."""
+    """Returns the `requested` versions that must stay, each with the references that keep it.
+
+    A reference from a version that is itself being removed does not count. A possible rollback does not keep a version
+    in `explicit`, which the user has named.
+    """
     retained: dict[str, list[Reference]] = {}
 
     def counts(ref: str, reference: Reference) -> bool:
@@ -144,13 +166,17 @@ def _find_retained(
 
 
 def _list_files(versions: Iterable[Artifact]) -> dict[str, int]:
-    """The size of each file of `versions`, by its key. A record cannot make a removal take any but an object."""
+    """Returns the size of each file of `versions`, by its key. Only valid digests are accepted, so that a damaged
+    record cannot make a removal delete other files."""
     entries = (entry for version in versions for entry in version.files.values())
     return {f"{OBJECTS}/{entry['sha256']}": entry["bytes"] for entry in entries if _DIGEST.fullmatch(entry["sha256"])}
 
 
 def _find_orphans(store: Store, references: References) -> dict[str, int]:
-    """Old files that no version lists; new ones may be in the middle of a registration."""
+    """Returns the size, by key, of the old files that no version lists.
+
+    A new file may belong to a registration that is still running.
+    """
     for ref, (reference, *_) in references.staged.items():
         if reference.kind == "stage" and ref not in references.versions:
             found = f"is {ref}, which has no record, so its files cannot be told from unused ones"
@@ -168,8 +194,11 @@ def _find_orphans(store: Store, references: References) -> dict[str, int]:
 
 
 def _remove_records(reader: StoreReader, versions: Sequence[Artifact]) -> None:
-    """Promotions and endpoints do not take the removal's lock, so stages and leases are read again afterwards. All
-    records come back if one of the versions is needed by then, or if that cannot be found out."""
+    """Removes the records of `versions`, and restores them all if a version turns out to be needed.
+
+    Promotions and endpoints do not take the removal lock, so stages and leases are read again afterwards. The records
+    are also restored if that read fails.
+    """
     store = reader.store
     try:
         store.remove(*(record_key(version.name, version.id) for version in versions))

@@ -1,4 +1,4 @@
-"""Reads a store for a removal, to which an error must never look like an empty folder or a record without content."""
+"""Reads a store for a removal. A read error must never look like an empty folder or an empty record."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ from lmray.store.storage.store import Store, read_all
 
 Stamp = tuple[int | str, ...]
 MOVE_COMMANDS = {"": "mv", "s3": "aws s3 mv", "gs": "gcloud storage mv"}
-"""What renames a file of a store, by the scheme of the store's URL."""
+"""The shell command that renames a file of a store, by the scheme of the store's URL."""
 _YAML_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 class StoreReader:
-    """A removal reads the store twice, before and after its user has agreed. With the same reader, the second pass
-    costs the listings and the records that have changed."""
+    """Lists and reads a store, and caches the records.
+
+    A removal reads the store twice, before and after its user has agreed. With the same reader, the second pass repeats
+    the listings, but reads only the records that have changed.
+    """
 
     def __init__(self, store: Store):
         self.store = store
@@ -31,7 +34,10 @@ class StoreReader:
         self._contents: dict[str, bytes] = {}
 
     def list(self, prefix: str, *, skipped: Collection[str] = ()) -> Mapping[str, Stamp]:
-        """The sorted keys below the top-level folder `prefix`, but for its `skipped` and its hidden subfolders."""
+        """Returns the stamp of each key below the top-level folder `prefix`, sorted by key.
+
+        Hidden subfolders and the `skipped` subfolders are left out.
+        """
         store = self.store
 
         def is_wanted(name: str) -> bool:
@@ -42,7 +48,8 @@ class StoreReader:
             if isinstance(store, FileStore):
                 _check_links(store.root / prefix, is_wanted)
 
-                # One listing would not follow the link to a run or an artifact that was moved to another disk.
+                # List each subfolder separately. A single listing would not follow the link to a run or an artifact
+                # that was moved to another disk.
                 entries = store.scan(prefix)
                 keys = [f"{prefix}/{name}" for name in filter(is_wanted, entries.stamps)]
                 for name in filter(is_wanted, entries.folders):
@@ -58,17 +65,17 @@ class StoreReader:
         return stamps
 
     def read_listed(self, keys: Collection[str]) -> dict[str, bytes]:
-        """Like `read`, for keys that `list` has just returned. Those that have not changed are read only once."""
+        """Like `read`, for keys that `list` has just returned. A file that has not changed comes from the cache."""
         self._contents |= self.read(key for key in keys if key not in self._contents)
         return {key: self._contents[key] for key in keys if key in self._contents}
 
     def read(self, keys: Iterable[str]) -> dict[str, bytes]:
-        """The content of those `keys` that exist."""
+        """Returns the content of each of `keys`. A key that does not exist is left out."""
         with explain_read_errors(self.store):
             return read_all(self.store, keys)
 
     def parse(self, key: str, content: bytes) -> dict[str, Any]:
-        """The mapping in a JSON or YAML file. Raises ArtifactError if the file holds none."""
+        """Parses a JSON or YAML file. Raises ArtifactError unless the file holds a mapping."""
         try:
             tree = yaml.load(content, _YAML_LOADER) if key.endswith(".yaml") else json.loads(content)
         except (yaml.YAMLError, ValueError):
@@ -78,7 +85,10 @@ class StoreReader:
         return tree
 
     def make_damage_error(self, key: str) -> ArtifactError:
-        """The hint hides the file from listings and does not delete it, so that it can still be repaired."""
+        """Returns the error for the corrupt file at `key`.
+
+        The hint hides the file from listings instead of deleting it, so that it can still be repaired.
+        """
         location = self.store.location
         path = f"{location}/{key}"
         folder, _, name = path.rpartition("/")
@@ -93,7 +103,7 @@ class StoreReader:
 
 
 def _check_links(folder: Path, is_wanted: Callable[[str], bool]) -> None:
-    """Raises ArtifactError if `folder` or an entry of it is a broken link, which a listing would take for nothing."""
+    """Raises ArtifactError if `folder` or one of its entries is a broken link, which a listing would silently skip."""
     for path in (folder, *folder.glob("*")):
         if is_wanted(path.name) and path.is_symlink() and not path.exists():
             found = f"links to {path.readlink()}, which is missing, so the removal stops"

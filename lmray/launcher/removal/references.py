@@ -1,7 +1,7 @@
-"""Who still needs this? The one answer, which every removal from a store asks for.
+"""Finds out who still needs a version, a run's folder or a job's uploads. Every removal from a store asks here.
 
-Stages, endpoints, jobs, runs and artifacts refer to versions, to folders of runs, and to the uploads of jobs. The store
-has no index of that, so their own records are read. What cannot be listed, read or understood raises an error.
+Stages, endpoints, jobs, runs and artifacts hold such references. The store has no index of references, so the holders'
+own records are read. A record that cannot be listed, read or understood raises an error.
 """
 
 from __future__ import annotations
@@ -43,26 +43,31 @@ _PIN = re.compile(r"@([0-9a-f]{8})")
 _CHECKOUT = re.compile(r"/artifacts/(?P<pin>[0-9a-f]{8})[0-9a-f]{56}$")
 _RUN_KEY = re.compile(r"[0-9a-f]{64}")
 _ARCHIVE = re.compile(r"(?P<name>.+)\.\d+")
-"""What `--restart` renames a run to."""
+"""Matches the name that `--restart` gives to the earlier run when it archives that run."""
 
 
 @dataclass(frozen=True)
 class Reference:
-    """One reason to keep something."""
+    """One reason to keep a version or a folder."""
 
     kind: Literal["stage", "rollback", "endpoint", "job", "run", "artifact"]
     holder: str
-    """The name of what refers to it; for an artifact, `NAME@VERSION`."""
+    """The name of the stage, endpoint, job or run that holds the reference; for an artifact, its `NAME@VERSION`."""
     reason: str
     hint: str
     """How to end the reference."""
 
 
 class References:
-    """What a store refers to at one moment. Each kind of record is read when a question first needs it.
+    """The references in a store at one moment. Each kind of record is read when a method first needs it.
 
-    `ignored` names runs, and with them their jobs, that the caller removes too or knows to need nothing. All methods
-    raise ArtifactError for a damaged or forbidden record, and OSError in an outage."""
+    All methods raise ArtifactError for a record that is damaged or may not be read, and OSError in an outage.
+
+    Args:
+        reader: Reads the store.
+        ignored: The names of runs that the caller removes too, or knows to need nothing. The references of these runs
+            and of their jobs do not count.
+    """
 
     def __init__(self, reader: StoreReader, *, ignored: Collection[str] = ()):
         self._reader = reader
@@ -70,15 +75,20 @@ class References:
         self._ignored = ignored
 
     def list_for_version(self, version: Artifact) -> list[Reference]:
-        """Who needs a version of an artifact."""
+        """Returns all references to `version`."""
         return [*self.list_deployments(version), *self._version_users.get(version.ref, ())]
 
     def list_deployments(self, version: Artifact) -> list[Reference]:
-        """The part of `list_for_version` that comes from stages and endpoints."""
+        """Returns the references that stages and endpoints hold to `version`."""
         return [*self.staged.get(version.ref, ()), *self.served.get(version.ref, ())]
 
     def list_for_folder(self, folder: str, files: Collection[str]) -> list[Reference]:
-        """Who needs something in `folder`, which is `runs/NAME` or lies in it. `files` are the keys below it."""
+        """Returns the references to anything in `folder`, except from the run that owns the folder.
+
+        Args:
+            folder: `runs/NAME`, or a folder below it.
+            files: The keys below `folder`.
+        """
         users = self._folder_users
 
         if has_full_model(files):
@@ -102,7 +112,8 @@ class References:
         return list(filter(needs_folder, self.versions.values()))
 
     def list_jobs_reading(self, folder: str) -> list[Reference]:
-        """The jobs and endpoints that run, wait or are lost, and name a path in `folder`; see `list_adapters_on`."""
+        """Returns a reference for each running, waiting or lost job or endpoint that names a path in `folder`. `folder`
+        is a key below `runs/`, or an absolute path."""
         return [reference for reference, document in self._open_work if self._names_folder(document, folder)]
 
     def _names_folder(self, document: object, folder: str) -> bool:
@@ -112,18 +123,22 @@ class References:
         return any(_is_within(os.path.realpath(text), folder) for text in texts if text.isprintable())
 
     def list_needed_jobs(self) -> set[str]:
-        """`TIME-ID` of the jobs whose records and uploads must stay: those that may yet run, and those that made a
-        version that is staged or served, or one that it derives from. A team's job is there by its id."""
+        """Returns the `TIME-ID` of each job whose record and uploads must stay. A team's job is listed by its id.
+
+        A job is needed if it may yet run. It is also needed if it has uploads or snapshots, and made a staged or served
+        version or an ancestor of such a version.
+        """
         needed = set(map(records.get_record_name, list_needed(self.jobs)))
         makers = set(map(records.get_record_name, self._list_makers(self._list_deployed())))
 
-        # The manifests of open jobs are parsed too: a damaged one no longer says which uploads its job needs.
+        # The manifests of open jobs are parsed too, so that a damaged manifest stops the removal: it no longer says
+        # which uploads its job needs.
         keys = [f"{job_files.FOLDER}/{name}/{job_files.MANIFEST_FILE}" for name in sorted(needed | makers)]
         for key, content in self._reader.read(keys).items():
             if self._reader.parse(key, content).get("files"):
                 needed.add(key.split("/")[1])
 
-        # Once its run is removed, only the job says which snapshot a version was trained on.
+        # Once a version's run is removed, only the job file says which snapshot the version was trained on.
         keys = [f"{job_files.FOLDER}/{name}/{job_files.JOB_FILE}" for name in sorted(makers - needed)]
         for key, content in self._reader.read(keys).items():
             if find_snapshots(content.decode(errors="replace")):
@@ -131,7 +146,10 @@ class References:
         return needed | {reference.holder for reference, _ in self._read_team_work()}
 
     def list_needed_snapshots(self) -> set[str]:
-        """The digests of the snapshots that a run or an open job names, or the job that made a deployed version."""
+        """Returns the digests of the data snapshots that must stay.
+
+        A snapshot stays if it is named by a run, by a job that may yet run, or by the job that made a deployed version.
+        """
         keys = [key for key in self._run_stamps if key.rpartition("/")[2] in ("job.yaml", "plan.json")]
         contents = self._reader.read_listed(keys)
         makers = self._list_makers(self._list_deployed())
@@ -168,7 +186,8 @@ class References:
             else:
                 unfinished.append(key)
 
-        # These are read again, last: reading a large store takes so long that their heartbeats could seem to be over.
+        # The unfinished records are read again, last. Reading a large store takes so long that the heartbeats from the
+        # first read could seem to have expired.
         current = records.read_records(self._store, unfinished)
         if left_out := set(unfinished).difference(map(records.get_record_key, current)):
             raise self._reader.make_damage_error(min(left_out))
@@ -176,7 +195,7 @@ class References:
 
     @cached_property
     def staged(self) -> dict[str, list[Reference]]:
-        """The versions that stages hold or would be rolled back to, by their `ref`."""
+        """The references to the versions that stages hold or would be rolled back to, by the version's `ref`."""
         keys = [key for key in self._registry_keys if key.split("/")[2:] == ["stages.json"]]
         staged = defaultdict[str, list[Reference]](list)
         for key, content in self._reader.read_listed(keys).items():
@@ -188,7 +207,7 @@ class References:
                 raise self._reader.make_damage_error(key) from None
 
             for stage, (version, previous) in latest.items():
-                if version is None:  # to withdraw a stage is the way to release its versions
+                if version is None:  # the stage was withdrawn, which releases its versions
                     continue
                 holder = f"{name}@{stage}"
                 hint = f"lmray artifacts withdraw {name} {stage}"
@@ -201,7 +220,10 @@ class References:
 
     @cached_property
     def served(self) -> dict[str, list[Reference]]:
-        """The versions that endpoints serve, by their `ref`. A next replica would not start without them."""
+        """The references to the versions that endpoints serve, by the version's `ref`.
+
+        A new replica would not start without these versions.
+        """
         now = time.time()
         stamps = self._reader.list(leases.FOLDER)
         served = defaultdict[str, list[Reference]](list)
@@ -229,7 +251,7 @@ class References:
 
     @cached_property
     def _open_work(self) -> list[tuple[Reference, object]]:
-        """The jobs that run, wait or are lost, each with a document that says what it works with."""
+        """The jobs that run, wait or are lost, each with a parsed document that names the job's inputs."""
         return [*self._read_open_jobs(), *self._read_team_work()]
 
     def _read_open_jobs(self) -> Iterator[tuple[Reference, object]]:
@@ -243,7 +265,8 @@ class References:
             sources[f"{job_files.get_files_prefix(job)}/{job_files.JOB_FILE}"] = reference
             if job.resumes and not job.has_job_file:
                 sources[f"{job_files.FOLDER}/{job.resumes}/{job_files.JOB_FILE}"] = reference
-            if job.kind == "serve" and (job.state == "lost" or job.resumes):  # it starts with what it last served
+            # A resumed endpoint starts with the versions that it last served.
+            if job.kind == "serve" and (job.state == "lost" or job.resumes):
                 sources[f"endpoints/{job.name}/last-served.json"] = reference
                 adapter_records[reference] = f"endpoints/{job.name}/last-served-adapters.json"
                 sources[adapter_records[reference]] = reference
@@ -273,8 +296,11 @@ class References:
                 yield self._newest[name].ref
 
     def _list_fallback_adapters(self, job: object) -> Iterator[str]:
-        """The versions that an endpoint of an earlier release, which recorded no adapters, may resume with. Its base
-        model is not known here, so they are the latest of each base that its stages have held."""
+        """Yields the adapter versions with which an endpoint of an earlier release may resume.
+
+        Such an endpoint did not record its adapters, and its base model is not known here. So for each base model, this
+        yields the latest version that the endpoint's stage has held.
+        """
         for field, text in _list_strings(job):
             if field[-2:] != ("adapters", "artifact"):
                 continue
@@ -298,7 +324,8 @@ class References:
         return [self.versions[ref] for ref in refs if ref in self.versions]
 
     def _read_team_work(self) -> Iterator[tuple[Reference, object]]:
-        """A team's job or batch has no job record while it is held back or paused."""
+        """Yields the teams' active fine-tuning jobs and batches, from the team service's own lists. Such work has no
+        job record while it is held back or paused."""
         with explain_read_errors(self._store):
             endpoints = self._store.scan("endpoints").folders
         keys = [f"endpoints/{name}/active-{kind}.json" for name in endpoints for kind in ("fine-tuning", "batches")]
@@ -325,7 +352,7 @@ class References:
                     users[version.ref].append(reference)
 
         for run, version in self._find_versions_of_runs():
-            # If the version's base lies in the run, each of the two would keep the other for good.
+            # Skip a run that holds the version's base model, or the run and the version would keep each other forever.
             if not any(_is_within(path, f"{RUNS_FOLDER}/{run}") for path in self._find_base_paths(version)):
                 users[version.ref].append(_refer_from_run(run))
 
@@ -356,8 +383,8 @@ class References:
                 made[run].update(version.ref for version in by_run_key.get(run_key, ()))
 
         for run, refs in named.items():
-            # A run that was killed after it registered a version has only its run key. But the same training has the
-            # same key under any name.
+            # A run that was killed after it registered a version is linked to that version only by its run key. The
+            # same training has the same key under any name, so the artifact's name must match too.
             if unnamed := made[run] - refs:
                 outputs = _list_outputs(parse_file("job.yaml", documents.get(f"{RUNS_FOLDER}/{run}/job.yaml", b"")))
                 refs.update(ref for ref in unnamed if not outputs or self.versions[ref].name in outputs)
@@ -375,7 +402,10 @@ class References:
         return index
 
     def _find_pinned(self, text: str) -> Iterator[Artifact]:
-        """The versions that `text` has as `NAME@VERSION`, of any valid length, and also with JSON's escapes."""
+        """Yields the versions that `text` names as `NAME@VERSION`.
+
+        The id may have any valid length, and the name may contain JSON's escapes.
+        """
         for pin in _PIN.finditer(text):
             for version in self._versions_by_pin.get(pin[1], ()):
                 for name in {version.name, json.dumps(version.name)[1:-1]}:
@@ -422,7 +452,11 @@ class References:
         return users
 
     def _list_archive_users(self, folder: str) -> Iterator[tuple[str, Reference]]:
-        """An adapter that is older than the run at the path of its base was trained on an archive of that run."""
+        """If `folder` is an archived run, yields the references of the adapters whose base model may lie in it.
+
+        An adapter names its base model by the run's original path. If the adapter is older than the run that is at that
+        path now, it was trained on an archived run.
+        """
         archive = _ARCHIVE.fullmatch(folder)
         if archive is None:
             return
@@ -434,12 +468,15 @@ class References:
                 yield folder, reference
 
     def _find_base_paths(self, version: Artifact) -> Iterable[str]:
-        """A full model has all its weights, and needs no base."""
+        """Returns the paths below `runs/` of an adapter's base model. A full model needs no base, and has no paths."""
         return self._find_run_paths(version.base) if version.kind == "adapter" else ()
 
     def _find_run_paths(self, document: object) -> Iterator[str]:
-        """The paths in `document` that may lead into a run, each as `runs/NAME/...`. What stands before `runs/` says
-        little: other machines mount the store elsewhere, and each mirrors a bucket in its own cache."""
+        """Yields the paths in `document` that may lead into a run, each as `runs/NAME/...`.
+
+        The part before `runs/` says little: other machines mount the store elsewhere, and each machine mirrors a bucket
+        in its own cache.
+        """
         for _, text in _list_strings(document):
             paths = {os.path.normpath(text)}
             if os.path.isabs(text) and os.path.exists(text):
@@ -452,7 +489,7 @@ class References:
     def _is_other_folder(self, path: str) -> bool:
         """Whether `path` is known not to be the store's folder of runs."""
         if isinstance(self._store, FileStore) and os.path.isabs(path):
-            with suppress(OSError, ValueError):  # in doubt, it is that folder
+            with suppress(OSError, ValueError):  # if in doubt, assume that the path is the store's folder
                 return os.stat(path).st_ino != os.stat(self._store.root / RUNS_FOLDER).st_ino
         return False
 
@@ -495,7 +532,10 @@ def refuse_if_referenced(where: str, references: Sequence[Reference]) -> None:
 
 
 def has_full_model(files: Iterable[str]) -> bool:
-    """Only a full model can be a base. Most runs have none, which spares reading every version and every plan."""
+    """Whether `files` include a full model.
+
+    Only a full model can be a base model. Most runs have no full model, which spares reading every version and plan.
+    """
     return any(key.endswith(("/config.json", ".gguf")) for key in files)
 
 
@@ -504,7 +544,10 @@ def _refer_from_run(run: str) -> Reference:
 
 
 def _list_strings(tree: object, field: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Each string of a document with the keys that lead to it. A job is not decoded, which would need its plug-ins."""
+    """Yields each string of a parsed document, with the keys that lead to it.
+
+    Jobs are searched in this form, because decoding a job would need its plug-ins.
+    """
     if isinstance(tree, str):
         yield field, tree
     elif isinstance(tree, list):
@@ -513,14 +556,18 @@ def _list_strings(tree: object, field: tuple[str, ...] = ()) -> Iterator[tuple[t
     elif isinstance(tree, dict):
         for key, value in tree.items():
             inner = (*field, *str(key).split("."))
-            if key == "artifact" and field[-1:] == ("adapters",) and tree.get("stage"):  # which may be a version
+            # An adapter's `stage` may also be a version.
+            if key == "artifact" and field[-1:] == ("adapters",) and tree.get("stage"):
                 yield inner, f"{value}@{tree['stage']}"
             else:
                 yield from _list_strings(value, inner)
 
 
 def _parse_artifact_name(field: Sequence[str], text: str) -> str:
-    """The artifact that a job's field reads; empty if it reads none. A name alone stands for the newest version."""
+    """Returns the artifact that a job reads through the value `text` of `field`, or else an empty string.
+
+    A bare name stands for the newest version.
+    """
     if text.startswith("artifact:"):
         return text.removeprefix("artifact:")
     takes_name = "init_from" in field or field[-1:] in (("adapter",), ("artifact",))

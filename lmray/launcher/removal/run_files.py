@@ -17,12 +17,15 @@ from lmray.store.storage.store import Store
 
 
 def list_kept_files(store: Store, name: str) -> list[str]:
-    """The paths in the run `name` that a removal leaves, in the store or in this machine's mirror of a bucket."""
+    """Returns the paths of the user's own files in the run `name`, which a removal keeps.
+
+    They may be in the store, or in this machine's mirror of a bucket.
+    """
     return list_foreign_files(_list_files(store, f"{RUNS_FOLDER}/{name}"))
 
 
 def remove_own_files(store: Store, name: str) -> None:
-    """Removes all of the run `name` but its `list_kept_files`. Raises CapacityError if the run is in use."""
+    """Removes the files that lmray wrote in the run `name`. Raises CapacityError if the run is in use."""
     if not list_kept_files(store, name):
         remove_run(store, name)
         return
@@ -37,14 +40,15 @@ def remove_own_files(store: Store, name: str) -> None:
 
         store.remove(*(f"{prefix}/{path}" for path in own))
         for path in own:
-            (storage.folder / path).unlink(missing_ok=True)  # of a bucket's mirror
+            (storage.folder / path).unlink(missing_ok=True)  # the copy in this machine's mirror of a bucket
         for folder in sorted({parent for path in own for parent in Path(path).parents}, reverse=True):
             with suppress(OSError):  # the folder holds a file that stays
                 (storage.folder / folder).rmdir()
 
 
 def _rank_for_removal(path: str) -> int:
-    """A removal that is interrupted must leave a run that does not look finished, and that can be removed again."""
+    """Returns a sort key for the order in which a run's files are removed. An interrupted removal must leave a run that
+    does not look finished, and that can be removed again."""
     if path == "result.json":
         return 0
     if path in LOCKS:
@@ -53,10 +57,13 @@ def _rank_for_removal(path: str) -> int:
 
 
 def _list_files(store: Store, prefix: str) -> set[str]:
-    """Unlike a store's listing, this has hidden files and links."""
+    """Returns the relative paths of all files below `prefix`.
+
+    Unlike a store's listing, this includes hidden files and links.
+    """
     folder = store.root / prefix
     paths = set[str]()
-    if folder.is_dir() and not folder.is_symlink():  # of a link, only the link is removed
+    if folder.is_dir() and not folder.is_symlink():  # if the folder is a link, only the link is removed
         paths.update(path.relative_to(folder).as_posix() for path in _walk(folder))
     if not isinstance(store, FileStore):
         paths.update(key.removeprefix(f"{prefix}/") for key in cast("Bucket", store).list_all(prefix))
@@ -64,7 +71,7 @@ def _list_files(store: Store, prefix: str) -> set[str]:
 
 
 def _walk(folder: Path) -> Iterator[Path]:
-    """`Path.rglob` would take a folder that cannot be read for an empty one."""
+    """Yields every file below `folder`. Unlike `Path.rglob`, this raises an error for an unreadable folder."""
     with os.scandir(folder) as entries:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):

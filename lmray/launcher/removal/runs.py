@@ -15,13 +15,16 @@ from lmray.store.runs.listing import LOCKS, RUNS_FOLDER
 from lmray.store.storage.store import Store
 
 RUN_FILES = (*LOCKS, "job.yaml", "plan.json", "result.json", "events.jsonl", "checkpoint-0", "trials", "steps")
-"""A run has an entry that begins with one of these. Other tools write folders below `runs/` too."""
+"""A folder counts as a run if the name of an entry starts with one of these. Other tools write below `runs/` too."""
 logger = get_logger(__name__)
 
 
 def check_runs_unneeded(reader: StoreReader, names: Collection[str], *, ignored: Collection[str] = ()) -> None:
-    """Raises ArtifactError if a file of the runs `names` is needed by anything but these and the `ignored` runs, or
-    if one of them is a folder that lmray did not write."""
+    """Checks that the runs `names` may be removed. References from these runs and the `ignored` runs do not count.
+
+    Raises:
+        ArtifactError: Something else needs a file of a run, or a name is a folder that lmray did not write.
+    """
     references = References(reader, ignored={*names, *ignored})
     for name in names:
         folder = f"{RUNS_FOLDER}/{name}"
@@ -35,8 +38,13 @@ def check_runs_unneeded(reader: StoreReader, names: Collection[str], *, ignored:
 
 
 def check_archivable(store: Store, name: str) -> None:
-    """What finds its files by path loses them once the run `name` is renamed. Raises ArtifactError if that is another
-    job, an endpoint, or an adapter that a stage or an endpoint needs. Warns of the other adapters."""
+    """Checks that the run `name` may be archived. Archiving renames its folder, which breaks all paths into it.
+
+    An adapter whose base model lies in the run gets only a warning, unless a stage or an endpoint needs the adapter.
+
+    Raises:
+        ArtifactError: Another job or an endpoint reads the folder, or a deployed adapter has its base model there.
+    """
     folder = f"{RUNS_FOLDER}/{name}"
     with explain_read_errors(store):
         files = store.list(folder)
@@ -69,7 +77,8 @@ def _check_readers(references: References, folder: str, name: str, *, where: str
 
 
 def _list_unaffected_jobs(jobs: Sequence[JobRecord], name: str) -> set[str]:
-    """The ids of the jobs that mean the new run `name`: its own, its pipeline's, and those queued behind them."""
+    """Returns the ids of the jobs that expect the new run `name`, so that archiving the old run does them no harm.
+    These are the run's own job, the jobs of its pipeline, and the jobs queued behind them."""
     pipeline = name.rpartition(".")[0]  # a step's run is called `PIPELINE.STEP`
 
     def is_own(job: JobRecord) -> bool:
