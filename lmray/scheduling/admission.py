@@ -1,20 +1,22 @@
-"""Whose turn it is in the job queue.
+"""Decides whose turn it is in the job queue.
 
-Endpoints keep their minimum replicas, and started jobs what they have. The waiting jobs stand in line by priority, then
-by age. One may start if it fits beside all those ahead of it, so small jobs cannot starve a large one. A job that
-cannot fit until an endpoint ends or a node comes is not in the line. A job that was lost after its turn had come
-stands ahead of every priority when it is resumed: no priority stops a running job, and neither does a head's restart.
+Endpoints keep their minimum replicas, and started jobs keep their resources. The waiting jobs stand in line by
+priority, then by age. A job may start if it fits beside all jobs ahead of it, so small jobs cannot starve a large job.
+A job that cannot fit until an endpoint ends or a node joins is not in the line. A job that was lost after its turn had
+come stands ahead of every priority when it is resumed: no priority stops a running job, and neither does a head's
+restart.
 
-A replica above an endpoint's minimum stands ahead of the whole line, so it gets what a preempted job has freed. That
-job waits at the front of its priority. Borrowed trials hold no job back: sweeps share what the line leaves idle.
+A replica above an endpoint's minimum stands ahead of the whole line, so it gets what a preempted job has freed. The
+preempted job waits at the front of its priority. A sweep may borrow idle resources for further trials. Such borrowed
+trials hold no job back, since sweeps share only what the line leaves idle.
 
-The driver of every job runs on the head, so a job also waits while the head's memory holds no further driver.
+The driver of every job runs on the head, so a job also waits while the head has no memory for another driver.
 
-Every job decides for itself, from the cluster's lists. They all find the same line, and a job waits only for started
-ones and for those ahead of it, so no two wait for each other. A dead job drops out by itself.
+Every job decides for itself, from the cluster's lists. All jobs find the same line, and a job waits only for started
+jobs and for the jobs ahead of it, so no two jobs wait for each other. A dead job drops out by itself.
 
-Jobs of releases without priorities may be in the queue too. They do not say whether they have started, and wait for
-every older job, so their decision is repeated here, and priorities reorder no jobs across one of them.
+The queue may also hold FIFO jobs, which come from releases without priorities. A FIFO job does not say whether it has
+started, and waits for every older job. So its decision is repeated here, and no priority moves a job past a FIFO job.
 """
 
 from __future__ import annotations
@@ -50,17 +52,17 @@ class QueuedJob:
 
     id: str
     request: ResourceRequest | None
-    """None while it has yet to publish it."""
+    """The job's resource request; None until the job has published it."""
     name: str = ""
     has_started: bool = False
     is_fifo: bool = False
-    """Whether it is of a release without priorities, and decides by `find_wait_reason`."""
+    """Whether the job comes from a release without priorities, and so decides by `find_wait_reason`."""
     is_shared: bool = False
-    """Whether it runs beside the endpoints without reserving anything; see `SHARED_VARIABLE`."""
+    """Whether the job runs beside the endpoints without reserving anything; see `SHARED_VARIABLE`."""
     had_turn: bool = False
-    """Whether it resumes a job that had left the queue when it was lost."""
+    """Whether the job resumes a lost job that had already left the queue."""
     was_preempted: bool = False
-    """Whether it has given way to an endpoint."""
+    """Whether the job has given its resources to an endpoint."""
 
     @property
     def is_endpoint(self) -> bool:
@@ -68,7 +70,10 @@ class QueuedJob:
 
     @property
     def has_driver(self) -> bool:
-        """Whether it runs a driver on the head. Short commands and other programs' jobs ask for no workers."""
+        """Whether the job runs a driver on the head.
+
+        Short commands and other programs' jobs ask for no workers, and do not count.
+        """
         return self.request is None or self.request.workers > 0
 
 
@@ -77,28 +82,33 @@ class QueueState:
     """All that a job needs to know for its decision."""
 
     jobs: tuple[QueuedJob, ...]
-    """Oldest first."""
+    """The unfinished jobs, oldest first."""
     cluster: Cluster
     deployed: tuple[Endpoint, ...] = ()
     """The endpoints that Ray Serve has, with or without a job."""
 
     def get_cluster(self, job: QueuedJob) -> Cluster:
-        """Where `job` can run. Shared jobs take turns on one machine, for which the largest node stands."""
+        """Returns the nodes on which `job` can run.
+
+        Shared jobs take turns on one machine, which is taken to be the largest node.
+        """
         if not job.is_shared:
             return self.cluster
         by_size = sorted(self.cluster.nodes, key=lambda node: (node.gpus, node.cpus))
         return Cluster(tuple(by_size[-1:]))
 
     def with_job(self, job: QueuedJob) -> QueueState:
-        """This state with `job` in place of the one with its id, or else as the newest."""
+        """Returns a copy in which `job` replaces the job with the same id, or else is added as the newest job."""
         jobs = {other.id: other for other in self.jobs}
         jobs[job.id] = job
         return replace(self, jobs=tuple(jobs.values()))
 
 
 def find_wait(job: QueuedJob, state: QueueState) -> WaitReason | Blockage | None:
-    """Why the waiting `job` must go on waiting; None if it may start. It counts as given, whatever `state` has of it:
-    a job knows its request before the others do."""
+    """Returns why the waiting `job` must go on waiting, or None if it may start.
+
+    `job` replaces its own entry in `state`, because a job knows its request before the other jobs do.
+    """
     request = job.request
     if request is None or not request.workers or _is_deployed(job, state):
         return None
@@ -114,8 +124,8 @@ def find_wait(job: QueuedJob, state: QueueState) -> WaitReason | Blockage | None
     if waits[job.id] is not None:
         return waits[job.id]
 
-    # Those ahead fit too, and will start at their next poll. This job need not wait for that, unless it would be in
-    # their way by being placed first, as when it is elastic or an endpoint.
+    # The jobs ahead fit too, and will start at their next poll. This job need not wait for them, unless it would be in
+    # their way by being placed first, as an elastic job or an endpoint can be.
     line = list(waits)
     ahead = line[: line.index(job.id)]
     if ahead:
@@ -126,8 +136,17 @@ def find_wait(job: QueuedJob, state: QueueState) -> WaitReason | Blockage | None
 
 
 def share_idle_room(state: QueueState, wanted: Mapping[str, int]) -> dict[str, int]:
-    """How many trials each sweep may borrow now. `wanted` has the trials beyond its first that each sweep could use, by
-    its job's id; the job's request is one trial. A higher priority is served first, and equal priorities take turns."""
+    """Divides the cluster's idle resources among sweeps.
+
+    A higher priority is served first, and sweeps of equal priority take turns.
+
+    Args:
+        state: The queue, in which a sweep's request has the size of one trial.
+        wanted: How many trials each sweep could run beyond its first trial, by job id.
+
+    Returns:
+        How many extra trials each sweep may run now, by job id.
+    """
     state = _infer_starts(state)
     shares = dict.fromkeys(wanted, 0)
     sweeps = [job for job in state.jobs if job.id in wanted and job.has_started and not job.is_shared]
@@ -147,12 +166,12 @@ def share_idle_room(state: QueueState, wanted: Mapping[str, int]) -> dict[str, i
 
 
 def is_skipped(wait_reason: str) -> bool:
-    """Whether a job that waits for this reason is not in the line."""
+    """Whether the queue passes over a job with this `wait_reason`, since it waits for nodes or an endpoint's end."""
     return wait_reason.startswith((BLOCKED_PREFIX, NO_NODES_PREFIX))
 
 
 def list_endpoints(state: QueueState) -> tuple[Endpoint, ...]:
-    """The deployed endpoints, and those whose job has left the queue and is about to deploy them."""
+    """Returns the deployed endpoints, and the endpoints whose job has left the queue and is about to deploy them."""
     nodes = state.cluster.list_possible_nodes()
     endpoints = {endpoint.name: endpoint for endpoint in state.deployed}
     for job in _infer_starts(state).jobs:
@@ -178,7 +197,7 @@ def _resolve_gpus(job: QueuedJob, state: QueueState) -> QueuedJob:
 
 
 def _is_deployed(job: QueuedJob, state: QueueState) -> bool:
-    """Whether `job` is that of an endpoint which has its resources."""
+    """Whether `job` runs an endpoint that is already deployed, and so has its resources."""
     return job.is_endpoint and any(endpoint.name == job.name for endpoint in state.deployed)
 
 
@@ -188,7 +207,8 @@ def _is_coming_back(job: QueuedJob, state: QueueState) -> bool:
 
 
 def _drop_preemptible(state: QueueState) -> QueueState:
-    """`state` without the resources that a new endpoint need not wait for, since its replicas can take them."""
+    """Returns `state` without the preemptible jobs, and with the elastic jobs at their minimum size. A new endpoint
+    need not wait for these resources, since its replicas can take them."""
     jobs = []
     for job in state.jobs:
         request = job.request or ResourceRequest()
@@ -200,8 +220,8 @@ def _drop_preemptible(state: QueueState) -> QueueState:
 
 
 def _infer_starts(state: QueueState) -> QueueState:
-    """`state` in which the jobs that do not say that they have started count as started if they must have, and
-    in which no GPU is optional any more."""
+    """Returns `state` with each optional GPU resolved, and with the jobs that must have started marked as started. A
+    FIFO job, or the job of a deployed endpoint, may have started without saying so."""
     jobs = []
     for index, job in enumerate(state.jobs):
         job = _resolve_gpus(job, state)
@@ -214,7 +234,7 @@ def _infer_starts(state: QueueState) -> QueueState:
 
 
 def _passes_fifo_rule(job: QueuedJob, older: Sequence[QueuedJob], state: QueueState) -> bool:
-    """Whether `job`, of a release without priorities, decides to start while the `older` ones are unfinished."""
+    """Whether `job`, from a release without priorities, decides to start while the `older` jobs are unfinished."""
     if job.is_shared:
         older = [other for other in older if not other.is_endpoint]
     requests = [other.request for other in older]
@@ -222,14 +242,15 @@ def _passes_fifo_rule(job: QueuedJob, older: Sequence[QueuedJob], state: QueueSt
 
 
 def _make_capacity(state: QueueState, job: QueuedJob) -> Capacity:
-    """What `job` could have if there were no other jobs."""
+    """Returns the resources that `job` could have if there were no other jobs, except for endpoints."""
     if job.is_shared:
         return Capacity(state.get_cluster(job))
     return Capacity(state.cluster, list_endpoints(state))
 
 
 def _resolve_cores(job: QueuedJob, capacity: Capacity) -> ResourceRequest:
-    """The request of `job` with the cores that its driver will ask Ray for; with one if it cannot fit at all."""
+    """Returns the request of `job` with the cores per worker that its driver will ask Ray for. A job that names no
+    cores and cannot fit at all counts with one core per worker."""
     request = job.request or ResourceRequest()
     if request.cpus is not None:
         return request
@@ -241,11 +262,11 @@ def _resolve_cores(job: QueuedJob, capacity: Capacity) -> ResourceRequest:
 
 
 def _line_up(state: QueueState) -> list[QueuedJob]:
-    """The waiting jobs that will get their turn, in that order."""
+    """Returns the waiting jobs that will get their turn, in the order of their turns."""
     reserved = Capacity(state.cluster, list_endpoints(state))
     permanent: list[QueuedJob] = []  # the jobs so far that do not end by themselves
     line: list[QueuedJob] = []
-    movable: list[QueuedJob] = []  # the jobs since the last one whose place is fixed
+    movable: list[QueuedJob] = []  # the jobs behind the last job whose place is fixed
 
     for job in state.jobs:
         if job.has_started:
@@ -268,8 +289,11 @@ def _line_up(state: QueueState) -> list[QueuedJob]:
 
 
 def _sort_by_priority(jobs: Sequence[QueuedJob]) -> list[QueuedJob]:
-    """First the endpoints and then the other jobs that have had their turn, then the highest priority, with its
-    preempted jobs in front. Equals keep their order."""
+    """Sorts waiting jobs into the order in which they may start.
+
+    Resumed jobs that have had their turn come first, led by endpoints. The other jobs follow by descending priority,
+    with the preempted jobs at the front of each priority. Jobs of equal rank keep their order.
+    """
 
     def rank(job: QueuedJob) -> tuple[int, ...]:
         # A preemption must never move a job back. Earlier releases would still see the job in its old place, and would
@@ -283,11 +307,11 @@ def _sort_by_priority(jobs: Sequence[QueuedJob]) -> list[QueuedJob]:
 
 
 def _simulate(state: QueueState, viewer: QueuedJob) -> tuple[dict[str, WaitReason | None], FreeResources]:
-    """Places the started jobs, and then the waiting jobs, on what `viewer` can have.
+    """Simulates placing the started jobs, and then the waiting jobs, on the resources that the job `viewer` can use.
 
     Returns:
-        Each waiting job's reason to wait by its id, in the order of the line up to `viewer`; and the resources that
-        stay idle once the jobs that may start have started.
+        A pair. The first item has each waiting job's reason to wait, by id, in the order of the line up to `viewer`.
+        The second item has the resources that stay idle once the jobs that may start have started.
     """
     capacity = _make_capacity(state, viewer)
     free, num_lacking = _place_started(state, capacity, counts_extra_replicas=not viewer.is_endpoint)
@@ -295,11 +319,12 @@ def _simulate(state: QueueState, viewer: QueuedJob) -> tuple[dict[str, WaitReaso
     line = [job for job in _line_up(state) if not (job.is_endpoint and viewer.is_shared)]
 
     waits: dict[str, WaitReason | None] = {}
-    misfits: dict[ResourceRequest, str] = {}  # what each request lacks of `free`; a long queue has few different ones
+    # Caches what each request lacks of `free`, since a long queue has few different requests.
+    misfits: dict[ResourceRequest, str] = {}
     awaits_endpoint = any(job.has_started and _is_coming_back(job, state) for job in state.jobs)
     for job in line:
         request = _resolve_cores(job, capacity)
-        if not capacity.can_fit(request):  # it runs elsewhere
+        if not capacity.can_fit(request):  # the job runs on other nodes than `viewer`
             continue
 
         fits = job.request is not None and request not in misfits and free.take(request)
@@ -328,8 +353,12 @@ def _simulate(state: QueueState, viewer: QueuedJob) -> tuple[dict[str, WaitReaso
 
 
 def _place_started(state: QueueState, capacity: Capacity, *, counts_extra_replicas: bool) -> tuple[FreeResources, int]:
-    """What the replicas and the started jobs leave of `capacity`, and the number of started jobs that do not fit. Such
-    a job waits in Ray, so it holds the other jobs back like a waiting job."""
+    """Simulates placing the replicas and the started jobs on `capacity`.
+
+    Returns:
+        The resources that remain, and the number of started jobs that do not fit. Such a job waits in Ray, so it holds
+        the other jobs back like a waiting job.
+    """
     free = FreeResources(capacity.left_now if counts_extra_replicas else capacity.left)
     num_lacking = 0
     growth = []
@@ -339,7 +368,7 @@ def _place_started(state: QueueState, capacity: Capacity, *, counts_extra_replic
         request = _resolve_cores(job, capacity)
         if not capacity.can_fit(request):  # it has lost its nodes, or runs elsewhere
             continue
-        if capacity.find_blockage(request) is not None:  # no autoscaler may ever make room for it
+        if capacity.find_blockage(request) is not None:  # the job may never get room, even with an autoscaler
             continue
 
         if job.request is None or not free.take(replace(request, max_workers=request.workers)):
@@ -356,7 +385,8 @@ def _place_started(state: QueueState, capacity: Capacity, *, counts_extra_replic
 
 
 def _find_head_waits(state: QueueState, fitting: Sequence[QueuedJob]) -> dict[str, WaitReason]:
-    """The wait reasons of those among the `fitting` jobs, which are in line, for whose drivers the head has no room."""
+    """Returns a wait reason, by id, for each job whose driver does not fit into the head's memory. `fitting` has the
+    jobs whose workers fit, in the order of the line."""
     running = [job for job in state.jobs if job.has_started and job.has_driver]
     # Endpoints never end, so one job may always run beside them. An endpoint itself is not held back: that would
     # turn a full head into an outage.

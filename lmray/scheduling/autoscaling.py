@@ -29,25 +29,30 @@ SHUTDOWN_MARGIN_S = 10.0
 START_TIMEOUT_S = 600.0
 """Time for a replica to be placed and load its model. An engine that starts a server adds its `start_timeout_s`."""
 ASSUMED_START_S = 120.0
-"""The duration of a start until one has been seen."""
+"""The time that a replica is assumed to need to start, until a start has been measured."""
 MIN_START_S = 5.0
-"""A replica that appears sooner did not start: a restarted controller has found it again."""
+"""The shortest plausible start. A replica that appears sooner was only found again by a restarted controller."""
 SKIPPED_S = 2.0
-"""A longer pause between two calls of the policy means that Ray Serve skipped it. It calls ten times a second."""
+"""A pause longer than this between two calls means that Ray Serve skipped the policy, which it normally calls ten times
+a second."""
 WAKE_WINDOW_S = 10.0
-"""Requests that come this soon after replicas were asked for from zero belong to the same burst."""
+"""Requests that come this soon after a scale-up from zero replicas belong to the same burst."""
 BATCHES_PER_FIRST_REPLICA = 2
-"""A request that has waited for a start can wait for one batch too."""
+"""The batches of waiting requests for which one replica is started in a scale-up from zero.
+
+A request that has waited for a start can wait for one batch too.
+"""
 RATE_WINDOW_S = 20.0
 """The window over which arrivals are compared with completions, and load is averaged for scaling down."""
 RAMP_PERIODS = (1 / 15, 2 / 15, 4 / 15)
-"""The time scales at which a ramp is looked for, as shares of a start: a steep one shows early, a gentle one late."""
+"""The periods over which the policy looks for a ramp (steadily rising load), as fractions of a replica's start time. A
+steep ramp shows in short periods, and a gentle ramp in long periods."""
 NUM_RAMP_PERIODS = 4
-"""The successive periods over which load must rise. A step, which will not go on, fills at most three."""
+"""The successive periods over which load must rise to count as a ramp. A single jump spans at most three periods."""
 RAMP_DEVIATIONS = 4.0
-"""Standard deviations of steady Poisson traffic by which load must rise."""
+"""How far load must rise to count as a ramp, in standard deviations of steady Poisson traffic."""
 MIN_RISE_SHARE = 0.1
-"""The share of the whole rise that each period must add."""
+"""The share of a ramp's whole rise that each period must add."""
 MAX_LATE_SHARE = 0.05
 """The share of requests that may be expected to miss the target behind a long prompt, after scaling down."""
 
@@ -131,8 +136,8 @@ def _compute_batch_size(load: AggregateLoad, max_batch_size: int) -> float:
 
 
 def count_first_replicas(num_waiting: float, max_batch_size: int, *, since_asked_s: float) -> int:
-    """The replicas to start from zero, for the burst that woke the model. What piles up later asks for none, since
-    they would find the queue gone."""
+    """Returns how many replicas to start from zero, for the burst of requests that woke the model. Requests that pile
+    up later add no replicas, since the queue would be gone by the time those replicas run."""
     if since_asked_s > WAKE_WINDOW_S:
         return 1
     return max(1, math.ceil(num_waiting / (BATCHES_PER_FIRST_REPLICA * max_batch_size)))
@@ -164,7 +169,7 @@ class ScalingState:
 
     called_s: float
     replicas: int
-    """The running replicas at that call."""
+    """The number of running replicas at the last call."""
     asked_s: tuple[float, ...] = ()
     """For each starting replica, when it was asked for; oldest first."""
     measured_start_s: float | None = None
@@ -174,21 +179,32 @@ class ScalingState:
     woke_s: float = -math.inf
     """When the first replica began to run."""
     history: tuple[LoadSample, ...] = ()
-    """One sample for each report since then, as far back as the policy looks."""
+    """One sample for each load report since `woke_s`, as far back as the policy looks."""
     ramp_replicas: int = 0
-    """What the last ramp will need by the end of a start."""
+    """The replicas that the last detected ramp will need by the time a new replica has started."""
     ramp_until_s: float = -math.inf
 
     @property
     def start_s(self) -> float:
-        """The expected duration of a start."""
+        """The time that a new replica is expected to need to start."""
         return self.measured_start_s or ASSUMED_START_S
 
 
 def decide_num_replicas(
     state: ScalingState, load: AggregateLoad, settings: ScalingSettings, *, target: int, now_s: float
 ) -> tuple[int, ScalingState]:
-    """The number of replicas to have, and the state for the next call. `target`: those that run or start."""
+    """Decides how many replicas to have, allowing for the time that a replica needs to start.
+
+    Args:
+        state: The state that the last call returned.
+        load: The present load of all replicas.
+        settings: The job's preset and limits.
+        target: The number of replicas that run or are starting.
+        now_s: The current time.
+
+    Returns:
+        The number of replicas, and the state for the next call.
+    """
     state = _track_starts(state, load, settings, target=target, now_s=now_s)
     state = _track_load(state, load, settings, now_s=now_s)
 
@@ -198,7 +214,8 @@ def decide_num_replicas(
         useful = _compute_useful_replicas(state, load, preset, now_s=now_s)
         desired = max(target, math.ceil(min(desired, useful)))
     elif recent := _list_since(state.history, now_s - RATE_WINDOW_S):
-        # Ray Serve scales down only if no moment of the whole delay needed the replica, and chance always makes one.
+        # Use the mean load. Ray Serve scales down only if the replica was not needed at any moment of the delay, and
+        # random traffic always has a short peak.
         usual = min(load.requests, max(1.0, _mean([sample.requests for sample in recent])))
         desired = compute_num_replicas(replace(load, requests=usual), preset, max_batch_size=settings.max_batch_size)
         while desired < target and _estimate_late_share(state, load, preset, replicas=desired) > MAX_LATE_SHARE:
@@ -214,15 +231,16 @@ def decide_num_replicas(
 def _track_starts(
     state: ScalingState, load: AggregateLoad, settings: ScalingSettings, *, target: int, now_s: float
 ) -> ScalingState:
-    """Notes which replicas were asked for since the last call, and learns from those that now run."""
-    # A new target follows a call at once, even if the next call is minutes later.
+    """Notes which replicas were asked for since the last call, and measures the start time of new replicas."""
+    # Ray Serve sets a new target right after a call. So new replicas date from the last call, even if that call was
+    # minutes ago.
     num_asked = target - min(state.replicas, load.replicas) - len(state.asked_s)
     asked_s = state.asked_s + (state.called_s,) * num_asked
 
     num_started = max(0, load.replicas - state.replicas)
     start_s = state.measured_start_s
     for began_s in asked_s[:num_started]:
-        took_s = min(now_s - began_s, settings.start_timeout_s)  # beyond that, it waited for capacity
+        took_s = min(now_s - began_s, settings.start_timeout_s)  # a slower replica waited for capacity
         if took_s >= MIN_START_S:
             start_s = (took_s + (start_s or took_s)) / 2
 
@@ -261,7 +279,8 @@ def _track_load(state: ScalingState, load: AggregateLoad, settings: ScalingSetti
 
 
 def _extrapolate_ramp(history: tuple[LoadSample, ...], period_s: float, lead_s: float) -> float:
-    """The concurrent requests in `lead_s` if they rose in each of the last periods, and beyond chance; else 0."""
+    """Forecasts the number of concurrent requests `lead_s` from now. Returns 0 unless the requests rose in each of the
+    last periods, and by more than chance explains."""
     means: list[float] = []
     remaining = history
     for number in range(1, NUM_RAMP_PERIODS + 1):
@@ -286,8 +305,11 @@ def _extrapolate_ramp(history: tuple[LoadSample, ...], period_s: float, lead_s: 
 def _compute_useful_replicas(
     state: ScalingState, load: AggregateLoad, preset: AutoscalingPreset, *, now_s: float
 ) -> float:
-    """The replicas that keep up with the arrivals, and finish the present requests within one start. More would find
-    the queue gone when they run. Infinite if the replicas' throughput is unknown."""
+    """Returns the most replicas that are worth having, or infinity if the replicas' throughput is unknown.
+
+    That many replicas keep up with new requests, and finish the present requests in the time that a replica needs to
+    start. Further replicas would find the queue gone when they run.
+    """
     if load.replicas == 0:
         return math.inf
     if now_s - state.woke_s < min(RATE_WINDOW_S, state.start_s / 2):
@@ -308,8 +330,11 @@ def _compute_useful_replicas(
 def _estimate_late_share(
     state: ScalingState, load: AggregateLoad, preset: AutoscalingPreset, *, replicas: int
 ) -> float:
-    """The share of requests that would wait longer than the target behind a long prompt, on so many replicas. Enough
-    replicas hide that wait, so the present load does not show it. 0 if a prefill is shorter than the target."""
+    """Estimates the share of requests that would miss the TTFT target behind a long prompt, given `replicas`.
+
+    The present load does not show that wait while there are enough replicas. The share is 0 if a prefill is shorter
+    than the target.
+    """
     if replicas == 0 or load.tokens_per_s == 0:
         return 0.0
     prefill_s = load.tokens_per_request / load.tokens_per_s
@@ -326,7 +351,8 @@ def _list_since(history: tuple[LoadSample, ...], time_s: float) -> tuple[LoadSam
 
 
 def _keeps_target(state: ScalingState, load: AggregateLoad, settings: ScalingSettings, *, now_s: float) -> bool:
-    """Whether the downscale delay begins anew, so that no replica is stopped before it could serve a request."""
+    """Whether to keep at least the current target, so that no replica is stopped before it could serve a request.
+    Keeping the target restarts Ray Serve's downscale delay."""
     if state.woke_s == now_s:
         return True
     if not state.asked_s:
@@ -336,13 +362,14 @@ def _keeps_target(state: ScalingState, load: AggregateLoad, settings: ScalingSet
     if load.replicas == 0:
         return now_s - max(state.asked_s[-1], state.waited_s) < settings.start_timeout_s
 
-    # Further replicas need no help if the delay outlasts their start. If they take far too long, the cluster is full.
+    # Further replicas need no protection if the downscale delay outlasts their start. If they take far too long, the
+    # cluster is full.
     is_slow = state.start_s >= settings.preset.downscale_delay_s
     return is_slow and load.requests > 0 and now_s - state.asked_s[-1] < 2 * state.start_s
 
 
 def get_preset(name: str, target_ttft_s: float | None = None) -> AutoscalingPreset:
-    """The preset `name`, with the job's own target if it has one."""
+    """Returns the preset `name`, with `target_ttft_s` as its TTFT target if the job sets that field."""
     preset = PRESETS[name]
     if target_ttft_s is None:
         return preset
@@ -379,14 +406,20 @@ class TokenPolicy:
 def aggregate_load(
     reported: Mapping[str, Mapping[Any, float]], *, replicas: int, requests: float, unassigned: float
 ) -> AggregateLoad:
-    """Combines the replicas' reports, `reported[metric][replica]`, into the load of the deployment. `requests` is Ray
-    Serve's count of all requests, and `unassigned` of those that it has not yet given to a replica."""
+    """Combines the replicas' reports into the load of the deployment.
+
+    Args:
+        reported: The reported values, as `reported[metric][replica]`.
+        replicas: The number of running replicas.
+        requests: Ray Serve's count of all requests.
+        unassigned: Ray Serve's count of the requests that it has not yet given to a replica.
+    """
 
     def list_positive(metric: str) -> list[float]:
         # A replica that has not measured a metric reports 0, which would pull a mean down.
         return [value for value in reported.get(metric, {}).values() if value > 0]
 
-    # Ray Serve's count includes calls for statistics, so it serves only until a replica reports its own.
+    # Ray Serve's count includes calls for statistics, so it is used only until a replica reports its own count.
     if "requests" in reported:
         requests = unassigned + sum(list_positive("requests"))
 

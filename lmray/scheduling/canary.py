@@ -16,7 +16,7 @@ Z_95 = 1.645
 PRIOR = 2.0
 """Pseudo-counts of failures and successes, so that small samples do not look certain (Agresti, Coull 1998)."""
 MIN_LOST = 3
-"""Lost requests needed for a rollback; each may have crashed the replicas it reached."""
+"""The fewest lost requests that can cause a rollback. Each lost request may have crashed the replicas it reached."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,10 @@ class VersionStats:
     requests: int = 0
     errors: int = 0
     lost: int = 0
-    """Requests that no replica completed with this version but the current one did; not in `requests` or `errors`."""
+    """The requests that no replica completed with this version, but that the current version then served.
+
+    They are not counted in `requests` or `errors`.
+    """
     log_first_token_s: Moments = field(default_factory=Moments)
     scores: Moments = field(default_factory=Moments)
 
@@ -77,8 +80,10 @@ class VersionStats:
         return replace(self, requests=self.requests + 1, log_first_token_s=moments)
 
     def with_failure(self, *, has_started: bool = False) -> VersionStats:
-        """A copy of the statistics with one more failed request. `has_started`: it was already counted at its first
-        token."""
+        """Returns a copy of the statistics with one more failed request.
+
+        `has_started` says that the request was already counted at its first token.
+        """
         return replace(self, requests=self.requests + (not has_started), errors=self.errors + 1)
 
     def with_lost(self) -> VersionStats:
@@ -108,6 +113,7 @@ def routes_to_canary(key: str, share: float) -> bool:
 
 
 def find_rollback_reason(rule: RollbackRule, current: VersionStats, canary: VersionStats) -> str | None:
+    """Returns why the canary must be rolled back, or None if no metric is significantly worse than `rule` allows."""
     tried = canary.requests + canary.lost
     if canary.lost >= MIN_LOST and _exceeds(*_smoothed_rate(canary.lost, tried), rule.max_error_increase):
         return f"no response to {canary.lost} of {tried} requests that the current version served"

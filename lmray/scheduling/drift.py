@@ -22,7 +22,7 @@ from dataclasses import dataclass
 MetricValues = Mapping[str, Sequence[float]]
 """Values by metric; 0 and 1 for a binary metric."""
 MIN_VALUES = 10
-"""Values needed on both sides to compare a metric."""
+"""The fewest values that both the baseline and the window need for a metric to be compared."""
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,7 @@
-"""What is left of a cluster beside its endpoints. They do not end, so no job can wait for their minimum replicas.
+"""The resources that a cluster's endpoints leave for jobs.
 
-The queue and a job's driver both size the job's workers here, so that Ray is asked for what the queue has counted.
+Endpoints do not end, so a job cannot wait for the resources of their minimum replicas. The queue and a job's driver
+both size the job's workers here, so that Ray is asked for what the queue has counted.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ BLOCKED_PREFIX = f"{WAIT_PREFIX}room beside endpoints: "
 
 @dataclass(frozen=True)
 class Replica:
-    """What a replica or a gateway holds on one node."""
+    """The resources that a replica or a gateway holds on one node."""
 
     request: ResourceRequest
-    """One worker with a number of cores. That may be a fraction, in an application that is not lmray's."""
+    """A request for one worker, with `cpus` set. An application that is not lmray's may hold a fraction of a core."""
     node_id: str | None = None
-    """Where it runs; None while it waits for a node."""
+    """The node on which the replica runs; None while the replica waits for a node."""
 
 
 @dataclass(frozen=True)
@@ -41,11 +42,11 @@ class Endpoint:
 
     name: str
     replicas: tuple[Replica, ...] = ()
-    """Its minimum replicas. Those above the minimum, and the spare one of a rolling update, go away by themselves."""
+    """The endpoint's minimum replicas. Further replicas, and the spare of a rolling update, go away by themselves."""
     spare: ResourceRequest | None = None
-    """The size of the replica that it adds for a rolling update, or when it wakes from zero."""
+    """The size of the replica that the endpoint adds for a rolling update, or when it scales up from zero."""
     extra: tuple[Replica, ...] = ()
-    """The replicas that it has or waits for now, beyond `replicas`."""
+    """The running and pending replicas that the endpoint has now, beyond its minimum."""
 
     @classmethod
     def from_request(cls, name: str, request: ResourceRequest, nodes: Sequence[NodeSpec]) -> Endpoint:
@@ -80,7 +81,7 @@ class Blockage:
 
 
 class Capacity:
-    """What jobs can have of `cluster`, with all nodes that it may get, once the `endpoints` have theirs."""
+    """The resources of `cluster` that the `endpoints` leave for jobs, including nodes that an autoscaler may add."""
 
     def __init__(self, cluster: Cluster, endpoints: Sequence[Endpoint] = ()):
         self.cluster = cluster
@@ -89,15 +90,15 @@ class Capacity:
         self._holders = tuple(endpoint for endpoint in endpoints if endpoint.replicas)
         self._fitting: dict[ResourceRequest, bool] = {}
         self._shares: dict[ResourceRequest, int] = {}
-        """Both remember answers, since a long queue has few different requests."""
+        """`_fitting` and `_shares` cache answers, since a long queue has few different requests."""
 
         replicas = [replica for endpoint in endpoints for replica in endpoint.replicas]
         self.left = _subtract(self.nodes, replicas)
-        """The nodes with what the minimum replicas leave."""
+        """Each node's resources that the minimum replicas leave free."""
 
         extra = [replica for endpoint in endpoints for replica in endpoint.extra]
         self.left_now = _subtract(self.left, [replica for replica in extra if replica.node_id is not None])
-        """The nodes with what all running replicas leave."""
+        """Each node's resources that all running replicas leave free."""
         self.pending = tuple(replica.request for replica in extra if replica.node_id is None)
         """The requests of the replicas above the minimum that wait for resources."""
 
@@ -109,21 +110,22 @@ class Capacity:
         return self.cluster.has_unknown_node_types or self._fits_known_nodes(request)
 
     def _fits_known_nodes(self, request: ResourceRequest) -> bool:
-        # By the placement that the queue simulates: a job that passed here but not there would block it for good.
+        # Use the same placement as the queue's simulation. A job that fit here but not there would block the queue
+        # forever.
         if request not in self._fitting:
             fewest = replace(request, cpus=request.cpus or 1, max_workers=request.workers)
             self._fitting[request] = FreeResources(self.left).take(fewest)
         return self._fitting[request]
 
     def find_blockage(self, request: ResourceRequest) -> Blockage | None:
-        """None unless it is because of the endpoints that `request` cannot fit. Nodes of unknown types are left out:
-        they may never come."""
+        """Returns a `Blockage` if only the endpoints keep `request` from fitting, and otherwise None. Nodes of unknown
+        types do not count, since they may never come."""
         if self._fits_known_nodes(request) or _count_workers(request, self.nodes) < request.workers:
             return None
         return Blockage(request, self._holders)
 
     def choose_cores(self, request: ResourceRequest) -> int:
-        """Cores per worker of a job that names none; 1 if the job cannot fit at all."""
+        """Returns the cores per worker for a job that does not set them; 1 if the job cannot fit at all."""
         if not self.can_fit(request):
             return 1
         if request not in self._shares:
@@ -131,7 +133,8 @@ class Capacity:
         return self._shares[request]
 
     def share_cores(self, request: ResourceRequest, max_cores: int) -> int:
-        """Cores per worker of a job that names none, and would get `max_cores` on a cluster without endpoints."""
+        """Returns the cores per worker that fit beside the endpoints, for a job that does not set them. `max_cores` is
+        what each worker would get on a cluster without endpoints."""
         if self._left_beside_spares == self.nodes:
             return max_cores
 
@@ -139,12 +142,13 @@ class Capacity:
         if num_fitting < request.workers:  # fewer cores would not help
             return max_cores
 
-        # A gateway's core would leave the last GPU of its node without a whole share, so the shares shrink a little.
+        # A gateway takes a core, so the last GPU of its node would lack a full share of cores. All shares therefore
+        # shrink a little.
         if request.gpus:
             shares = [count_cores(request, [node]) for node in self.left if request.count_workers(node)]
             max_cores = min([max_cores, *(share for share in shares if 2 * share >= max_cores)])
 
-        # More workers are worth more than more cores for each.
+        # Prefer more workers to more cores per worker.
         num_workers = min(num_fitting, max(request.workers, request.max_workers))
         cores = _find_most_cores(request, num_workers, self.left, max_cores)
 
@@ -155,10 +159,10 @@ class Capacity:
 
 
 def _subtract(nodes: Sequence[NodeSpec], replicas: Iterable[Replica]) -> tuple[NodeSpec, ...]:
-    """`nodes` without what `replicas` hold. One that fits nowhere holds nothing."""
+    """Returns `nodes` without the resources that `replicas` hold. A replica that fits on no node holds nothing."""
     free = FreeResources(nodes)
 
-    # Ray Serve spreads replicas where the simulation would pack them, so one that runs counts on its own node.
+    # Ray Serve spreads replicas where the simulation would pack them, so a running replica counts on its actual node.
     unplaced = []
     for replica in replicas:
         pinned = replace(replica.request, label_selector={NODE_ID_LABEL: replica.node_id or ""})
@@ -175,7 +179,7 @@ def _count_workers(request: ResourceRequest, nodes: Sequence[NodeSpec]) -> int:
 
 
 def _find_most_cores(request: ResourceRequest, num_workers: int, nodes: Sequence[NodeSpec], max_cores: int) -> int:
-    """The most cores each, up to `max_cores`, with which `num_workers` fit on `nodes`; 0 if they do not fit."""
+    """Returns the most cores per worker, up to `max_cores`, with which `num_workers` fit on `nodes`; else 0."""
 
     def is_too_many(cores: int) -> bool:
         return _count_workers(replace(request, cpus=cores), nodes) < num_workers

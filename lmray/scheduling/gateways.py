@@ -1,7 +1,8 @@
 """How many gateways an endpoint needs.
 
-A gateway is one Python process, so it is full at about one core. Its concurrent requests do not tell when: short ones
-fill it while few are in flight, and one that sheds load has few too.
+A gateway is one Python process, so it is saturated at about one core. The number of concurrent requests does not show
+saturation: short requests saturate a gateway while few are in flight, and a gateway that sheds load has few requests
+too.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ from collections.abc import Callable
 from typing import Any
 
 TARGET_CORES = 0.6
-"""CPU use of a gateway above which another is started. The rest is for bursts, and for the time that a start takes."""
+"""The CPU use per gateway above which another gateway is started.
+
+The rest of the core is for bursts, and for the time that a start takes.
+"""
 CORES_METRIC = "cpu_cores"
 GATEWAYS_PER_REPLICA = 2
 MIN_ON_HEAD = 2
@@ -20,8 +24,13 @@ HEAD_CORES_PER_GATEWAY = 4
 
 
 def count_max_gateways(max_replicas: int, head_cores: float | None = None) -> int:
-    """The default maximum, for an endpoint whose models have up to `max_replicas` together. `head_cores`: those of the
-    head, if gateways can only run there, where they share its memory with the drivers of all jobs."""
+    """Returns the default for an endpoint's maximum number of gateways.
+
+    Args:
+        max_replicas: The maximum replicas of all the endpoint's models together.
+        head_cores: The head's cores, if gateways can run only on the head. There they share the memory with the drivers
+            of all jobs, so fewer gateways are allowed.
+    """
     count = GATEWAYS_PER_REPLICA * max_replicas
     if head_cores is None:
         return count
@@ -29,7 +38,13 @@ def count_max_gateways(max_replicas: int, head_cores: float | None = None) -> in
 
 
 def compute_num_gateways(cores: float, requests: float, *, target_requests: int) -> int:
-    """`cores`, `requests`: of all gateways together."""
+    """Returns how many gateways the load needs.
+
+    Args:
+        cores: The CPU use of all gateways together.
+        requests: The concurrent requests of all gateways together.
+        target_requests: The concurrent requests that one gateway should handle.
+    """
     return max(1, math.ceil(cores / TARGET_CORES), math.ceil(requests / target_requests))
 
 
@@ -56,7 +71,7 @@ class CpuMeter:
         self._cpu_s = cpu_clock()
 
     def read_cores(self) -> float:
-        """The mean number of cores that it has used since the last reading."""
+        """Returns the mean number of cores that this process has used since the last reading."""
         elapsed_s = self._clock() - self._read_s
         used_s = self._cpu_clock() - self._cpu_s
         self._read_s += elapsed_s

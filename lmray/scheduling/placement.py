@@ -12,25 +12,33 @@ import math
 from collections.abc import Mapping, Sequence
 
 SLACK = 1.25
-"""Load of a replica, relative to the mean, above which requests spill over to the next."""
+"""The load of a replica, relative to the mean, above which requests spill over to the next replica."""
 MAX_LIGHT = 16
 """The most requests that count as a light load. A GPU has hundreds of slots, but slows down long before they fill."""
 PREFIX_TOKENS = 384
 """Length of the prompt prefix that names a conversation without a session. It should reach past the system prompt. A
 conversation moves between replicas until it is this long, which costs at most this many tokens of prefill a turn."""
 HALF_LIFE = 256
-"""Requests after which earlier ones count half in an adapter's load."""
+"""The number of requests after which earlier requests count half in an adapter's load."""
 PRIOR_REQUESTS = 16
-"""Requests for no adapter that a gateway starts with, so that its very first do not make their adapters look hot."""
+"""A gateway starts as if it had seen this many requests without an adapter, so that its first real requests do not make
+their adapters look hot."""
 LIGHT_SHARE = 0.25
-"""An adapter's load on each of its replicas, relative to `light`. The rest is room for chance and other adapters."""
+"""The load that one adapter should put on each of its replicas, as a fraction of a light load (`light`). The rest is
+room for random peaks and for other adapters."""
 SHRINK_MARGIN = 1.5
-"""An adapter gives up replicas only if the others could take this multiple of its load, so that it does not flap."""
+"""An adapter gives up replicas only if its remaining replicas could take this multiple of its load.
+
+The margin prevents flapping.
+"""
 
 
 def compute_routing_key(adapter: str | None, prompt_ids: Sequence[int], salt: str, session: str = "") -> str:
-    """The adapter and, after a line break, a digest of the conversation: the cache salt with the `session`, or else
-    with the prompt prefix. Adapter names have no line breaks."""
+    """Returns a request's routing key: the adapter's name, a line break, and a digest of the conversation.
+
+    The digest covers the cache salt and the `session`, or the prompt's prefix if there is no session. Adapter names
+    have no line breaks.
+    """
     conversation = repr((salt, session or tuple(prompt_ids[:PREFIX_TOKENS])))
     return f"{adapter or ''}\n{hashlib.blake2b(conversation.encode(), digest_size=16).hexdigest()}"
 
@@ -38,13 +46,19 @@ def compute_routing_key(adapter: str | None, prompt_ids: Sequence[int], salt: st
 def rank_replicas(
     key: str, loads: Mapping[str, int], *, slack: float = SLACK, light: int = 1, spread: int | None = None
 ) -> list[str]:
-    """Replicas to try for `key`, in order. `loads`: replica -> its current requests.
+    """Returns the replicas to try for a request, in order.
 
-    First come those that stay within `slack` times the mean load with this request, in the hash order of `key`; then
-    the others, least loaded first. A replica with fewer than `light` requests is never skipped: batching a few requests
-    costs less than loading their adapter elsewhere.
+    The replicas that the request would not overload come first, in the hash order of `key`. The other replicas follow,
+    least loaded first.
 
-    With `spread`, the hash order is that of the key's adapter, and the conversation orders only that many at its head.
+    Args:
+        key: The request's routing key.
+        loads: The current number of requests of each replica.
+        slack: A replica is overloaded above this multiple of the mean load.
+        light: A replica with fewer requests than this is never skipped, because batching a few requests costs less than
+            loading their adapter elsewhere.
+        spread: The number of replicas that the key's adapter should use. If given, the adapter's hash orders the
+            replicas, and the conversation reorders only the first `spread` of them.
     """
     if spread is None:
         order = _order_by_hash(key, list(loads))
@@ -71,7 +85,7 @@ class ReplicaRanker:
         self._weight = float(PRIOR_REQUESTS)
         """The decayed number of requests."""
         self._load_sums: dict[str, float] = {}
-        """By adapter, the decayed sum of the total load that its requests met."""
+        """For each adapter, a decayed sum over its requests of the load that all replicas had at their arrival."""
         self._spreads: dict[str, int] = {}
 
     def rank(self, key: str, loads: Mapping[str, int]) -> list[str]:
@@ -96,7 +110,7 @@ class ReplicaRanker:
         self._load_sums[adapter] = self._load_sums.get(adapter, 0.0) + total_load
         num_needed = self._load_sums[adapter] / self._weight / max(self._light * LIGHT_SHARE, 1)
 
-        # In powers of two, because every change moves conversations.
+        # The spread changes only in powers of two, because every change moves conversations to other replicas.
         fewest = _round_up_to_power_of_two(num_needed)
         most = _round_up_to_power_of_two(num_needed * SHRINK_MARGIN)
         self._spreads[adapter] = min(max(self._spreads.get(adapter, 1), fewest), most)

@@ -16,8 +16,10 @@ from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import Cluster, FreeResources, NodeSpec, ResourceRequest
 
 LeaseKind = Literal["trial", "extra_workers", "job"]
-"""In the order in which the kinds are preempted. An elastic job restarts all its workers to give one worker back, so a
-trial is cheaper."""
+"""The kinds of leases, in the order in which they are preempted.
+
+An elastic job restarts all its workers to give one worker back, so a trial is cheaper.
+"""
 
 MIN_RUN_PER_START = 2.0
 """After its start, a job runs at least this many times as long as the start took. So it always makes progress."""
@@ -25,7 +27,7 @@ MAX_START_S = 1800.0
 """A job that is still starting after this time is no longer exempt."""
 MIN_SAVE_DEADLINE_S = 120.0
 SAVE_DEADLINE_PER_START = 2.0
-"""A model that takes long to load also takes long to step and to save."""
+"""The time to save, as a multiple of the job's start time. A model that loads slowly also steps and saves slowly."""
 NODE_WAIT_S = 180.0
 """How long a replica waits for a node that the autoscaler may add. The cloud may have no such node to give."""
 
@@ -93,7 +95,8 @@ def choose_preemptions(
     """
     room = _Room(free, leases)
 
-    # Placed by age, a small replica could take a part of what is being freed for a large replica.
+    # Place the largest replicas first. In the order of age, a small replica could take a part of what is being freed
+    # for a large replica.
     soon_free = FreeResources([room.count_free(node_id, (), ()) for node_id in free])
     workers = [_to_worker(replica.request) for replica in pending for _ in range(replica.request.workers)]
     if all(soon_free.take(worker) for worker in sorted(workers, key=lambda worker: worker.size, reverse=True)):
@@ -104,7 +107,7 @@ def choose_preemptions(
     new_nodes = FreeResources(cluster.list_possible_nodes()[len(cluster.nodes) :])
 
     placed: list[Replica] = []
-    endpoints: dict[Lease, str] = {}  # by victim
+    endpoints: dict[Lease, str] = {}  # the endpoint for which each victim ends
     for replica in sorted(pending, key=lambda replica: (replica.since_s, replica.endpoint)):
         placement = _place(replica.request, room, placed, list(endpoints), candidates=())
         if placement is None:
@@ -117,7 +120,7 @@ def choose_preemptions(
             for victim in victims:
                 endpoints.setdefault(victim, replica.endpoint)
 
-    # A large job that goes for the last replica may leave room for the earlier replicas too.
+    # A large job that is preempted for the last replica may leave room for the earlier replicas too.
     def fit_all(victims: Sequence[Lease]) -> bool:
         left = FreeResources([room.count_free(node_id, victims, ()) for node_id in free])
         return all(left.take(worker.request) for worker in placed)
@@ -225,7 +228,7 @@ def _find_victims(
 
 
 def _spare(victims: Sequence[Lease], is_enough: Callable[[Sequence[Lease]], bool]) -> list[Lease]:
-    """`victims` without the leases that are not needed. The most costly lease is spared first."""
+    """Returns only the `victims` that must end for `is_enough` to hold. The most costly lease is spared first."""
     needed = list(victims)
     for victim in sorted(victims, key=lambda lease: _compute_cost([lease]), reverse=True):
         others = [lease for lease in needed if lease is not victim]

@@ -1,6 +1,6 @@
-"""What the job queue reckons with: resource requests, nodes, and the simulated placement of the one on the other.
+"""The job queue's model of a cluster: resource requests, nodes, and the simulated placement of requests on nodes.
 
-`lmray.scheduling.admission` decides with them whose turn it is.
+`lmray.scheduling.admission` uses this model to decide whose turn it is.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _METADATA_KEYS = {"workers": "workers", "max_workers": "most", "cpus": "cpus", "
 """The fields of a request that have a metadata key of their own, with that key. The others share the key `hardware`.
 Job records store the keys and other releases read them, so a key stays when its field is renamed."""
 PRIORITY_KEY = PREFIX + "priority"
-"""Always written, so a request without it is of a release whose jobs wait first in, first out."""
+"""This key is always written. A request without it comes from a release whose jobs wait first in, first out."""
 HAD_TURN_KEY = PREFIX + "had_turn"
 """Marks a submission that resumes a job which had left the queue when it was lost."""
 OPTIONAL_GPU_KEY = PREFIX + "optional_gpu"
@@ -67,7 +67,7 @@ class ResourceRequest:
     accelerator_type: str | None = None
     label_selector: Mapping[str, str] = field(default_factory=dict, hash=False)
     priority: int = 0
-    """Among waiting jobs, the one with the higher priority starts first."""
+    """Among waiting jobs, the job with the higher priority starts first."""
     is_gpu_optional: bool = False
     """Whether the workers go without their `gpus` on a cluster that has none, as with `gpus_per_worker: auto`."""
     is_preemptible: bool = False
@@ -102,19 +102,22 @@ class ResourceRequest:
         return metadata
 
     def resolve_gpus(self, cluster: Cluster) -> ResourceRequest:
-        """This request with an optional GPU taken or dropped. A busy GPU counts, and so does one that the autoscaler
-        can add: a job waits for it rather than run a hundred times slower."""
+        """Returns this request with its optional GPU kept if `cluster` has such a GPU, and dropped otherwise.
+
+        A busy GPU counts, and so does a GPU that the autoscaler can add: a job waits for the GPU rather than run a
+        hundred times slower.
+        """
         if not self.is_gpu_optional:
             return self
 
         nodes = [node for node in cluster.list_possible_nodes() if node.cpus and self.selects(node)]
-        # Without any such node, nothing is known yet. A GPU that never comes is an error, while CPUs would be silent.
+        # Without a matching node, nothing is known yet, so keep the GPU. A GPU that never comes causes an error, while
+        # a slow run on CPUs would go unnoticed.
         takes_gpu = not nodes or any(node.gpus >= self.gpus for node in nodes)
         return replace(self, gpus=self.gpus if takes_gpu else 0, is_gpu_optional=False)
 
     def selects(self, node: Any) -> bool:
-        """Whether a node has the accelerator type and the labels that a worker needs. `node` is a `NodeSpec`, or
-        anything else with its `accelerator_types` and `labels`."""
+        """Whether `node` has the accelerator type and the labels that a worker needs."""
         if self.accelerator_type is not None and self.accelerator_type not in node.accelerator_types:
             return False
         return all(_matches_selector(node.labels.get(key), condition) for key, condition in self.label_selector.items())
@@ -190,10 +193,9 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
 
 
 def to_request(resources: Any) -> ResourceRequest:
-    """The request for a job's `resources` section. A rollout worker counts as the training workers of its size.
+    """Returns the request for a job's `resources` section.
 
-    The section's type is in `lmray.scheduling.resources.spec`, which this module does not import: a waiting job loads
-    no pydantic.
+    A rollout worker counts as the number of training workers that would take the same resources.
     """
     return ResourceRequest(
         workers=resources.workers.min + resources.rollout_slots,
@@ -229,7 +231,7 @@ class NodeSpec:
     gpus: float = 0.0
     memory_bytes: float = 0.0
     accelerator_type: str | None = None
-    """The most specific of its `accelerator_types`, by which messages name its GPUs."""
+    """The most specific of the node's `accelerator_types`. Messages name the node's GPUs by this type."""
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
     accelerator_types: frozenset[str] = frozenset()
     """All types by which a job can ask for its GPUs. Ray adds the `A100` that it detects to a declared `A100-80G`."""
@@ -249,7 +251,7 @@ class NodeSpec:
 
 @dataclass(frozen=True)
 class Cluster:
-    """The current nodes, and those that an autoscaler may add."""
+    """The current nodes, and the nodes that an autoscaler may add."""
 
     nodes: tuple[NodeSpec, ...]
     node_types: tuple[tuple[NodeSpec, int], ...] = ()
@@ -270,7 +272,7 @@ class Cluster:
 
     @property
     def has_one_node(self) -> bool:
-        """Whether it is one machine, to which no autoscaler adds another."""
+        """Whether the cluster is a single machine without an autoscaler."""
         return len(self.nodes) == 1 and not self.is_autoscaled
 
     @property
@@ -295,19 +297,25 @@ class WaitReason:
 def find_wait_reason(
     request: ResourceRequest, ahead: Sequence[ResourceRequest | None], cluster: Cluster
 ) -> WaitReason | None:
-    """Why `request` must wait if all go first in, first out; None if it may start. `ahead` has the earlier requests,
-    oldest first, with None for one that has yet to be published. Jobs of releases without priorities decide by this
-    rule, and the queue relies on knowing what they will do."""
-    # Replay the queue on an empty cluster: an earlier job that fits counts as running, any other as waiting. One that
-    # fits but stands behind a waiting one is counted as running too. That can only make the reported position too
-    # low, since one waiting job is enough to hold this one back.
+    """Returns why `request` must wait in a first-in, first-out queue, or None if it may start.
+
+    Jobs of releases without priorities decide by this rule, and the queue relies on knowing what they will do.
+
+    Args:
+        request: The request of the waiting job.
+        ahead: The requests of the earlier jobs, oldest first, with None for a request that is not published yet.
+        cluster: The nodes on which the jobs run.
+    """
+    # Replay the queue on an empty cluster: an earlier job that fits counts as running, and any other job as waiting. A
+    # job that fits but stands behind a waiting job is counted as running too. That can only make the reported position
+    # too low, since a single waiting job is enough to hold `request` back.
     free = FreeResources(cluster.list_possible_nodes())
     num_waiting = 0
     for earlier in ahead:
         if earlier is None or not free.take(earlier):
             num_waiting += 1
 
-    # No job overtakes a waiting one, even if it fits: small jobs would starve a large one.
+    # No job overtakes a waiting job, even if it fits: small jobs would starve a large job.
     if num_waiting == 0:
         if free.take(request):
             return None
@@ -324,8 +332,9 @@ def shares_machine(placement: Placement, request: ResourceRequest, cluster: Clus
     if len(nodes) != 1:
         return False
 
-    # On a single machine, the replicas may hold all that the job could reserve, and it would wait for ever. With
-    # several GPUs there, a job that needs one reserves it. So does a job of several workers, which need Ray.
+    # On a single machine, the replicas may hold all that the job could reserve, and the job would wait forever. If the
+    # machine has several GPUs, a GPU job still reserves its resources. So does a job with several workers, which need
+    # Ray.
     (node,) = nodes
     request = request.resolve_gpus(cluster)
     is_one_fitting_worker = request.max_workers == 1 and request.count_workers(node) > 0
@@ -366,7 +375,7 @@ class FreeResources:
         self.nodes = nodes
         """The nodes with their total resources."""
         self.left = list(nodes)
-        """The nodes with what has not been taken."""
+        """Each node's resources that have not been taken."""
 
     def take(self, request: ResourceRequest) -> bool:
         """Places as many workers as fit, up to the maximum. Returns False, and takes nothing, if the minimum does not
@@ -381,7 +390,7 @@ class FreeResources:
             return has_gpus and has_cpus and node.memory_bytes >= request.memory_bytes
 
         num_placed = 0
-        # A request that names no maximum has 0 there.
+        # `max_workers` is 0 in a request that names no maximum.
         while num_placed < max(request.workers, request.max_workers):
             candidates = [index for index in selected if fits(free[index])]
             if not candidates:
@@ -403,8 +412,11 @@ class FreeResources:
         return True
 
     def set_aside(self, request: ResourceRequest) -> None:
-        """Takes the resources of one worker. If they are not free yet, takes their free part on the node that has most,
-        so that small jobs cannot keep that node full. Takes nothing if no node is large enough."""
+        """Takes the resources of one worker, or as much of them as is free.
+
+        If the worker does not fit yet, this takes from the node with the most free resources, so that small jobs cannot
+        keep that node full. It takes nothing if no node is large enough.
+        """
         if self.take(request):
             return
         candidates = [index for index, node in enumerate(self.nodes) if request.count_workers(node)]
@@ -423,8 +435,10 @@ class FreeResources:
 
 
 def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
-    """Cores per worker. If the request names none, they are shared out as `lmray.scheduling.resources.capacity`
-    does."""
+    """Returns the cores per worker.
+
+    If the request does not set them, a node's cores are divided as in `lmray.scheduling.resources.capacity`.
+    """
     if request.cpus is not None:
         return request.cpus
 
@@ -452,7 +466,7 @@ def describe_shortage(request: ResourceRequest, free: FreeResources) -> str:
     without_cpus = replace(request, cpus=0, max_workers=request.workers)
     gpus_only = replace(without_cpus, memory_bytes=0)
 
-    # `take` uses up what fits, so each test is made on a copy. A shallow one will do: `take` replaces its list.
+    # `take` uses up what fits, so each test is made on a copy. A shallow copy will do: `take` replaces its list.
     if request.gpus and not copy(free).take(gpus_only):
         return _format_count(request.workers * request.gpus, f"{request.accelerator_type or ''} GPU".lstrip())
     if request.memory_bytes and not copy(free).take(without_cpus):

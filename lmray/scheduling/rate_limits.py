@@ -15,7 +15,7 @@ NUM_SLOTS = 60
 SLACK_DIVISOR = 10
 LEASE_STEP_S = 5.0
 LEASE_STEPS = 3
-"""A lease is renewed every step, and lasts 10 to 15 s."""
+"""How many steps of LEASE_STEP_S a lease lasts. It is renewed every step, so it has 10 to 15 s left."""
 
 
 def compute_slack(limit: int) -> int:
@@ -23,14 +23,14 @@ def compute_slack(limit: int) -> int:
 
 
 def drop_expired(slots: Mapping[int, int], span_s: float, now_s: float) -> dict[int, int]:
-    """The slots of a window of `span_s` that still count."""
+    """Returns the usage by time slot, without the slots that have left the window of the last `span_s` seconds."""
     first = int(now_s // (span_s / NUM_SLOTS)) - NUM_SLOTS
     return {slot: amount for slot, amount in slots.items() if slot >= first}
 
 
 class SlidingWindow:
-    """A sliding-window sum over the last `span_s` seconds, in 60 slots: all gateways' usage as of the last sync, plus
-    this gateway's since."""
+    """Sums usage over the last `span_s` seconds, in 60 time slots. The sum is the usage of all gateways as of the last
+    sync, plus this gateway's usage since that sync."""
 
     def __init__(self, limit: int, span_s: float):
         self.limit = limit
@@ -54,13 +54,21 @@ class SlidingWindow:
         self.unsynced[slot] += amount
 
     def rebase(self, stored: Mapping[int, int], written: Counter[int]) -> None:
-        """Adopts the `stored` usage, which includes the part `written` of the unsynced usage."""
+        """Adopts the usage of all gateways after a sync.
+
+        Args:
+            stored: The usage in the store, by slot.
+            written: The part of this gateway's unsynced usage that `stored` now includes.
+        """
         self.unsynced -= written
         self._slots = Counter(stored) + self.unsynced
         self.has_synced = True
 
     def wait_s(self, now_s: float, amount: int = 1) -> float:
-        """Seconds until `amount`, which must not exceed the limit, fits; 0 if it fits now."""
+        """Returns the seconds until `amount` fits within the limit, or 0 if it fits now.
+
+        `amount` must not exceed the limit.
+        """
         excess = self._slots.total() + amount - self.limit
         if excess <= 0:
             return 0.0
@@ -87,11 +95,12 @@ class Lease:
 
 
 def compute_lease_target(pool: int, needed: int, others: Mapping[str, Lease]) -> int:
-    """What a gateway tries to hold: its need, and an equal part of what nobody needs."""
+    """Returns how much of the `pool` a gateway tries to hold: its need, plus an equal part of what nobody needs."""
     spare = pool - needed - sum(lease.needed for lease in others.values())
     return min(pool, needed + max(spare, 0) // (1 + len(others)))
 
 
 def grant_lease(pool: int, needed: int, target: int, others: Mapping[str, Lease], now_s: float) -> Lease:
+    """Returns a gateway's new lease, which holds as much of `target` as the other gateways leave of the `pool`."""
     free = max(pool - sum(lease.held for lease in others.values()), 0)
     return Lease(needed, min(target, free), (now_s // LEASE_STEP_S + LEASE_STEPS) * LEASE_STEP_S)

@@ -26,8 +26,11 @@ P = TypeVar("P", bound=NodeCapacity)
 
 
 def distribute_workers(nodes: Sequence[P], *, workers: int, gpus: float) -> list[tuple[P, int]]:
-    """The nodes that can run a worker with `gpus` GPUs, each with its number of workers: as many as its GPUs allow,
-    else an even split of `workers`. All nodes if none can."""
+    """Returns the nodes that can run a worker with `gpus` GPUs, each with the number of workers it may get.
+
+    A node gets as many GPU workers as its GPUs allow, while CPU workers are split evenly. If no node can run a worker,
+    all nodes are returned.
+    """
     eligible = [node for node in nodes if node.cpus and node.gpus >= gpus]  # a head node may offer no CPUs
     even = -(-workers // max(1, len(eligible)))
     counts = [(node, min(workers, int(node.gpus // gpus)) if gpus else even) for node in eligible]
@@ -42,8 +45,8 @@ def find_eligible_nodes(nodes: Sequence[P], resources: Resources) -> list[P]:
 
 
 def choose_cpus_per_worker(nodes: Sequence[NodeCapacity], *, workers: int, gpus: float) -> int:
-    """CPU cores per worker, the same on all nodes: what the most crowded node can give. A worker with GPUs gets
-    their share of the node, which leaves cores for the jobs on the other GPUs."""
+    """Returns the CPU cores per worker, which are the same on all nodes: what the most crowded node can give. A GPU
+    worker gets cores in proportion to its GPUs, which leaves cores for the jobs on the other GPUs."""
     shares = []
     for node, count in distribute_workers(nodes, workers=workers, gpus=gpus):
         fraction = gpus / node.gpus if 0 < gpus <= node.gpus else 1 / count

@@ -13,7 +13,10 @@ DEVICES = Path("/dev")
 
 
 def select_device(num_gpus: float) -> str:
-    """The first visible GPU if `num_gpus`, else the CPU. Raises CapacityError if PyTorch cannot use the GPU."""
+    """Returns the first visible GPU, or the CPU if `num_gpus` is 0.
+
+    Raises CapacityError if PyTorch cannot use the GPU.
+    """
     if not num_gpus:
         return "cpu"
     check_cuda()

@@ -60,7 +60,8 @@ def is_same_file_system(first: Path, second: Path) -> bool:
 
 
 def _read_space(folder: Path) -> tuple[int, int] | None:
-    """Device and free bytes of the file system of `folder`, existing or not. None for sizeless (FUSE) mounts."""
+    """Returns the device id and the free bytes of the file system of `folder`, which need not exist. Returns None if
+    the size is unknown, as on some FUSE mounts."""
     folder = folder.absolute()
     with suppress(OSError):
         existing = next(path for path in (folder, *folder.parents) if path.exists())

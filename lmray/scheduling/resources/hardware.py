@@ -1,6 +1,6 @@
 """Hardware of a machine (cores, memory, GPUs, matmul throughput), and memory tuning of the current process.
 
-Imports of torch are local: the probe of a known node does without it.
+Functions import torch themselves, because the probe of an already known node does not need torch.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Machine:
     cpu_bfloat16: str | None = None
     """The CPU's native bf16 instructions: `AMX`, `AVX512-BF16`, or None."""
     gpu_bfloat16: bool = False
-    """Whether it has GPUs with native bf16."""
+    """Whether the machine has GPUs with native bf16."""
     libraries: tuple[str, ...] = ()
     """Installed optional packages; see `lmray.common.libraries`."""
     torch_gpus: bool = True
@@ -67,7 +67,7 @@ class Machine:
 
 
 def describe_machines(machines: Sequence[Machine]) -> tuple[str, ...]:
-    """Human-readable descriptions of `machines`; those of equal size are grouped."""
+    """Describes `machines` for people. Machines of equal size share one description."""
     by_size: dict[str, list[Machine]] = {}
     for machine in machines:
         by_size.setdefault(machine.size, []).append(machine)
@@ -97,20 +97,26 @@ def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
 
 
 def count_usable_cores() -> int:
-    """The cores that this process may run on. macOS has no CPU affinity, so there these are all."""
+    """Counts the cores that this process may run on. macOS has no CPU affinity, so all cores count there."""
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 
 
 def read_total_memory(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> int:
-    """This machine's bytes of memory, or its container's."""
+    """Returns this machine's memory in bytes, or the container's limit if that is lower."""
     return min([psutil.virtual_memory().total, *filter(None, map(_read_limit, limits))])
 
 
 def get_worker_memory(machines: Sequence[Machine], *, workers: int, on_gpu: bool, share: float = 1.0) -> int | None:
-    """Memory per worker on the tightest node; CPU workers on one node split its memory. `share`: a worker's fraction of
-    its GPU. None if a GPU's memory is unknown."""
+    """Returns the bytes of memory per worker on the tightest node, or None if a GPU's memory is unknown.
+
+    Args:
+        machines: The nodes on which the workers may run.
+        workers: The number of workers. CPU workers on one node split its memory.
+        on_gpu: Whether to count GPU memory instead of host memory.
+        share: A worker's fraction of its GPU.
+    """
     placements = distribute_workers(machines, workers=workers, gpus=1 if on_gpu else 0)
     if not on_gpu:
         return min(machine.memory_bytes // count for machine, count in placements)
@@ -153,7 +159,10 @@ def set_mmap_threshold() -> None:
 
 
 def freeze_gc() -> None:
-    """Exempts the million objects of a long-lived process's imports from garbage collection. Call after them."""
+    """Exempts all existing objects from garbage collection.
+
+    Call it in a long-lived process after the imports, which create a million objects.
+    """
     gc.collect()
     gc.freeze()
 
@@ -166,8 +175,11 @@ def release_heap() -> None:
 
 
 def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size: int | None = None) -> float:
-    """FLOP/s of square matmuls in `dtype`, the best within about `seconds`: a processor's clock takes time to rise. A
-    GPU gets large ones, several per synchronization, since an H100 finishes a small one faster than it is launched."""
+    """Measures the FLOP/s of square matmuls in `dtype`.
+
+    The best result within about `seconds` counts, since a processor's clock takes time to rise. A GPU gets several
+    large matmuls per synchronization, since an H100 finishes a small matmul faster than it is launched.
+    """
     import torch
 
     default_size, count = (1024, 1) if device == "cpu" else (4096, 16)

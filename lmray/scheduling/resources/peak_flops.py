@@ -26,7 +26,7 @@ GPU_TFLOPS: dict[str, dict[str, float]] = {
 those of the vendors' datasheets, as quoted by torchtitan (`get_peak_flops`) and Lightning (`_CUDA_FLOPS`)."""
 MATMUL_SIZES = (256, 512, 1024, 2048, 4096)
 MIN_MATMUL_S = 0.003
-"""A matmul that takes this long saturates the device, so no larger one is tried."""
+"""A matmul that takes this long saturates the device, so no larger size is tried."""
 
 
 def get_peak_flops(device: str, dtype: str) -> float:
@@ -37,7 +37,10 @@ def get_peak_flops(device: str, dtype: str) -> float:
 
 
 def find_gpu_flops(name: str, dtype: str, *, tf32: bool = False) -> float | None:
-    """The table's peak FLOP/s of the GPU `name`, if it has them. A MIG instance is only a part of its GPU."""
+    """Looks up the peak FLOP/s of the GPU `name` in GPU_TFLOPS.
+
+    Returns None if the figure is not listed, and for a MIG instance, which is only a part of its GPU.
+    """
     row = next((row for pattern, row in GPU_TFLOPS.items() if re.search(pattern, name) and "MIG" not in name), {})
     if dtype == "float32":
         precision = "tf32" if tf32 else "float32"
@@ -49,7 +52,10 @@ def find_gpu_flops(name: str, dtype: str, *, tf32: bool = False) -> float | None
 
 @cache
 def _measure_peak_flops(device: str, dtype: str, settings: object) -> float:
-    """The fastest of a few square matmuls, once per process and `settings`. Draws no random numbers."""
+    """Measures the FLOP/s of the fastest of a few square matmuls, without drawing random numbers.
+
+    `settings` is only a part of the cache key.
+    """
     peak = 0.0
     for size in MATMUL_SIZES:
         matrix = torch.full((size, size), 0.01, dtype=getattr(torch, dtype), device=device)

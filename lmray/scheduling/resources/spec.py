@@ -72,7 +72,10 @@ ONE_WORKER = _make_fixed(1)
 
 
 def _parse_gpu_count(value: object) -> float | Literal["auto"]:
-    """One function for numbers and `auto`, because pydantic would report a wrong value once for each of the two."""
+    """Validates `gpus_per_worker`, which is a number or `auto`.
+
+    With a union type, pydantic would report a wrong value once for each alternative.
+    """
     if value == "auto":
         return "auto"
     try:
@@ -173,12 +176,12 @@ class Resources(RenamedFields):
 
     @property
     def num_gpus(self) -> float:
-        """The GPUs of a worker. Until `Job.resolve_gpus` has replaced it, `auto` counts as the most it may take."""
+        """The GPUs of a worker. `auto` counts as one GPU until `Job.resolve_gpus` has replaced it."""
         return 1 if self.gpus_per_worker == "auto" else self.gpus_per_worker
 
     @property
     def is_gpu_optional(self) -> bool:
-        """Whether a worker goes without a GPU where there is none. Some settings only make sense with a GPU."""
+        """Whether a worker runs on CPUs if there is no GPU: with `auto`, unless another setting needs a GPU."""
         return self.gpus_per_worker == "auto" and not (self.accelerator_type or self.gpus_per_rollout_worker)
 
     @property
@@ -193,7 +196,7 @@ class Resources(RenamedFields):
 
     @property
     def memory_bytes(self) -> int:
-        """Host memory reserved for a worker; 0: none."""
+        """The host memory that is reserved for a worker; 0 if the job reserves no memory."""
         return int((self.memory_per_worker_gib or 0) * 2**30)
 
     @property
@@ -207,7 +210,7 @@ class Resources(RenamedFields):
         return min(1.0, self.num_gpus)
 
     def describe_idle_gpus(self, *, shared: bool) -> str | None:
-        """A warning if reserved GPUs would be idle. `shared`: a worker uses all of its GPUs."""
+        """Returns a warning if reserved GPUs would be idle. `shared` says that a worker uses all of its GPUs."""
         if shared or self.num_gpus < 2:
             return None
         text = f"each worker computes on one of its {self.num_gpus} GPUs, and the others are idle"

@@ -1,4 +1,4 @@
-"""Keeps torch out of a long-lived process, such as a gateway: what needs it runs in a child that ends afterwards."""
+"""Keeps torch out of a long-lived process, such as a gateway. Code that needs torch runs in a short-lived child."""
 
 from __future__ import annotations
 
@@ -30,8 +30,11 @@ _PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
 
 
 def hide_torch_from_transformers() -> None:
-    """Imports `transformers` as if torch were not installed, since its image processors import torch if they can. This
-    process can then use tokenizers and processors, but no models. Does nothing if either is imported already."""
+    """Imports `transformers` as if torch were not installed, since its image processors import torch if they can.
+
+    This process can then use tokenizers and processors, but no models. Does nothing if torch or transformers is
+    imported already.
+    """
     if "torch" in sys.modules or "transformers" in sys.modules:
         return
 
@@ -41,7 +44,7 @@ def hide_torch_from_transformers() -> None:
     try:
         import transformers
 
-        transformers.is_torch_available()  # it keeps the answer
+        transformers.is_torch_available()  # transformers caches the answer
     finally:
         del sys.modules["torch"]
         logger.disabled = False
@@ -84,7 +87,7 @@ def _call(link: Connection, child: subprocess.Popen[bytes], function: Callable[.
 
 
 def answer_calls(link: Connection) -> None:
-    """The child's program."""
+    """Runs in the child: makes each call that arrives through `link`, and sends back the result or the error."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.set_inheritable(link.fileno(), False)
     gc.set_threshold(100_000)  # most of its time goes to imports, which leave no garbage
@@ -96,6 +99,6 @@ def answer_calls(link: Connection) -> None:
                 link.send((function(*arguments), None, cache_use.list_own_entries()))
             except LmrayError as error:
                 link.send((None, error, ()))
-            except Exception as error:  # its class may be one of torch's
+            except Exception as error:  # unpickling this error could import torch in the parent
                 traceback.print_exc()
                 link.send((None, RemoteError(_WHERE, f"raised {type(error).__name__}: {error}"), ()))

@@ -38,7 +38,7 @@ KINDS = {"adapter": ("adapter_config.json",), "model": ("config.json", "*.safete
 ALLOWED_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model")
 """Allowed file extensions: tensors, JSON and tokenizer files. Never pickles."""
 GGUF_FILE = "model.gguf"
-"""A quantized model may have this in place of its safetensors."""
+"""The file that a quantized model may have in place of its safetensors."""
 OBJECTS = "objects"
 """Folder of the store that holds the files of all artifacts, each once, under its SHA-256."""
 
@@ -89,11 +89,13 @@ class Artifact:
     created: float = 0.0
     """Seconds since the epoch."""
     origin: Mapping[str, Any] = field(default_factory=dict)
-    """Where the artifact came from. For an imported one, its `source`: a folder or a Hub repository. For a trained one,
-    the commits of its Hub `datasets` and the `mappings` of its data, and the `score_digests` of its metrics. Not part
-    of the version's id."""
+    """Where the version came from. This is not part of the version's id.
+
+    An imported version has its `source`, a folder or a Hub repository. A trained version has the commits of its Hub
+    `datasets`, the `mappings` of its data, and the `score_digests` of its metrics.
+    """
     owner: str | None = None
-    """The actor who first registered it, as in the audit log; None if that was not recorded. Not part of the id."""
+    """Who first registered the version, as in the audit log; None if that was not recorded. Not part of the id."""
 
     @property
     def ref(self) -> str:
@@ -132,8 +134,13 @@ class BucketFolder:
 
 
 class Artifacts:
-    """The model registry of a store. Changes are recorded in its audit log as done by `actor`, by default the user,
-    and those of stages with `audit_details`."""
+    """The model registry of a store.
+
+    Args:
+        store: The store that holds the registry.
+        actor: Who makes the changes, for the audit log. The default is the current user.
+        audit_details: Extra fields for the audit log's entries about changes of stages.
+    """
 
     def __init__(self, store: Store, *, actor: str | None = None, audit_details: Mapping[str, Any] | None = None):
         self.store = store
@@ -153,9 +160,15 @@ class Artifacts:
         origin: Mapping[str, Any] | None = None,
         link: bool = False,
     ) -> Artifact:
-        """Registers the files of `folder` as a version of `name`; the version's record is written last. With `link`, a
-        file store hard-links large files, which become read-only. Raises ArtifactError for files that may contain
-        code, or if a file that `kind` requires is missing."""
+        """Registers the files of `folder` as a version of `name`, and returns that version.
+
+        The version's record is written last, so no reader finds a version without its files. `base`, `kind`, `parents`,
+        `run_key`, `metrics` and `origin` become the fields of the `Artifact`. With `link`, a file store hard-links
+        large files, which become read-only.
+
+        Raises:
+            ArtifactError: A file may contain code, `kind` is unknown, or a file that `kind` requires is missing.
+        """
         files = folder.files if isinstance(folder, BucketFolder) else folder_digests(folder)
         if kind not in KINDS:
             raise ArtifactError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
@@ -192,7 +205,8 @@ class Artifacts:
         return self.find(ArtifactRef(name, version))
 
     def names(self) -> list[str]:
-        """Names of the artifacts that this user can read, sorted. Warns of others, so it is not for a removal."""
+        """Returns the sorted names of the artifacts that this user can read. An unreadable artifact is left out with a
+        warning, so a removal must not rely on this list."""
         try:
             keys = self.store.list("artifacts")
         except PermissionError:
@@ -210,11 +224,15 @@ class Artifacts:
         return sorted((self._read(key) for key in keys), key=lambda artifact: artifact.created)
 
     def stages(self, name: str) -> dict[str, str]:
-        """`{stage: version id}`."""
+        """Returns the id of the version that each stage of `name` holds."""
         return StageLog(self.store, name).current()
 
     def find(self, ref: ArtifactRef | str) -> Artifact:
-        """The version that `ref` names; for a bare name, the latest. Raises ArtifactError, listing the choices."""
+        """Returns the version that `ref` names. A bare name means the latest version.
+
+        Raises:
+            ArtifactError: No single version matches. The error lists the choices.
+        """
         ref = ArtifactRef.parse(ref) if isinstance(ref, str) else ref
         where = f"artifact `{ref}`"
         wanted = "" if ref.at is None else self.stages(ref.name).get(ref.at, ref.at)
@@ -247,7 +265,10 @@ class Artifacts:
                 raise self._corrupt_error(artifact, path)
 
     def checkout(self, artifact: Artifact) -> Path:
-        """A cached local folder with the version's files, verified once. Raises ArtifactError if one is corrupt."""
+        """Returns a folder in the local cache with the version's files, which are verified when they are fetched.
+
+        Raises ArtifactError if a file is corrupt.
+        """
         checkout = get_checkout_folder(artifact)
 
         def build(folder: Path) -> None:
@@ -261,7 +282,10 @@ class Artifacts:
         return build_once(checkout, build)
 
     def read_file(self, artifact: Artifact, path: str) -> bytes | None:
-        """A small file of the version, without a checkout; None if it has none. Raises ArtifactError if corrupt."""
+        """Reads a small file of the version, without a checkout.
+
+        Returns None if the version has no such file. Raises ArtifactError if the file is corrupt.
+        """
         if path not in artifact.files:
             return None
         digest = artifact.files[path]["sha256"]
@@ -271,8 +295,17 @@ class Artifacts:
         return content
 
     def promote(self, ref: ArtifactRef | str, stage: str, *, check: Callable[[], None] | None = None) -> Artifact:
-        """Points `stage` at the version `ref` names and logs it. Raises ArtifactError for an unknown stage. `check` may
-        raise to prevent the promotion; if any stage moves after it has run, it runs again."""
+        """Points a stage at a version, logs the change, and returns the version.
+
+        Args:
+            ref: The version to promote.
+            stage: The stage to move.
+            check: May raise to prevent the promotion. It is called again if any stage of the artifact moves before the
+                promotion is written.
+
+        Raises:
+            ArtifactError: The stage or the version is unknown, or the version was removed during the promotion.
+        """
         check_stage(stage)
         artifact = self.find(ref)
         details = dict(self._audit_details or {})
@@ -296,7 +329,8 @@ class Artifacts:
         return artifact
 
     def rollback(self, name: str, stage: str) -> Artifact:
-        """Points `stage` at its previous version. Raises ArtifactError if there is none, or it was removed."""
+        """Points `stage` at its previous version, and returns that version. Raises ArtifactError if there is no
+        previous version, or if that version was removed."""
         stages = StageLog(self.store, name, self.actor, self._audit_details)
 
         def previous(log: list[dict[str, Any]]) -> str:
@@ -310,7 +344,7 @@ class Artifacts:
         return self.find(ArtifactRef(name, stages.change("rollback", stage, previous)))
 
     def withdraw(self, name: str, stage: str) -> str | None:
-        """Clears `stage` and returns the id of the version it held. A rollback restores it."""
+        """Clears `stage`, and returns the id of the version that it held, if any. A rollback restores that version."""
         check_stage(stage)
         version = self.stages(name).get(stage)
         if version is not None:
@@ -322,7 +356,8 @@ class Artifacts:
         return StageLog(self.store, name).entries()
 
     def _copy_object(self, key: str, entry: Mapping[str, Any]) -> None:
-        """Stores a file without reading it. Only its size is checked here; a checkout verifies its digest."""
+        """Copies the file at `key` into the registry within the bucket, without downloading that file. Only its size is
+        checked here. A checkout verifies its digest."""
         assert isinstance(self.store, BucketStore)
         stamp = self.store.stamp(key)
         if stamp is None or stamp[-1] != entry["bytes"]:
@@ -334,7 +369,7 @@ class Artifacts:
         if etag and stored is not None and stored[1] == etag:  # a copy would change nothing
             return
 
-        # Other versions may share the object, so bytes that nobody has verified replace only a corrupt one.
+        # Other versions may share the object, so unverified bytes replace it only if it is corrupt.
         if stored is None or stored[-1] != entry["bytes"] or not self._is_intact(entry["sha256"]):
             self.store.copy(key, _object_key(entry["sha256"]))
 
@@ -350,7 +385,7 @@ class Artifacts:
 
 
 def decode_version(store: Store, key: str, content: bytes) -> Artifact:
-    """The version in `content`, the record at `key`. Raises ArtifactError if it is corrupt."""
+    """Decodes `content`, the version record at `key`. Raises ArtifactError if the record is corrupt."""
     try:
         fields = {"kind": "adapter", **json.loads(content)}  # old records have no kind
         owner = fields.get("origin", {}).pop("owner", None)
@@ -369,7 +404,7 @@ def decode_version(store: Store, key: str, content: bytes) -> Artifact:
 
 
 def describe_newest(artifact: Artifact) -> str:
-    """Says whose version a name alone has led to. It follows the word "the"."""
+    """Says who made `artifact`, the newest version of its name. The caller puts the word "the" before the text."""
     owner = format_owner(artifact.owner) if artifact.owner else "an unknown user"
     return f"newest version of `{artifact.name}`, {artifact.ref}, was made by {owner}"
 

@@ -1,8 +1,8 @@
-"""Following a registry in a bucket with one request a poll, however many artifacts it has.
+"""Lets endpoints follow a registry in a bucket with one request per poll, however many artifacts the registry has.
 
 Whoever changes an artifact adds its name to a short change log, and a follower lists only the artifacts named there.
-The log is a hint: a writer may be killed before it gets there, and earlier releases do not write it. So a follower also
-lists the whole registry, the less often the larger it is.
+The log may be incomplete: a writer may be killed before it writes the log, and earlier releases do not write it. So a
+follower also lists the whole registry from time to time, and less often if the registry is large.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from lmray.store.storage.store import KeyListing, Store
 
 KEY = "artifacts/.changes.json"
 MAX_CHANGES = 100
-"""The changes that the log holds. A follower that has missed more lists the whole registry."""
+"""How many changes the log holds. A follower that has missed more changes lists the whole registry."""
 MAX_JITTER_S = 0.5
 PAGE_INTERVAL_S = 30.0
-"""The time between two listings of the whole registry, for each page that one takes."""
+"""The time between two listings of the whole registry is this many seconds for each page of the listing."""
 Change = tuple[str, str]
 """An artifact's name, and a token that tells this change from all others."""
 _CHANGES = TypeAdapter(list[Change])
@@ -52,7 +52,7 @@ def announce_change(store: Store, *names: str) -> None:
 
 
 class RegistryFollower:
-    """The keys of each artifact of a store. Use it on one thread at a time."""
+    """Keeps an up-to-date listing of the keys of each artifact in a store. Use it on one thread at a time."""
 
     def __init__(self, store: Store, clock: Callable[[], float] = time.monotonic):
         self._store = store
@@ -62,7 +62,7 @@ class RegistryFollower:
         self._due_s = -math.inf
 
     def list_artifacts(self) -> Mapping[str, KeyListing]:
-        """A listing that covers each artifact, by its name. Raises OSError if the store cannot be read."""
+        """Returns, by artifact name, a listing with that artifact's keys. Raises OSError if the store is unreadable."""
         store = self._store
         if not isinstance(store, BucketStore):
             return dict.fromkeys(store.folders("artifacts"), store)
@@ -96,5 +96,5 @@ class RegistryFollower:
 def _parse(document: bytes | None) -> list[Change]:
     try:
         return _CHANGES.validate_json(document or b"[]")
-    except ValueError:  # the next change replaces it
+    except ValueError:  # the next change replaces the corrupt log
         return []

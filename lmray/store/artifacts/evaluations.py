@@ -30,19 +30,20 @@ def make_digest(inputs: object) -> str:
 
 @dataclass(frozen=True)
 class Scores:
-    """The metrics of one model, with what each score among them was measured on."""
+    """The metrics of one model, and for each score a digest of what the score was measured on."""
 
     metrics: Mapping[str, float]
     digests: Mapping[str, str] = field(default_factory=dict)
-    """By metric. The scores of earlier releases have none."""
+    """The digest of each score, by metric. The scores of earlier releases have no digests."""
 
     @classmethod
     def from_version(cls, version: Artifact) -> Scores:
-        """Those that `version` was registered with."""
+        """Returns the scores that `version` was registered with."""
         return cls(version.metrics, version.origin.get("score_digests", {}))
 
     def select_comparable(self, digests: Mapping[str, str]) -> dict[str, float]:
-        """The metrics that may be compared with those of a model whose scores have `digests`."""
+        """Returns the metrics that may be compared with another model, whose scores have `digests`. A score must have
+        the same digest. Other metrics, such as sizes, are always comparable."""
         same = {name for name, digest in digests.items() if self.digests.get(name) == digest}
         return {name: value for name, value in self.metrics.items() if name in same or not is_score(name)}
 
@@ -54,7 +55,7 @@ class Evaluation:
     version: str
     """`NAME@VERSION`."""
     asked: str
-    """Digest of the job's settings. They name the data, but say nothing of its content."""
+    """The digest of the evaluation job's settings. The settings name the data, but say nothing of its content."""
     metrics: Mapping[str, float]
     run: str
     """Folder of the run."""
@@ -80,7 +81,8 @@ class Evaluations:
         name = evaluation.version.partition("@")[0]
         content = {**asdict(evaluation), "time": round(time.time(), 3)}
         key = f"artifacts/{name}/evaluations/{time.time_ns()}.json"
-        if digests := content.pop("digests"):  # first, so that no reader finds the record without them
+        # Write the digests first, so that no reader finds the record without them.
+        if digests := content.pop("digests"):
             self._store.put(_get_digests_key(key), encode_document(digests))
         self._store.put(key, encode_document(content))
 

@@ -1,8 +1,9 @@
-"""Coordination of garbage collection with concurrent registrations.
+"""Coordinates garbage collection with concurrent registrations.
 
 An artifact's files are stored before its record lists them, and versions share files, so a collection could remove a
-file that a registration needs. `objects/.removal.json` records whether a collection is running and changes with each
-one. A registration reads it before and after writing, and repeats if it changed; intact files are not written twice.
+file that a registration needs. The lock `objects/.removal.json` says whether a collection is running, and changes with
+each collection. A registration reads the lock before and after writing, and writes again if the lock has changed.
+Intact files are not written twice.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ KEY = "objects/.removal.json"
 POLL_INTERVAL_S = 1.0
 """Interval at which a running collection is polled."""
 TTL_S = 120.0
-"""A collection without a renewal for this long was killed. Longer than one of its bucket requests may wait."""
+"""A collection that has not renewed its lock for this long counts as killed. No bucket request waits this long."""
 
 
 def write_guarded(store: Store, write: Callable[[], None], **timing: Any) -> None:
@@ -44,7 +45,8 @@ def wait_until_idle(
     polled = 0.0
     while _is_running(document := store.get(KEY)):
         now = clock()
-        if document != seen or now - polled > TTL_S / 4:  # an outage that stalled us may stall the owner too
+        # Restart the timer after an outage too, since the outage may also have stalled the lock's owner.
+        if document != seen or now - polled > TTL_S / 4:
             seen = document
             since = now
         elif now - since >= TTL_S:
@@ -84,5 +86,5 @@ def _new_state(*, running: bool) -> bytes:
 def _is_running(document: bytes | None) -> bool:
     try:
         return bool(json.loads(document or b"{}").get("running"))
-    except (ValueError, AttributeError):  # corrupt, so no process is renewing it
+    except (ValueError, AttributeError):  # the lock is corrupt, so no process is renewing it
         return False

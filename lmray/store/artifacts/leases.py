@@ -1,7 +1,7 @@
 """The versions that endpoints serve, as leases in the store: `served/ENDPOINT/HOLDER.json`.
 
-An endpoint's driver and each of its gateways hold one, so the versions are known also without a driver. A holder renews
-its lease and removes it when it stops. The lease of one that was killed lapses.
+An endpoint's driver and each of its gateways hold a lease, so the versions are known even without a driver. A holder
+renews its lease, and removes the lease when it stops. The lease of a killed holder lapses.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ class Lease:
     endpoint: str
     holder: Holder
     versions: tuple[str, ...]
-    """Each as `NAME@VERSION`, like an artifact's `ref`."""
+    """The versions that the process needs, each as `NAME@VERSION`, like an artifact's `ref`."""
     stages: tuple[str, ...]
     """The `NAME@STAGE` of models with their own replicas, whose promotions only a driver can apply."""
     renewed_at: float
     """Seconds since the epoch."""
     follows: tuple[Mapping[str, Any], ...] = field(default=(), hash=False)
-    """What each base model of a gateway follows; see `lmray.serve.stage_followers`."""
+    """The stages that a gateway follows, for each of its base models; see `lmray.serve.stage_followers`."""
 
     def has_lapsed(self, now: float) -> bool:
         return now - self.renewed_at >= TTL_S
@@ -68,7 +68,7 @@ class LeaseHolder:
     def hold(
         self, versions: Iterable[str], stages: Iterable[str] = (), follows: Iterable[Mapping[str, Any]] = ()
     ) -> None:
-        """Holds these in place of the former ones."""
+        """Replaces the content of the lease, and writes the lease if it has changed. See `Lease` for the arguments."""
         wanted = self._wanted
         self._wanted = Lease(wanted.endpoint, wanted.holder, _sort(versions), _sort(stages), 0.0, tuple(follows))
         self.renew()
@@ -85,7 +85,7 @@ class LeaseHolder:
                 if self._written is None:
                     _remove_lapsed(self.store, lease.endpoint, lease.renewed_at)
                 self.store.put(self._key, encode_document(asdict(lease)))
-            except (LmrayError, OSError) as error:  # a bucket that denies access raises the former
+            except (LmrayError, OSError) as error:  # a bucket that denies access raises LmrayError
                 if not self._has_warned:
                     logger.warning("%s: the versions that it serves cannot be recorded: %s", lease.endpoint, error)
                 self._has_warned = True
@@ -98,7 +98,7 @@ class LeaseHolder:
         with self._lock:
             self._is_released = True
             if self._written is not None:
-                with suppress(OSError):  # it lapses
+                with suppress(OSError):  # the lease then lapses by itself
                     self.store.remove(self._key)
 
     def _is_due(self, wanted: Lease) -> bool:
@@ -117,7 +117,7 @@ def list_leases(store: Store) -> list[Lease]:
 
 
 def list_served_versions(store: Store) -> dict[str, list[str]]:
-    """`NAME@VERSION`, as in an artifact's `ref` -> the endpoints that serve it or are being updated to it."""
+    """Returns, for each `NAME@VERSION`, the endpoints that serve that version or are being updated to it."""
     endpoints: dict[str, set[str]] = {}
     for lease in list_leases(store):
         for version in lease.versions:
@@ -133,8 +133,8 @@ def list_driverless_endpoints(store: Store, stage: str) -> list[str]:
 
 
 def release_endpoint(store: Store, endpoint: str) -> None:
-    """Removes all leases of an endpoint that has stopped, also those of processes that were killed."""
-    with suppress(OSError):  # they lapse
+    """Removes all leases of an endpoint that has stopped, including the leases of killed processes."""
+    with suppress(OSError):  # the leases then lapse by themselves
         store.remove(f"{FOLDER}/{endpoint}/")
 
 
@@ -144,7 +144,7 @@ def _remove_lapsed(store: Store, endpoint: str, now: float) -> None:
 
 
 def _read_leases(store: Store, folder: str) -> dict[str, Lease]:
-    """By key. A corrupt one is left out: its holder, if it lives, writes it again."""
+    """Returns the leases in `folder`, by key. A corrupt lease is left out, since a live holder writes it again."""
     leases = {}
     for key, content in read_all(store, store.list(folder)).items():
         if (lease := decode_lease(content)) is not None:
@@ -153,7 +153,7 @@ def _read_leases(store: Store, folder: str) -> dict[str, Lease]:
 
 
 def decode_lease(content: bytes) -> Lease | None:
-    """None if `content` is corrupt."""
+    """Decodes a stored lease. Returns None if `content` is corrupt."""
     try:
         saved = json.loads(content)
         versions = tuple(saved["versions"])

@@ -36,9 +36,9 @@ MAIN_METRICS = (
     "eval.loss",
     "eval.lm_eval.*.acc",
 )
-"""In the order of preference: the score of a task says more than that of the method, and that more than a loss."""
+"""The metrics that can be a version's main score, best first: a task's score, then a method's score, then a loss."""
 MAX_EVALUATIONS = 20
-"""How many of an artifact's latest evaluations a list reads: an endpoint may add one every hour."""
+"""How many of an artifact's latest evaluations a list reads. An endpoint may add an evaluation every hour."""
 logger = get_logger(__name__)
 
 
@@ -49,7 +49,7 @@ class MainScore:
     metric: str
     value: float
     digest: str | None = None
-    """That of its rows, if it was recorded. Only scores with the same digest compare."""
+    """The digest of the scored rows, if it was recorded. Only scores with the same digest can be compared."""
 
     def __str__(self) -> str:
         return f"{self.metric.removeprefix('eval.')}={self.value:.4g}"
@@ -65,8 +65,10 @@ def choose_main_score(scores: Scores) -> MainScore | None:
 
 
 def find_main_scores(store: Store, versions: Sequence[Artifact]) -> dict[str, MainScore | None]:
-    """The main score of each of one artifact's `versions`, by its `ref`. A version that was registered without a score,
-    such as an imported one, has the score of its latest evaluation."""
+    """Returns the main score of each of one artifact's `versions`, by the version's `ref`.
+
+    A version that was registered without a score, as by an import, gets the score of its latest evaluation.
+    """
     scores = {version.ref: choose_main_score(Scores.from_version(version)) for version in versions}
     if all(scores.values()):
         return scores

@@ -36,16 +36,24 @@ class StageLog:
         self._key = f"artifacts/{name}/stages.json"
 
     def entries(self) -> StageEntries:
-        """Oldest first."""
+        """Returns all changes of the artifact's stages, oldest first."""
         return self._read()[0]
 
     def current(self) -> dict[str, str]:
-        """`{stage: version id}`."""
+        """Returns the id of the version that each stage holds."""
         return _current_versions(self.entries())
 
     def change(self, action: str, stage: str, choose: Callable[[StageEntries], Version]) -> Version:
-        """Points `stage` at the version that `choose` derives from the log, and returns it. Appends by compare-and-swap
-        and retries on a conflict; writes nothing if the stage already holds that version."""
+        """Points a stage at a version, and returns the version's id.
+
+        The entry is appended by compare-and-swap. Nothing is written if the stage already holds that version.
+
+        Args:
+            action: The name of the change in the log, such as `promote`.
+            stage: The stage to move.
+            choose: Takes the log, and returns a version id, or None to clear the stage. It is called again after a
+                conflict with another writer.
+        """
         actor = self._actor or get_default_actor()
         while True:
             log, document = self._read()
@@ -80,7 +88,7 @@ class StageLog:
         raise ArtifactError(f"artifact `{self._name}@{stage}`", "no previous version to roll back to", hint=hint)
 
     def decode(self, document: bytes) -> StageEntries:
-        """The log in the content of `stages.json`. Raises ArtifactError if that is corrupt, as an empty file is."""
+        """Decodes the content of `stages.json`. Raises ArtifactError if the file is corrupt or empty."""
         parsed = decode_document(self._store, self._key, document, "not a list of stage changes")
         return self._read_legacy_layout(parsed) if isinstance(parsed, dict) else parsed
 
@@ -105,8 +113,8 @@ class StageLog:
 
 
 def list_earlier_versions(log: StageEntries, stage: str) -> list[str]:
-    """The ids of the versions that `stage` held before its current one, latest first. The list ends where the stage was
-    last empty: what was withdrawn must not come back."""
+    """Returns the ids of the versions that `stage` held before its current version, latest first. The list ends where
+    the stage was last empty, because a withdrawn version must not come back."""
     earlier = []
     for change in reversed(_changes(log, stage)):
         if change["version"] is None or change["previous"] is None:
