@@ -28,7 +28,7 @@ StopSignal = Literal["continue", "save", "stop"]
 be preempted. `stop`: checkpoint it and exit."""
 
 WRITER_WAIT_S = 120.0
-"""How long a worker waits for one of an earlier attempt to release the run folder's write lock."""
+"""How long a worker waits for a worker of an earlier attempt to release the run folder's write lock."""
 
 RemoteSampler = Callable[[Path, Sequence[Any], Callable[[int], None]], list[Any]]
 """Samples on separate rollout workers. Takes an adapter folder, the requests of
@@ -38,7 +38,10 @@ a time at most. It must call the callback every few seconds, which ends the wait
 
 
 class RunContext(Protocol):
-    """A program's view of its environment, one per process. `rank` is the process's rank, not LoRA's."""
+    """A program's view of its environment. Each process has one context, and `rank` is the rank of that process.
+
+    All ranks must call a method that is marked as collective, in the same order, or the run hangs.
+    """
 
     rank: int
     world_size: int
@@ -76,15 +79,27 @@ class RunContext(Protocol):
         before: Callable[[], object] = lambda: None,
         **facts: str | int,
     ) -> None:
-        """Seals the folder `checkpoint`, this rank's part, with `facts`, and returns once the parts of all ranks are
-        committed as one checkpoint, which `resume_from` finds even after a kill. First `finish` completes the
-        folder; then the metrics up to `step` are flushed, and `before`, which must be idempotent, runs on rank 0.
-        Collective, one at a time; may run in a background thread alongside all other calls. Raises CheckpointError on
-        all ranks."""
+        """Commits the parts of all ranks as one checkpoint, which `resume_from` then finds even after a kill.
+
+        Collective. Only one commit may run at a time, but it may run in a background thread alongside all other calls.
+
+        Args:
+            step: The optimizer step of the checkpoint. The metrics up to this step are flushed with it.
+            checkpoint: The folder with this rank's part.
+            finish: Is called first, to complete the folder.
+            before: Is called on rank 0 after the metrics are flushed and before the commit. It must be idempotent.
+            **facts: Extra fields for the checkpoint's manifest.
+
+        Raises:
+            CheckpointError: The checkpoint cannot be written. All ranks raise the error.
+        """
         ...
 
     def sync_stop_signal(self) -> StopSignal:
-        """Rank 0's stop signal, on all ranks; a short step may still complete before it takes effect. Collective."""
+        """Returns rank 0's stop signal on all ranks.
+
+        A short step may still complete before the signal takes effect. Collective.
+        """
         ...
 
     def local_stop_signal(self) -> StopSignal:
@@ -96,8 +111,8 @@ class RunContext(Protocol):
         ...
 
     def resume_from(self) -> Path | None:
-        """The folder of the last committed checkpoint, verified, or None for a new run. From a bucket, a rank may have
-        only its own files; `localize` fetches others."""
+        """Returns the verified folder of the last committed checkpoint, or None for a new run. If the store is a
+        bucket, a rank may have only its own files, and `localize` fetches other files."""
         ...
 
     def localize(self, folder: Path) -> Path:
@@ -122,8 +137,8 @@ class RunContext(Protocol):
         ...
 
     def sync_errors(self) -> AbstractContextManager[None]:
-        """Re-raises an LmrayError from the block on one rank on every rank, at the block's end; otherwise the others
-        would wait for that rank forever. Collective."""
+        """If the block raises an LmrayError on one rank, raises that error on every rank at the block's end. Otherwise
+        the other ranks would wait for the failed rank forever. Collective."""
         ...
 
 
@@ -144,6 +159,7 @@ class Result:
     """Extras of the job kind, such as a sweep's trials or an endpoint's address. JSON types only."""
 
     def to_json(self) -> dict[str, Any]:
+        """Returns the result as the dict that `lmray run --json` prints."""
         fields = {
             "status": self.status,
             "run": self.run,
@@ -156,7 +172,7 @@ class Result:
         return fields
 
     def with_run_folder(self, folder: Path) -> Result:
-        """This result with its paths moved to the run folder `folder`: another machine may have written it."""
+        """Returns a copy whose paths lie in the run folder `folder`, for a result that another machine wrote."""
 
         def relocate(value: Any) -> Any:
             if isinstance(value, str) and value.startswith(f"{self.run}/"):

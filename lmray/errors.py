@@ -14,10 +14,13 @@ from lmray.common.redaction import redact_urls
 
 
 class LmrayError(Exception):
-    """Base of everything lmray raises on purpose.
+    """The base class of every error that lmray raises on purpose.
 
-    `where`: file, dotted path, row or service; `found`: what is wrong there; `allowed`: what would be right;
-    `hint`: what to do next.
+    Args:
+        where: The file, dotted path, row or service that the error is about.
+        found: What is wrong there.
+        allowed: What would be right.
+        hint: What to do next.
     """
 
     exit_code = 1
@@ -68,7 +71,7 @@ class Problem:
 
 
 class ConfigError(LmrayError):
-    """A job that cannot be decoded or contradicts itself; carries every problem of the file at once."""
+    """A job cannot be decoded, or contradicts itself. The attribute `problems` lists every problem of the file."""
 
     exit_code = 2
 
@@ -78,7 +81,7 @@ class ConfigError(LmrayError):
 
     @classmethod
     def of(cls, problems: Sequence[Problem]) -> ConfigError:
-        """One error that prints all `problems` (at least one), one below the other."""
+        """Returns one error that prints all `problems`, one below the other. `problems` must not be empty."""
         first = problems[0]
         error = cls(first.where, first.found, allowed=first.allowed, hint=first.hint)
         error.problems = tuple(problems)
@@ -89,7 +92,7 @@ class ConfigError(LmrayError):
 
 
 class UnsharedStoreError(ConfigError):
-    """A worker does not have the store of its driver."""
+    """A worker cannot see the store that the job's driver uses."""
 
 
 class DataError(LmrayError):
@@ -103,7 +106,7 @@ class ContextLengthError(DataError):
 
 
 class ArtifactError(LmrayError):
-    """An artifact, model or stage that is unknown, corrupted or not what it says."""
+    """An artifact, a model or a stage is unknown or corrupt, or does not match its description."""
 
     exit_code = 2
 

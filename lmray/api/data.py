@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class RayDataset(Protocol):
-    """What is used of `ray.data.Dataset`."""
+    """The members of `ray.data.Dataset` that this module uses."""
 
     @property
     def context(self) -> Any: ...
@@ -44,17 +44,26 @@ BATCH_ROWS = 256
 
 
 def dataset(rows: Rows, *, store: str | os.PathLike[str] | None = None) -> str:
-    """Writes a pandas DataFrame, a `datasets.Dataset`, a Ray Dataset or a list of dicts to a snapshot, and returns the
-    `source` by which a job reads it. The same rows in the same order give the same source, so their run resumes.
+    """Writes rows from memory to a snapshot, a file in the store that jobs can read.
 
-    `store` is the folder or bucket that holds the snapshot; default: this machine's store. Raises DataError."""
+    Args:
+        rows: A pandas DataFrame, a `datasets.Dataset`, a Ray Dataset, or a list of dicts.
+        store: The folder or bucket that holds the snapshot. The default is this machine's store.
+
+    Returns:
+        The `source` by which a job reads the snapshot. The same rows in the same order give the same source, so a run
+        on them resumes.
+
+    Raises:
+        DataError: There are no rows, or a row or a value has an unsupported type.
+    """
     with tempfile.TemporaryDirectory(prefix="lmray-") as folder:
         file = write_rows(rows, Path(folder))
         return store_snapshot(open_store(os.fspath(store) if store else None), file)
 
 
 def write_rows(rows: Rows, folder: Path) -> Path:
-    """Writes one file into `folder`, without holding all rows in memory. Raises DataError if there are none."""
+    """Writes `rows` to one file in `folder`, without holding all in memory. Raises DataError if there are no rows."""
     if _is_instance(rows, "datasets", "Dataset"):
         file = folder / PARQUET_FILE
         num_rows = _write_parquet(cast("datasets.Dataset", rows), file)
@@ -190,7 +199,10 @@ def _iterate_ray_dataset(rows: RayDataset) -> Iterator[dict[str, Any]]:
 
 
 def _write_json_lines(rows: Iterable[object], path: Path) -> int:
-    """Unlike Arrow, JSON does not give each object of a column, such as a tool's arguments, the keys of all others."""
+    """Writes `rows` as JSON lines, and returns their number.
+
+    Arrow would give each object of a column, such as a tool's arguments, the keys of all other objects.
+    """
     number = 0
     with open(path, "w", encoding="utf-8", errors="backslashreplace", newline="\n") as file:
         for number, row in enumerate(rows, start=1):
@@ -199,7 +211,7 @@ def _write_json_lines(rows: Iterable[object], path: Path) -> int:
 
 
 def _write_parquet(rows: datasets.Dataset, path: Path) -> int:
-    """Parquet keeps the images, and the names of a `ClassLabel`."""
+    """Writes `rows` as Parquet, which keeps images and the names of a `ClassLabel`. Returns the number of rows."""
     import pyarrow.parquet as pq
 
     rows = _select_shown_columns(rows)

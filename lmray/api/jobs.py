@@ -50,10 +50,24 @@ def new_job(
     address: str | None = None,
     local: bool = False,
 ) -> TrainJob:
-    """The job that `lmray new train` writes for `data`: rows in memory, or one or several paths, URLs or
-    `hf:OWNER/NAME`. The other arguments are that command's options, and what it finds in the data is logged.
+    """Makes a training job for `data`, as `lmray new train` does, and logs what it finds in the data.
 
-    `name` names the run and its artifact. Default: the file's name, or `data-` and the digest of rows in memory."""
+    Args:
+        data: Rows in memory, or one or several paths, URLs or `hf:OWNER/NAME`.
+        model: The base model, as a Hub id or a folder. The default is a small model that suits the data.
+        name: The name of the run and its artifact. The default is the file's name or, for rows in memory, `data-`
+            followed by their digest.
+        mapping: The columns to train on, such as `{"prompt": "question", "completion": "answer"}`. By default they are
+            guessed.
+        generate: For a column of labels, train the model to write the labels in a chat, instead of for `/v1/decisions`.
+        embed: Train an embedder, or the reranker that `model` names.
+        sheet: The sheet of a spreadsheet. The default is the first visible sheet.
+        header_row: The row with the column names. By default it is detected.
+        encoding: The encoding of the files, if it is not UTF-8.
+        address: The dashboard URL of the cluster that reads the data. The default is the cluster that `lmray connect`
+            saved, else this machine.
+        local: Work on this machine, even if a cluster is saved.
+    """
     location = Location.choose(address=address, local=local)
     if location.address is None:
         require_full_install("lmray.new_job on this machine", instead=USE_A_CLUSTER)
@@ -96,8 +110,20 @@ def new_job(
 def check(
     job: JobSource, *, examples: int = 2, full: bool = False, address: str | None = None, local: bool = False
 ) -> Plan:
-    """Validates a job, a dict or a job file, and returns its plan, as `lmray check` does with these options. Trains
-    nothing. Raises the LmrayError that would stop the job; from a cluster, a RemoteError with its text."""
+    """Validates a job and returns its plan, as `lmray check` does. Trains nothing.
+
+    Args:
+        job: A job, a dict, or the path of a job file.
+        examples: How many training examples the plan shows, with their loss masks.
+        full: Prepare all of large training data, as a run does, instead of a sample.
+        address: The dashboard URL of the cluster that checks the job. The default is the cluster that `lmray connect`
+            saved, else this machine.
+        local: Work on this machine, even if a cluster is saved.
+
+    Raises:
+        LmrayError: The error that would stop the job.
+        RemoteError: The check failed on the cluster. The message has the text of the cluster's error.
+    """
     if examples < 0:
         raise ConfigError("examples", f"is {examples}", allowed="0 or more")
     job = read_job(job)
@@ -128,14 +154,27 @@ def run(
     again: Callable[[], Job] | None = None,
     anew: bool = False,
 ) -> JobResult:
-    """Runs a job, a dict or a job file on the cluster at RAY_ADDRESS, else on this machine; never on the saved cluster.
-    Raises the LmrayError that stopped it, even a worker's. A training that is interrupted saves a checkpoint and
-    returns the status `stopped`, and the same call resumes it.
+    """Runs a job to its end, on the cluster at `RAY_ADDRESS` or else on this machine.
 
-    `progress`: display it; messages go to the `lmray` logger. `reload_job` (formerly `again`): reloads an endpoint's
-    job on SIGUSR1. `restart` (formerly `anew`): archive an earlier run of this name and start from scratch. `download`:
-    with a bucket as the store, fetch the weights of a training, so that the folder that its result's `details` name is
-    whole on this machine."""
+    It never uses the cluster that `lmray connect` saved; `lmray.submit` does.
+
+    Args:
+        job: A job, a dict, or the path of a job file.
+        progress: Display the job's progress. Messages go to the `lmray` logger.
+        reload_job: For an endpoint, a function that returns the updated job. It is called on SIGUSR1.
+        restart: Archive an earlier run of this name, and start from scratch.
+        download: If the store is a bucket, fetch the trained weights, so that the folder named in the result's
+            `details` is complete on this machine.
+        again: The former name of `reload_job`.
+        anew: The former name of `restart`.
+
+    Returns:
+        The job's result. An interrupted training saves a checkpoint and returns the status `stopped`. The same call
+        then resumes the training.
+
+    Raises:
+        LmrayError: The error that stopped the job, even if a worker raised it.
+    """
     require_full_install("lmray.run", instead="`lmray.submit(job).result()` runs it on a cluster")
     from lmray.api.runner.run import run as run_job
 
@@ -158,9 +197,28 @@ def submit(
     runtime_env: RuntimeEnvSource | None = None,
     anew: bool = False,
 ) -> SubmittedJob:
-    """Queues a job, a dict or a job file on a cluster, or returns its active submission. The cluster is the one at
-    `address`, else that of Ray's variables, else the saved one. Snapshots of up to 90 MiB are always sent along, and
-    other local data with `upload`. `lmray.on_ray.jobs.submit` describes the other arguments and the errors."""
+    """Queues a job on a cluster, without waiting for the job to run.
+
+    Args:
+        job: A job, a dict, or the path of a job file.
+        address: The cluster's dashboard URL. The default comes from Ray's environment variables, else from
+            `lmray connect`.
+        restart: Archive an earlier run of this name, and start from scratch.
+        retries: How often the job's driver is restarted if it dies.
+        upload: Send the job's local data files along, up to 90 MiB. Snapshots from `lmray.dataset` of up to that size
+            are sent even without `upload`.
+        runtime_env: A Ray runtime environment with the packages or the image to run in, or the path of its YAML file.
+            The default is `$LMRAY_RUNTIME_ENV`, else the environment that `lmray connect` saved.
+        anew: The former name of `restart`.
+
+    Returns:
+        The new submission or, if the same job is already waiting or running, its active submission.
+
+    Raises:
+        ConfigError: The job is invalid, or a relative path does not exist.
+        CapacityError: The job can never fit on the cluster.
+        RemoteError: The cluster is unreachable or outdated.
+    """
     from lmray.api.submitted import SubmittedJob
     from lmray.on_ray.jobs.cluster_version import warn_of_other_version
     from lmray.on_ray.jobs.submission import submit as submit_job
@@ -177,7 +235,12 @@ def submit(
 
 
 def read_job(job: JobSource) -> Job:
-    """Raises ConfigError with every problem of the job, and DataError for unusable rows in memory."""
+    """Returns the job that a `Job`, a dict or a job file describes.
+
+    Raises:
+        ConfigError: The job is invalid. The error lists every problem.
+        DataError: Rows in memory cannot be used.
+    """
     if isinstance(job, Job):
         return job
     if isinstance(job, str | os.PathLike):
@@ -197,7 +260,10 @@ def read_job(job: JobSource) -> Job:
 
 
 def _to_tree(value: Any, store: StrPath | None, path: tuple[str, ...] = ()) -> Any:
-    """A part of a job as a file would hold it: with texts for paths, and snapshots for rows in a `source` of `data`."""
+    """Returns a part of a job as a job file would hold it.
+
+    Paths become strings, and rows in a `source` below `data` become snapshots.
+    """
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if "data" in path and path[-1] == "source" and not isinstance(value, str | None):
@@ -233,7 +299,7 @@ def _is_prose(text: str) -> bool:
 
 
 def _generate_on_cluster(location: Location, sources: Sequence[str], options: Sequence[str]) -> TrainJob:
-    """The cluster reads copies of the data, and the job that it writes is changed to name the originals."""
+    """Runs `lmray new train` on the cluster with copies of the data. The returned job names the original files."""
     places, files = pack_sources(sources)
     job = _decode_generated(location.run_command(["new", "train", *options], places, files))
     originals = dict(zip(places, sources, strict=True))

@@ -37,7 +37,7 @@ OTHER_TASKS = {
     "rerank": ("a reranker", "sentence_transformers.CrossEncoder({}).rank(query, documents)"),
     "reward": ("a reward model", "transformers.AutoModelForSequenceClassification.from_pretrained({})"),
 }
-"""What a model is that writes no text, and the call that loads its folder."""
+"""For each task whose models write no text: what such a model is called, and the call that loads its folder."""
 logger = get_logger(__name__)
 
 
@@ -50,11 +50,24 @@ def open_model(
     device: str | None = None,
     trust_remote_code: bool = False,
 ) -> Model:
-    """The model of a job's result, an artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`), or a folder of this machine (a
-    `Path`, or a text with a slash). No weights are read yet. Raises ArtifactError, or a cluster's RemoteError.
+    """Opens a model to prompt, export or promote. No weights are read yet.
 
-    A result's model is in the store that its job wrote to. For a name, `address`, `store` and `local` choose the store
-    as the options of `lmray artifacts` do. `device` is where it generates; default: a GPU if there is one."""
+    A result's model is in the store that its job wrote to. For an artifact's name, `address`, `store` and `local`
+    choose the store, as the options of `lmray artifacts` do.
+
+    Args:
+        source: A job's result, an artifact (`NAME`, `NAME@STAGE` or `NAME@VERSION`), or a folder on this machine (a
+            `Path`, or a string with a slash).
+        address: The dashboard URL of the cluster that opens the store.
+        store: The folder or URL of the store.
+        local: Work on this machine, even if `lmray connect` has saved a cluster.
+        device: The torch device on which the model runs. The default is a GPU if there is one.
+        trust_remote_code: Let the model's own Python code run.
+
+    Raises:
+        ArtifactError: `source` names no model.
+        RemoteError: The cluster is unreachable, or does not find the model.
+    """
     store = None if store is None else os.fspath(store)
     if isinstance(source, JobResult):
         if address or store or local:
@@ -85,10 +98,13 @@ def open_model(
 
 
 class Model:
-    """What `lmray.open_model` returns. It stays the same version in the same store, also when a stage moves."""
+    """A model that `lmray.open_model` has opened.
+
+    It stays the same version in the same store, even if a stage moves.
+    """
 
     location: Location
-    """The `store` that holds it, and the `address` of the cluster if that opens the store."""
+    """The `store` that holds the model, and the cluster's `address` if the store is reached through a cluster."""
 
     def __init__(
         self,
@@ -110,7 +126,7 @@ class Model:
 
     @property
     def artifact(self) -> str | None:
-        """`NAME@VERSION`; None for a folder."""
+        """The model's `NAME@VERSION`, or None if the model was opened from a folder."""
         return self._source.ref if isinstance(self._source, Artifact) else None
 
     def generate(
@@ -122,8 +138,19 @@ class Model:
         seed: int | None = None,
         batch_size: int = 16,
     ) -> list[str]:
-        """A completion for each prompt, computed in this process. Prompts are texts, lists of messages, or rows with
-        the columns of the training data. A decision model gives its most likely label. Raises DataError."""
+        """Generates a completion for each prompt, in this process. A decision model gives its most likely label.
+
+        Args:
+            prompts: Texts, lists of messages, or rows with the columns of the training data.
+            max_tokens: The most tokens that a completion may have.
+            temperature: The sampling temperature; 0 is greedy decoding.
+            seed: The random seed for sampling.
+            batch_size: How many prompts are computed at once.
+
+        Raises:
+            DataError: A prompt cannot be used.
+            ArtifactError: The model is an embedder, a reranker or a reward model.
+        """
         items = self._list_prompts(prompts, batch_size)
         if self._saved.task == "decide":
             return [format_choice(answer.choice) for answer in self.decide(items, batch_size=batch_size)]
@@ -134,8 +161,15 @@ class Model:
         return self._loaded.generate(items, sampling, batch_size=batch_size) if items else []
 
     def decide(self, inputs: Iterable[str] | Rows, *, batch_size: int = 16) -> list[ChoiceAnswer]:
-        """A decision model's answer for each input, as `/v1/decisions` gives it: its `choice`, its `confidence`, and
-        the `probabilities` of all choices. Raises ArtifactError for another kind of model."""
+        """Asks a decision model about each input, in this process.
+
+        Returns:
+            An answer for each input, as `/v1/decisions` gives it: the `choice`, its `confidence`, and the
+            `probabilities` of all choices.
+
+        Raises:
+            ArtifactError: The model was not trained for decisions.
+        """
         items = self._list_prompts(inputs, batch_size)
         if self._saved.task != "decide":
             raise ArtifactError(repr(self), "was not trained for decisions", hint="call `model.generate(prompts)`")
@@ -149,8 +183,15 @@ class Model:
         dtype: str = "auto",
         quantize: str | None = None,
     ) -> Path:
-        """Writes the model to a new or empty folder of this machine, as `lmray artifacts export` does with these
-        options, and returns the folder. By default, an adapter is merged into its base model."""
+        """Writes the model to a folder, as `lmray artifacts export` does, and returns that folder.
+
+        Args:
+            folder: A new or empty folder on this machine.
+            format: `hf`, the default, and `gguf` merge an adapter into its base model. `peft` and `gguf-lora` write
+                only the adapter.
+            dtype: The dtype of the weights: `auto` (unchanged), `float32` or `bfloat16`.
+            quantize: `fp8`, `w8a8` or `w4a16` for vLLM, or a GGUF type such as `q4_k_m`.
+        """
         version = self._require_version("exported")
         target = Path(folder).expanduser()
         if self.location.address is None:
@@ -175,9 +216,14 @@ class Model:
         return target
 
     def promote(self, stage: Literal["candidate", "staging", "production"], *, yes: bool = False) -> None:
-        """Assigns `stage` to this version, as `lmray artifacts promote` does: with an entry in the audit log, and a
-        warning for each endpoint that cannot follow. If the model was opened by its name alone and a colleague made
-        it, this raises ArtifactError unless `yes`."""
+        """Assigns `stage` to this version, as `lmray artifacts promote` does.
+
+        The promotion is recorded in the audit log. A warning names each endpoint that cannot follow it.
+
+        Raises:
+            ArtifactError: The model was opened from a folder. Or it was opened by a bare `NAME`, a colleague made this
+                version, and `yes` is not set.
+        """
         check_stage(stage)
         version = self._require_version("promoted")
         if self._is_newest and is_colleague(version.owner) and not yes:
@@ -197,7 +243,7 @@ class Model:
         logger.info(f"{version.name}@{stage} is now {version.ref}, in {self.location}")
 
     def _list_prompts(self, prompts: object, batch_size: int) -> list[Any]:
-        """Also raises if this environment, or this kind of model, cannot answer them."""
+        """Returns `prompts` as a list. Raises if this installation, or this kind of model, cannot answer prompts."""
         require_full_install("running a model in this process", instead="serve it: `lmray new serve` writes that job")
         if isinstance(prompts, str):
             raise DataError("prompts", "is one text", hint="put it into a list: `[text]`")
@@ -211,7 +257,7 @@ class Model:
 
     @cached_property
     def _saved(self) -> SavedModel:
-        """The model as this machine can read it. A cluster's is downloaded, and kept for as long as this object."""
+        """The model as this machine can read it. A cluster's model is downloaded, and kept while this object lives."""
         if isinstance(self._source, Path):
             return SavedModel.from_folder(
                 self._source, storage=self.location.store, trust_remote_code=self.trust_remote_code
@@ -249,7 +295,10 @@ class Model:
 
 
 def _is_path(source: str | os.PathLike[str]) -> bool:
-    """A folder that is merely named like an artifact, as its export may be, is not meant."""
+    """Whether `source` is written as a path.
+
+    A bare name means an artifact, even if a folder, such as its export, has the same name.
+    """
     return not isinstance(source, str) or "/" in source or source.startswith((".", "~"))
 
 

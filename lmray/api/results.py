@@ -24,7 +24,7 @@ from lmray.store.storage.store import open_store
 
 CURVE_COLORS = {"train.loss": "#1f4e8c", "eval.loss": "#c8502d"}
 MAX_POINTS = 300
-"""A longer curve is averaged down to these, since the notebook's file holds them all."""
+"""A longer curve is averaged down to this many points, since the notebook's file holds every point."""
 _LABELED_LINE = re.compile(r"(?=.{10} \S)([\w-]*) +(.*)")
 """Most lines of a plan have a label in their first ten columns."""
 
@@ -54,7 +54,7 @@ class Plan:
 
 
 class JobResult(Result):
-    """A result that knows its store. A notebook shows it as a table with its loss curve."""
+    """A job's result, which also knows the job's store. A notebook shows it as a table with the loss curve."""
 
     # These are neither fields nor in `__dict__`, so that `asdict` and `vars` give what they give for a `Result`.
     __slots__ = ("_history", "location")
@@ -69,6 +69,7 @@ class JobResult(Result):
 
     @classmethod
     def from_result(cls, result: Result, location: Location) -> JobResult:
+        """Returns a copy of `result` that knows its store, `location`."""
         return cls(*_list_values(result), location=location)
 
     def __eq__(self, other: object) -> bool:
@@ -81,8 +82,8 @@ class JobResult(Result):
 
     @property
     def history(self) -> list[dict[str, Any]]:
-        """The metrics that a training or a sweep's best trial logged, each report with its `step`. They are read from
-        the store on first use. Raises LmrayError if a cluster cannot send them."""
+        """The metrics that a training or a sweep's best trial logged, as one dict for each report, with its `step`.
+        They are read from the store on first use. Raises LmrayError if a cluster cannot send them."""
         if self._history is None:
             self._history = self._read_history()
         return self._history
@@ -123,7 +124,7 @@ class JobResult(Result):
         return _render_table(rows) + self._render_curve()
 
     def _list_metrics(self) -> list[tuple[str, str]]:
-        """Each metric, the scores first, with the base model's value beside that of the tuned one."""
+        """Returns each metric's name and text, scores first. The base model's value follows the tuned model's value."""
         names = sorted(self.metrics, key=lambda name: not name.startswith("eval."))
         texts = {name: _format_metric(name, self.metrics[name]) for name in names}
         for name in self.metrics:
@@ -199,7 +200,8 @@ def _render_span(span: Mapping[str, Any]) -> str:
 
 
 def _render_table(rows: Iterable[Sequence[str]]) -> str:
-    """Jupyter would align the cells to the right, and typeset the text between two dollar signs as a formula."""
+    """Renders labeled rows as an HTML table. Without the style and the classes, Jupyter would align the cells to the
+    right, and typeset the text between two dollar signs as a formula."""
     style = 'style="text-align:left;white-space:pre-wrap"'
     lines = []
     for label, text in rows:

@@ -21,7 +21,7 @@ logger = get_logger(__name__)
 
 @dataclass(frozen=True)
 class SubmittedJob(Run):
-    """A job on a cluster."""
+    """A job that `lmray.submit` has queued on a cluster."""
 
     location: Location
     """The cluster's `address`, and the `store` that the job writes to."""
@@ -38,7 +38,7 @@ class SubmittedJob(Run):
             raise
 
     def follow(self) -> Iterator[str]:
-        """Streams its output from the beginning until it exits."""
+        """Streams the job's output from the beginning, until the job exits."""
         chunks = cast(Generator[str, None, None], super().follow())
         try:
             while True:

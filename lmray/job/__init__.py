@@ -113,8 +113,15 @@ KINDS: dict[str, type[Job]] = {
 
 
 def load(path: str | Path, *overrides: str) -> Any:
-    """Loads the job file `path` and applies the `a.b=value` overrides. Relative paths resolve against the working
-    directory, then the file's folder. Raises ConfigError with every problem."""
+    """Loads a job file, and returns the job of the file's `kind`.
+
+    Args:
+        path: The job file. Relative paths in it resolve against the working directory, then against the file's folder.
+        *overrides: Changes to the file's values, each written as `a.b=value`.
+
+    Raises:
+        ConfigError: The job is invalid. The error lists every problem.
+    """
     document = with_overrides(read_document(path), overrides)
     with decoding_file_in(Path(path).parent):
         job = decode_job(document)

@@ -116,7 +116,7 @@ class Output(Config):
 
 
 class Job(Config):
-    """Base of all jobs."""
+    """The base class of all jobs. A job is the validated, frozen form of a job file."""
 
     kind: str
     name: Name
@@ -124,11 +124,11 @@ class Job(Config):
     storage: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Folder or bucket URL for runs and artifacts. Empty: `$LMRAY_STORE`, else `~/.lmray/store`."""
     priority: Annotated[int, OmitFromRunKey()] = 0
-    """Among the jobs that wait on a cluster, a higher number starts first. No running job is stopped for it. Only the
-    submitted job's counts, not that of a sweep's `job` or of a pipeline's step."""
+    """Among the jobs that wait on a cluster, a higher priority starts first, but stops no running job. Only the
+    submitted job's priority counts, not the priority of a sweep's `job` or of a pipeline's step."""
     preemptible: Annotated[bool, OmitFromRunKey()] = False
     """When an endpoint needs the resources of this job, the job saves, waits in the cluster's queue, and resumes. Only
-    the submitted job's counts. Not for an endpoint, or a federation with `superlink`."""
+    the submitted job's setting counts. An endpoint, or a federation with `superlink`, cannot be preemptible."""
 
     @model_validator(mode="after")
     def _check_preemptible(self):
@@ -165,8 +165,15 @@ class Job(Config):
         return tree
 
     def changed(self, values: dict[str, Any]) -> Any:
-        """A copy of this job with dotted keys set to other values, validated again. Raises ConfigError. Imports the
-        plug-ins that `values` name, unless an outer `allow_plugins` forbids them."""
+        """Returns a validated copy of this job with other values.
+
+        Args:
+            values: The new values by dotted key, such as `{"train.max_steps": 20}`. The plug-ins that they name are
+                imported, unless an outer `allow_plugins` forbids that.
+
+        Raises:
+            ConfigError: The changed job is invalid.
+        """
         # The copy is dumped and decoded like a job file, because pydantic's `model_copy` would skip validation.
         source = f"job `{self.name}`"  # stands in error messages where a file's name would
         document = Document(source, dump(self))
@@ -177,7 +184,7 @@ class Job(Config):
             return decode(type(self), document)
 
     def request_resources(self) -> ResourceRequest:
-        """What the job takes of a cluster, for its place in the queue."""
+        """Returns the resources that the job needs of a cluster. The queue decides by them when the job may start."""
         resources = getattr(self, "resources", None)
         if resources is None:  # not every kind has this section
             return self._add_queue_terms(ResourceRequest())
@@ -186,16 +193,17 @@ class Job(Config):
         )
 
     def _add_queue_terms(self, request: ResourceRequest, *, is_elastic: bool = False) -> ResourceRequest:
-        """`request` with this job's own priority and what it gives back, in place of those of an inner job."""
+        """Returns `request` with this job's priority and preemption settings, which override an inner job's."""
         return replace(request, priority=self.priority, is_preemptible=self.preemptible, is_elastic=is_elastic)
 
     def resolve_gpus(self, cluster: Cluster) -> Self:
-        """This job with each `gpus_per_worker: auto` replaced by its number on `cluster`, in inner jobs too. A job
-        without any is returned itself."""
+        """Returns this job with each `gpus_per_worker: auto` replaced by its number on `cluster`, in inner jobs too. If
+        there is no `auto`, the same object is returned."""
         return _resolve_gpus(self, cluster)
 
     @property
     def has_auto_gpus(self) -> bool:
+        """Whether this job or an inner job still has `gpus_per_worker: auto`."""
         return self.resolve_gpus(Cluster(())) is not self
 
     def list_plugins(self) -> list[Plugin]:

@@ -59,7 +59,10 @@ WHERE = "file.jsonl:7"
 
 
 def check_component(component: ComponentConfig) -> None:
-    """It survives a job file unchanged, and can be sent to workers. Every other check includes this one."""
+    """Checks that `component` is unchanged by a round trip through a job file, and can be sent to workers.
+
+    Every other check includes this check.
+    """
     kind = next(kind for kind in PLUGIN_TYPES.values() if kind.is_base_of(type(component)))
     is_importable = component.name in kind.names() or get_plugin(type(component))
     assert is_importable, "workers cannot import it; hint: define it at the top level of a module of its own"
@@ -68,8 +71,11 @@ def check_component(component: ComponentConfig) -> None:
 
 
 def check_method(method: Method) -> None:
-    """Its loss is a sum with a gradient, and its count is known before the forward pass. Both add up over
-    micro-batches, so that the batch size and the number of workers do not change what is learned."""
+    """Checks that the method's loss is a sum with a gradient, and that its count is known before the forward pass.
+
+    The loss and the count must add up over micro-batches, so that the batch size and the number of workers do not
+    change what is learned.
+    """
     check_component(method)
     extras = {"advantage": np.ones(1, np.float32), "sampler_logprobs": np.full(5, -3.0, np.float32)}  # of a rollout
     rows = [  # two examples each: a pair, for the preference methods
@@ -94,8 +100,13 @@ def check_method(method: Method) -> None:
 
 
 def check_reward(reward: Reward, *, example: Example = EXAMPLE, completions: Sequence[str] = ()) -> None:
-    """Any text gets one finite number, whatever else is scored with it. `completions`: further texts; at least two must
-    differ in their reward."""
+    """Checks that `reward` gives any text one finite number, whatever the order of the texts.
+
+    Args:
+        reward: The configured reward.
+        example: The example whose completions are scored.
+        completions: Texts to score besides the built-in texts. At least two of all texts must get different rewards.
+    """
     check_component(reward)
     reward.check(storage=None)
     score = reward.make_scorer(storage=None, device="cpu")
@@ -108,8 +119,14 @@ def check_reward(reward: Reward, *, example: Example = EXAMPLE, completions: Seq
 
 
 def check_task(task: Task, *, example: Example = EXAMPLE, right: str | None = None, wrong: str = "\ufffd no") -> None:
-    """It reports the metrics that it lists, with scores from 0 to 1, and rates the completion `right` (by default the
-    reference) better than `wrong`. With choices, the first of `example` must be the right one."""
+    """Checks that `task` lists its metrics, gives scores from 0 to 1, and prefers a right completion.
+
+    Args:
+        task: The configured task.
+        example: The example to score. For a task with choices, the example's first choice must be the right choice.
+        right: A completion that must be rated better than `wrong`. The default is the example's reference.
+        wrong: A wrong completion.
+    """
     check_component(task)
     if task.needs not in ("answers", "choices") or task.is_deferred:
         return
@@ -137,8 +154,11 @@ def check_task(task: Task, *, example: Example = EXAMPLE, right: str | None = No
 
 
 def check_mapping(mapping: RowMapping, row: Mapping[str, Any]) -> None:
-    """The valid `row` becomes a conversation or a text, with all its columns, and stays unchanged. Any other row gives
-    an example, or a DataError that names it."""
+    """Checks that `mapping` turns the valid `row` into a conversation or a text.
+
+    The example must keep all columns, and the row must stay unchanged. Any other row must give an example, or a
+    DataError that names the row.
+    """
     check_component(mapping)
     valid = DataRow(WHERE, deepcopy({**row, "topic": "sums"}))
     assert mapping.accepts(valid), "it does not accept the row"
@@ -170,7 +190,7 @@ def _refuses(read: Callable[[DataRow], object], value: dict[str, Any]) -> bool:
 
 
 def check_filter(text_filter: TextFilter, text: str) -> None:
-    """It finds the match in `text`, and emits the same however a stream cuts the text."""
+    """Checks that the filter finds a match in `text`, and gives the same output however a stream splits the text."""
     check_component(text_filter)
     text_filter.check()
 
@@ -194,7 +214,8 @@ def check_filter(text_filter: TextFilter, text: str) -> None:
 
 
 def check_recipe(recipe: Recipe, *, examples: Sequence[Example] = (EXAMPLE,)) -> None:
-    """Its requests are the same in every process and name their parents, and it accounts for every sample."""
+    """Checks that the recipe's requests are repeatable and name their parents, and that every sample of the teacher
+    gives a candidate."""
     check_component(recipe)
     first, again = (recipe.make_requests(RecipeInput(examples)) for _ in range(2))
     assert first and first == again, "it makes no requests, or other ones the second time"
@@ -206,7 +227,7 @@ def check_recipe(recipe: Recipe, *, examples: Sequence[Example] = (EXAMPLE,)) ->
 
 
 def check_aggregator(aggregator: Aggregator) -> None:
-    """Identical updates aggregate to themselves, and the order of the sites does not matter."""
+    """Checks that identical updates aggregate to themselves, and that the order of the sites does not matter."""
     check_component(aggregator)
     random = torch.Generator().manual_seed(0)
     a_rI = torch.randn(3, 10, generator=random)
@@ -223,7 +244,10 @@ def check_aggregator(aggregator: Aggregator) -> None:
 
 
 def check_tracker(tracker: Tracker, folder: Path, *, store: Path | None = None) -> None:
-    """A stopped session can be reopened. This logs a run to the tracker; `folder` is an empty one for its files."""
+    """Checks that a stopped session of `tracker` can be reopened.
+
+    This really logs a run to the tracker. `folder` is an empty folder for the run's files.
+    """
     check_component(tracker)
     tracker.check()
     run = TrackedRun("session", folder, store or folder, {"adapter.r": 4}, "kind: train")
@@ -238,8 +262,11 @@ def check_tracker(tracker: Tracker, folder: Path, *, store: Path | None = None) 
 
 
 def check_callback(callback: Callback) -> None:
-    """A tiny run that is stopped and resumed logs the same losses and the same metrics of the callback, and ends at the
-    same step, as one that is not."""
+    """Checks that `callback` behaves the same when a run is stopped and resumed.
+
+    A tiny run is trained twice, once with a stop. Both runs must log the same losses and callback metrics, and end at
+    the same step.
+    """
     check_component(callback)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)

@@ -21,7 +21,7 @@ WORDS = ("red", "green", "blue", "赤", "緑", "青", "one", "two")
 
 
 def tiny_rows(count: int = 24) -> list[dict[str, Any]]:
-    """Prompts of different lengths with short completions, in two scripts."""
+    """Returns `count` rows with prompts of different lengths and short completions, in English and Japanese."""
     return [
         {
             "prompt": f"say {WORDS[index % len(WORDS)]} " * (1 + index % 3),
@@ -39,7 +39,14 @@ def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
 
 
 def tiny_job(model: Path, data: Path, storage: Path | str, **changes: Any) -> TrainJob:
-    """A LoRA job for the folder `model` and the file `data`; `changes` are dotted keys with `__` for the dot."""
+    """Returns a LoRA training job of six steps.
+
+    Args:
+        model: The model's folder.
+        data: The data file, with rows like the rows of `tiny_rows`.
+        storage: The folder or URL of the store.
+        **changes: Other values for the job, with `__` for each dot of a key, such as `train__max_steps=2`.
+    """
     tree = {
         "kind": "train",
         "name": "tiny",
@@ -55,7 +62,7 @@ def tiny_job(model: Path, data: Path, storage: Path | str, **changes: Any) -> Tr
 
 
 def tiny_generate_job(model: Path, data: Path, storage: Path, **changes: Any) -> GenerateJob:
-    """A greedy batch inference job for `model` and `data`, four rows per shard; `changes` as in `tiny_job`."""
+    """Returns a greedy batch inference job with four rows per shard. The arguments are as in `tiny_job`."""
     tree = {
         "kind": "generate",
         "name": "batch",

@@ -20,7 +20,7 @@ CHATML = (
 
 
 def tiny_tokenizer() -> PreTrainedTokenizerFast:
-    """One token per byte, and ChatML's three special tokens."""
+    """Returns a tokenizer with one token per byte, and ChatML's three special tokens."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     vocabulary = {token: index for index, token in enumerate((*SPECIAL, *alphabet))}
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=[]))
@@ -39,7 +39,10 @@ def tiny_tokenizer() -> PreTrainedTokenizerFast:
 
 
 def tiny_config(**changes) -> LlamaConfig:
-    """Two layers, width 32, four heads over two key-value heads, byte vocabulary."""
+    """Returns a Llama config with two layers, width 32, four heads, two key-value heads and a byte vocabulary.
+
+    `changes` override fields of the config.
+    """
     defaults = {
         "hidden_size": 32,
         "intermediate_size": 64,
