@@ -19,7 +19,7 @@ BOOTSTRAP_CONFIG = Path("~/ray_bootstrap_config.yaml")
 NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
-def read_autoscaler(gcs: Any) -> Cluster:
+def read_autoscaler(gcs: private.Gcs) -> Cluster:
     """A `Cluster` with the autoscaler's facts only, without the current nodes."""
     if not is_autoscaled(private.read_autoscaler_report(gcs)):
         return Cluster(())

@@ -127,7 +127,7 @@ def is_local_ray() -> bool:
 
 @contextmanager
 def connect_ray(
-    job: Any = None,
+    job: Job | None = None,
     *,
     num_cpus: int | None = None,
     num_gpus: int | None = None,
@@ -238,13 +238,14 @@ def _preserve_sigterm_handler() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
-def _make_job_config(job: Any) -> JobConfig:
+def _make_job_config(job: Job | None) -> JobConfig:
     """Labels an endpoint's driver like a submission, so that `lmray endpoints` finds it through the Jobs API."""
-    is_endpoint = getattr(job, "kind", None) == "serve"
-    return JobConfig(metadata={"lmray.kind": job.kind, "lmray.name": job.name} if is_endpoint else None)
+    if job is None or job.kind != "serve":
+        return JobConfig()
+    return JobConfig(metadata={"lmray.kind": job.kind, "lmray.name": job.name})
 
 
-def _start_local(num_cpus: int | None, num_gpus: int | None, job: Any = None, *, job_api: bool = False) -> None:
+def _start_local(num_cpus: int | None, num_gpus: int | None, job: Job | None = None, *, job_api: bool = False) -> None:
     """Starts Ray on this machine. Raises RemoteError if its startup times out twice."""
     # Ray Serve's actors cannot use the idle workers that Ray starts, which lack its environment variables.
     prestarts = getattr(job, "kind", None) != "serve"
@@ -350,7 +351,7 @@ def make_join_variables() -> dict[str, str]:
     return variables | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": read_user_token() or _TOKEN}
 
 
-def _join(address: str, runtime_env: dict[str, Any] | None = None, job: Any = None) -> None:
+def _join(address: str, runtime_env: dict[str, Any] | None = None, job: Job | None = None) -> None:
     where = f"RAY_ADDRESS `{address}`"
     if "://" in address:
         hint = "`lmray submit CONFIG --address http://HOST:8265` runs a job there; unset RAY_ADDRESS to run it here"

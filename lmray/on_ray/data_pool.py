@@ -22,6 +22,7 @@ from ray.exceptions import RaySystemError
 
 from lmray.common.logs import get_logger
 from lmray.data.parallel import Pool
+from lmray.job import Job, SweepJob, TrainJob
 from lmray.on_ray.cluster import connect_ray, read_cluster
 from lmray.on_ray.environment import restore_variables
 from lmray.on_ray.reservation import reserve
@@ -38,7 +39,7 @@ ones finish."""
 
 
 @contextmanager
-def open_pool(job: Any) -> Iterator[Pool]:
+def open_pool(job: Job) -> Iterator[Pool]:
     """The free cores of the cluster, or of a local Ray; this process alone if there is none."""
     with connect_ray(job):
         if not (num_workers := _count_free_cores()) and read_cluster().is_autoscaled:
@@ -56,11 +57,12 @@ def _count_free_cores() -> int:
     return int(ray.available_resources().get("CPU", 0))
 
 
-def _add_job_nodes(job: Any) -> int:
+def _add_job_nodes(job: Job) -> int:
     """Waits for the nodes that a training job or a sweep needs anyway, and returns their cores."""
-    if job.kind not in ("train", "sweep"):
+    if not isinstance(job, TrainJob | SweepJob):
         return 0
-    request = to_request(getattr(job, "job", job).resources)
+    training = job.job if isinstance(job, SweepJob) else job
+    request = to_request(training.resources)
     with reserve(request, check=lambda: None):
         return max(_count_free_cores(), int(request.workers * (request.cpus or 1)))
 
@@ -91,7 +93,7 @@ def _map(function: Callable[[Any], bytes], shards: Iterable[Any], *, num_workers
         gc.collect()  # a dataset is in reference cycles, which would keep all shards in the object store
 
 
-def _run_shard(function_ref: Any, shard_refs: list[Any], folder: str, batch: Any) -> dict[str, Any]:
+def _run_shard(function_ref: ray.ObjectRef, shard_refs: list[ray.ObjectRef], folder: str, batch: Any) -> dict[str, Any]:
     (index,) = batch["shard"].tolist()
     with restore_variables("TOKENIZERS_PARALLELISM"):
         os.environ["TOKENIZERS_PARALLELISM"] = "false"  # a task has one core
@@ -99,13 +101,13 @@ def _run_shard(function_ref: Any, shard_refs: list[Any], folder: str, batch: Any
     return {"shard": batch["shard"], "result": np.frombuffer(result, dtype=np.uint8)[None]}
 
 
-def _call(function_ref: Any, shard_ref: Any) -> bytes:
+def _call(function_ref: ray.ObjectRef, shard_ref: ray.ObjectRef) -> bytes:
     function = _get_function(function_ref)
     return b"" if function is None else function(ray.get(shard_ref))
 
 
 @lru_cache(maxsize=1)
-def _get_function(ref: Any) -> Callable[[Any], bytes] | None:
+def _get_function(ref: ray.ObjectRef) -> Callable[[Any], bytes] | None:
     """Once in a worker, as it may hold a tokenizer. None if its code is not here, like a tokenizer's remote code."""
     try:
         return ray.get(ref)

@@ -169,7 +169,7 @@ class SiteActors:
             with suppress(RayError):
                 ray.kill(actor)
 
-    def _call(self, site: Site, method: str, *arguments: Any) -> Any:
+    def _call(self, site: Site, method: str, *arguments: object) -> Any:
         try:
             return ray.get(getattr(self._get_actor(site), method).remote(*arguments))
         except Exception as error:

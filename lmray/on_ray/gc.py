@@ -78,7 +78,7 @@ class ClusterCleaner:
                 client.delete_job(id)
         return removed
 
-    def _call_on_nodes(self, function: Callable[..., T], arguments: Mapping[str, tuple[Any, ...]]) -> dict[str, T]:
+    def _call_on_nodes(self, function: Callable[..., T], arguments: Mapping[str, tuple[object, ...]]) -> dict[str, T]:
         """`function` on each node of `arguments`, at once. It needs no CPU, as all may be taken."""
         tasks = {}
         for node in arguments:
@@ -127,5 +127,5 @@ def _get_end(job: JobDetails) -> float | None:
 
 
 @ray.remote(max_retries=0)
-def _call(function: Callable[..., Any], *arguments: Any) -> Any:
+def _call(function: Callable[..., Any], *arguments: object) -> Any:
     return function(*arguments)

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, ClassVar, TypeVar
 from weakref import WeakSet
 
 import ray
@@ -24,6 +24,11 @@ from lmray.on_ray.lease_board import read_leases
 from lmray.store.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS
 from lmray.store.metrics.progress import StepProgress, read_total_steps
 
+if TYPE_CHECKING:
+    from lmray.job import Job
+
+
+M = TypeVar("M", bound=ray_metrics.Metric)
 POLL_S = 10.0
 """Interval for polling the waiting jobs and the use of the GPUs."""
 REFRESH_S = 5.0
@@ -35,7 +40,7 @@ def to_ascii_label(name: str) -> str:
     return name.encode("ascii", "backslashreplace").decode("ascii")
 
 
-def _make_metric(kind: Any, name: str, labels: tuple[str, ...]) -> Any:
+def _make_metric(kind: type[M], name: str, labels: tuple[str, ...]) -> M:
     return kind(name.removesuffix("_total"), CLUSTER_METRICS[name].help, labels)
 
 
@@ -145,7 +150,7 @@ class JobGauges:
         self._jobs.set("lmray_jobs", int(is_present), {"run": to_ascii_label(name), "kind": kind, "state": state})
 
     @contextmanager
-    def track(self, job: Any) -> Iterator[None]:
+    def track(self, job: Job) -> Iterator[None]:
         """Reports `job` as running within the block, then counts its outcome."""
         self._set(job.name, job.kind, "running")
         state = "failed"
@@ -231,7 +236,7 @@ def _find_log_folder() -> Path:
 
 
 @contextmanager
-def export_job_metrics(job: Any) -> Iterator[None]:
+def export_job_metrics(job: Job) -> Iterator[None]:
     """Exports metrics for this driver's job, the waiting jobs and the cluster's GPUs within the block."""
     gauges = JobGauges(list_jobs)
     gpus = GpuGauges(lambda path: query_dashboard(connect(), path))

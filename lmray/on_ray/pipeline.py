@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import torch
 
@@ -83,7 +82,7 @@ class _LocalCapacity:
         return has_capacity(job, running, self._capacity)
 
     @contextmanager
-    def assign_gpus(self, job: Any) -> Iterator[dict[str, str]]:
+    def assign_gpus(self, job: Job) -> Iterator[dict[str, str]]:
         if not self._capacity.gpus:
             yield {}
             return

@@ -27,10 +27,26 @@ from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from lmray.on_ray.compatibility import Feature, check_installed_ray, has_name, warn_of_missing
 from lmray.on_ray.environment import read_user_token
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+    from ray.data._internal.cluster_autoscaler.base_autoscaling_coordinator import ReservedResources
+    from ray.job_submission import JobSubmissionClient
+    from ray.serve import Deployment
+    from ray.serve.config import AutoscalingContext
+    from ray.serve.request_router import PendingRequest, RunningReplica
+    from ray.train import ScalingConfig
+    from ray.train._internal.base_worker_group import BaseWorkerGroup as BaseWorkerGroup
+    from ray.train.v2._internal.execution.scaling_policy import ScalingPolicy
+    from ray.train.v2.api.preemption import PreemptionInfo
+    from ray.tune.execution.tune_controller import TuneController
+    from requests import Response
+    from starlette.types import ASGIApp
+
 
 # Environment variables that Ray does not document.
 JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
@@ -139,7 +155,7 @@ def limit_to_job_api() -> Iterator[None]:
             command = [*command, f"--modules-to-load={','.join(JOB_API_MODULES)}"]
         return start_process(command, process_type, **options)
 
-    def start_with_free_port(start_raylet: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def start_with_free_port(start_raylet: Callable[..., object], *arguments: object, **options: object) -> object:
         return start_raylet(*arguments, **options | {"dashboard_agent_listen_port": 0})
 
     with ExitStack() as stack:
@@ -275,7 +291,7 @@ def list_keys(namespace: bytes, prefix: str) -> list[str]:
     return sorted(key.decode() for key in _internal_kv_list(prefix.encode(), namespace=namespace))
 
 
-def get_actor_id(actor: Any) -> str:
+def get_actor_id(actor: ActorHandle) -> str:
     return actor._actor_id.hex()
 
 
@@ -313,14 +329,25 @@ CLIENT_REQUESTS = Feature(
 )
 
 
-def connect_gcs(address: str) -> Any:
+class Gcs(Protocol):
+    """The part of Ray's `GcsClient` that lmray uses. That class is compiled, and has no type stub."""
+
+    @property
+    def address(self) -> str: ...
+
+    def internal_kv_get(self, key: bytes, namespace: bytes | None, /) -> bytes | None: ...
+
+    def internal_kv_exists(self, key: bytes, namespace: bytes | None, /) -> bool: ...
+
+
+def connect_gcs(address: str) -> Gcs:
     """A client of the GCS, which unlike `ray.init` starts no driver."""
     from ray._raylet import GcsClient  # type: ignore[attr-defined]
 
     return GcsClient(address=address)
 
 
-def read_dashboard_address(gcs: Any) -> str | None:
+def read_dashboard_address(gcs: Gcs) -> str | None:
     """None if the head has no dashboard."""
     from ray._private.ray_constants import DASHBOARD_ADDRESS, KV_NAMESPACE_DASHBOARD
 
@@ -330,7 +357,7 @@ def read_dashboard_address(gcs: Any) -> str | None:
     return (gcs.internal_kv_get(DASHBOARD_ADDRESS.encode(), KV_NAMESPACE_DASHBOARD) or b"").decode() or None
 
 
-def read_autoscaler_report(gcs: Any) -> dict[str, Any] | None:
+def read_autoscaler_report(gcs: Gcs) -> dict[str, Any] | None:
     """The report behind `ray status`; None until Ray's monitor has written one."""
     if not AUTOSCALER_REPORT.is_available():
         return None
@@ -348,7 +375,7 @@ def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:
     return AutoscalingConfigProducer(cluster_name, namespace)()
 
 
-def request_dashboard(client: Any, path: str, *, timeout_s: float) -> Any:
+def request_dashboard(client: JobSubmissionClient, path: str, *, timeout_s: float) -> Response:
     """A GET with the address, token, cookies and certificates of a `JobSubmissionClient`."""
     if CLIENT_REQUESTS.is_available():
         return client._do_request("GET", path, timeout=timeout_s)
@@ -384,7 +411,7 @@ ELASTIC_POLICY = Feature(
 )
 
 
-def get_preemption_info() -> Any:
+def get_preemption_info() -> PreemptionInfo | None:
     """Reads this worker's local copy. `ray.train.get_preemption_info` synchronizes all workers on every call."""
     if not PREEMPTION_NOTICES.is_available():
         return None
@@ -393,7 +420,7 @@ def get_preemption_info() -> Any:
     return get_train_context().preemption_context.preemption_info
 
 
-def make_trainer(train_fn: Callable[[], Any], *, count_workers: Callable[[], int], **config: Any) -> Any:
+def make_trainer(train_fn: Callable[[], object], *, count_workers: Callable[[], int], **config: object) -> Any:
     """A `DataParallelTrainer` without `UNUSED_TRAIN_CALLBACKS`, whose elastic worker group is never larger than
     `count_workers()`, called in the controller. (`TorchTrainer` would import torch there.)"""
     from ray.train.torch import TorchTrainer
@@ -408,7 +435,7 @@ def make_trainer(train_fn: Callable[[], Any], *, count_workers: Callable[[], int
             callbacks = super()._create_default_callbacks()
             return [callback for callback in callbacks if type(callback).__name__ not in UNUSED_TRAIN_CALLBACKS]
 
-        def _initialize_and_run_controller(self, **arguments: Any) -> Any:
+        def _initialize_and_run_controller(self, **arguments: object) -> object:
             if self.scaling_config.elasticity_enabled:
                 arguments["scaling_policy"] = make_elastic_policy(self.scaling_config, count_workers)
             return super()._initialize_and_run_controller(**arguments)
@@ -416,12 +443,12 @@ def make_trainer(train_fn: Callable[[], Any], *, count_workers: Callable[[], int
     return LeanTrainer(train_fn, **config)
 
 
-def make_elastic_policy(scaling_config: Any, count_workers: Callable[[], int]) -> Any:
+def make_elastic_policy(scaling_config: ScalingConfig, count_workers: Callable[[], int]) -> ScalingPolicy:
     """Ray's own policy counts the nodes' total resources, whatever actors and tasks hold, and ignores labels."""
     from ray.train.v2._internal.execution.scaling_policy.elastic import ElasticScalingPolicy
 
     class FreeCapacityPolicy(ElasticScalingPolicy):
-        def _count_possible_workers(self, reserved_resources: Any) -> int:
+        def _count_possible_workers(self, reserved_resources: ReservedResources) -> int:
             return min(super()._count_possible_workers(reserved_resources), count_workers())
 
     return FreeCapacityPolicy(scaling_config)
@@ -435,7 +462,7 @@ IDLE_ACTORS = Feature(
 )
 
 
-def end_idle_actors(controller: Any) -> None:
+def end_idle_actors(controller: TuneController) -> None:
     """Frees the resources of the actors that Tune keeps for later trials. Without the feature, do not reuse actors."""
     if IDLE_ACTORS.is_available():
         controller._cleanup_cached_actors(force_all=True)
@@ -483,7 +510,7 @@ COLD_START = Feature(
 )
 
 
-def set_deployment_version(deployment: Any, version: str) -> Any:
+def set_deployment_version(deployment: Any, version: str) -> Deployment:
     """Gives a deployment a version. Without one, Ray Serve replaces all replicas at every deployment."""
     return deployment.options(version=version, _internal=True)
 
@@ -565,7 +592,7 @@ def customize_haproxy(edit_template: Callable[[str], str]) -> None:
     from ray.serve._private import controller, haproxy
 
     class HAProxyManager(haproxy.HAProxyManager.__ray_actor_class__):  # type: ignore[attr-defined]
-        def __init__(self, *arguments: Any, **options: Any):
+        def __init__(self, *arguments: object, **options: object):
             self._folder = _prepare_haproxy(edit_template)
             super().__init__(*arguments, **options)
 
@@ -589,7 +616,7 @@ def _prepare_haproxy(edit_template: Callable[[str], str]) -> Path:
     folder = Path(tempfile.mkdtemp(prefix="lmray-haproxy-", dir="/tmp"))
     initialize = haproxy.HAProxyApi.__init__
 
-    def initialize_in_folder(self: Any, cfg: Any, **options: Any) -> None:
+    def initialize_in_folder(self: haproxy.HAProxyApi, cfg: haproxy.HAProxyConfig, **options: object) -> None:
         cfg.socket_path = str(folder / "admin.sock")
         cfg.metrics_socket_path = str(folder / "metrics.sock")
         cfg.server_state_base = str(folder)
@@ -604,7 +631,7 @@ def _prepare_haproxy(edit_template: Callable[[str], str]) -> Path:
     return folder
 
 
-def customize_cold_start(count_replicas: Callable[[Any], int]) -> None:
+def customize_cold_start(count_replicas: Callable[[AutoscalingContext], int]) -> None:
     """Call this in Ray Serve's controller. While requests wait and no replica runs, Ray Serve calls no policy, and
     starts one replica. It then starts as many as `count_replicas` says for the `AutoscalingContext`, if more."""
     if not COLD_START.is_available():
@@ -613,7 +640,7 @@ def customize_cold_start(count_replicas: Callable[[Any], int]) -> None:
 
     count_by_ray = autoscaling_policy._get_cold_start_scale_up_replicas
 
-    def count(ctx: Any) -> int | None:
+    def count(ctx: AutoscalingContext) -> int | None:
         num_replicas = count_by_ray(ctx)
         return None if num_replicas is None else max(num_replicas, count_replicas(ctx))
 
@@ -635,10 +662,10 @@ def get_replica_log_handlers() -> list[logging.Handler]:
 class AppBuilder:
     """Base of an ingress whose ASGI app is built in the replica."""
 
-    def build_app(self) -> Any:
+    def build_app(self) -> ASGIApp:
         raise NotImplementedError
 
-    def __serve_build_asgi_app__(self) -> Any:
+    def __serve_build_asgi_app__(self) -> ASGIApp:
         return self.build_app()
 
 
@@ -667,12 +694,12 @@ def make_router_base() -> Any:
         raise
 
     class OrderedRouter(ConsistentHashRouter):
-        def initialize_state(self, **options: Any) -> None:
+        def initialize_state(self, **options: object) -> None:
             super().initialize_state(**options)
-            self._known: list[Any] = []
+            self._known: list[RunningReplica] = []
             self._watchers: set[asyncio.Task[None]] = set()
 
-        def update_replicas(self, replicas: list[Any]) -> None:
+        def update_replicas(self, replicas: list[RunningReplica]) -> None:
             ids = {replica.replica_id for replica in replicas}
             for replica in self._known:
                 if replica.replica_id not in ids:
@@ -680,7 +707,7 @@ def make_router_base() -> Any:
             self._known = list(replicas)
             super().update_replicas(replicas)
 
-        def _watch(self, replica: Any) -> None:
+        def _watch(self, replica: RunningReplica) -> None:
             try:
                 channel = replica._channel
                 loop = self._event_loop
@@ -693,18 +720,20 @@ def make_router_base() -> Any:
                 self._watchers.add(watcher)
                 watcher.add_done_callback(self._watchers.discard)
 
-        async def _choose_replica_for_request(self, pending_request: Any, *, is_retry: bool = False) -> Any:
+        async def _choose_replica_for_request(
+            self, pending_request: PendingRequest, *, is_retry: bool = False
+        ) -> RunningReplica:
             # All calls for one HTTP request share its id, and waiting calls are found by id: only one would be routed.
             if not is_retry:
                 pending_request.metadata = replace(pending_request.metadata, internal_request_id=str(uuid.uuid4()))
             return await super()._choose_replica_for_request(pending_request, is_retry=is_retry)
 
         @staticmethod
-        def get_call_id(pending_request: Any) -> str:
+        def get_call_id(pending_request: PendingRequest) -> str:
             return pending_request.metadata.internal_request_id
 
         @staticmethod
-        def set_max_ongoing_requests(replica: Any, limit: int) -> None:
+        def set_max_ongoing_requests(replica: RunningReplica, limit: int) -> None:
             replica.update_replica_info(replace(replica._replica_info, max_ongoing_requests=limit))
 
     return OrderedRouter

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 
@@ -30,6 +30,12 @@ from lmray.scheduling.queue import PLACED_MESSAGE, WAIT_PREFIX, Cluster, Resourc
 from lmray.store.metrics.polling import polling
 from lmray.store.runs.storage import RunStorage
 
+if TYPE_CHECKING:
+    from lmray.job import BatchJob, EvaluateJob, Resources, TrainJob
+
+
+WorkerJob = TypeVar("WorkerJob", bound="TrainJob | EvaluateJob | BatchJob")
+"""A job whose `resources` describe its workers."""
 POLL_S = 1
 QUIET_S = 3.0
 """A shorter wait is not reported."""
@@ -85,7 +91,7 @@ def read_capacity() -> Capacity:
     return Capacity(cluster, list_endpoints(state))
 
 
-def resolve_on_cluster(job: Any) -> Any:
+def resolve_on_cluster(job: WorkerJob) -> WorkerJob:
     """`job` with its resources resolved for the current nodes. Raises CapacityError if its workers do not fit."""
     selected = read_cluster_resources().select(job.resources)
     job = resolve_resources(job, selected.nodes)
@@ -105,10 +111,12 @@ def resolve_on_cluster(job: Any) -> Any:
 
 
 @contextmanager
-def reserve_workers(job: Any, storage: RunStorage, *, should_stop: Callable[[], bool] = lambda: False) -> Iterator[Any]:
+def reserve_workers(
+    job: WorkerJob, storage: RunStorage, *, should_stop: Callable[[], bool] = lambda: False
+) -> Iterator[WorkerJob]:
     """Reserves the job's minimum number of workers, and yields the job with its resources resolved."""
 
-    def hold(resources: Any, *, can_shrink: bool = False) -> AbstractContextManager[None]:
+    def hold(resources: Resources, *, can_shrink: bool = False) -> AbstractContextManager[None]:
         return reserve(
             to_request(resources),
             check=lambda: resolve_on_cluster(job),
@@ -133,9 +141,10 @@ def reserve_workers(job: Any, storage: RunStorage, *, should_stop: Callable[[], 
         yield resolve_on_cluster(resolved)
 
 
-def _choose_cores(job: Any) -> Any:
+def _choose_cores(job: WorkerJob) -> WorkerJob:
     """`job`, which has no `cpus_per_worker`, with its workers' share of the cores that the endpoints leave."""
     max_cores = resolve_on_cluster(job).resources.cpus_per_worker
+    assert max_cores is not None
     cores = read_capacity().share_cores(to_request(job.resources), max_cores)
     if cores < max_cores:
         logger.info(f"note: beside the cluster's endpoints, each worker gets {cores} core(s) instead of {max_cores}")

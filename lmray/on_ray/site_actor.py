@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
 
 import ray
 
 from lmray.federate.aggregation import AggregationMode
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.site_worker import SiteWorker
-from lmray.job import EvaluateJob, FederateJob, Site, TrainJob
+from lmray.job import EvaluateJob, FederateJob, Site, Task, TrainJob
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.scheduling.resources.hardware import get_local_machine
 from lmray.store.runs.marker import StoreMarker
@@ -42,5 +41,5 @@ class SiteActor:
     def train(self, job: TrainJob, request: TrainRequest) -> TrainResult:
         return call_in_workdir(self._folder, self._worker.train, job, request)
 
-    def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Any) -> Mapping[str, float]:
+    def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Sequence[Task]) -> Mapping[str, float]:
         return call_in_workdir(self._folder, self._worker.evaluate, job, request, tasks)

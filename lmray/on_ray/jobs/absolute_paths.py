@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 from lmray.config.paths import exists_in, is_relative, list_paths
 from lmray.errors import ConfigError
 from lmray.job import Job
 
+J = TypeVar("J", bound=Job)
 HINT = "the job runs elsewhere: give the absolute path of a place that every node sees, or a source like `pypi:PACKAGE`"
 
 
-def make_paths_absolute(job: Job, *, folder: Path, keep: Collection[str] = ()) -> Any:
+def make_paths_absolute(job: J, *, folder: Path, keep: Collection[str] = ()) -> J:
     """`job` with relative paths resolved against `folder`, but for the dotted keys in `keep`. Raises ConfigError for
     one that does not exist."""
     changes = {}

@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.common.units import human_bytes
@@ -50,7 +49,7 @@ class _Source:
     files: list[Path]
 
 
-def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
+def plan_upload(job: Job) -> tuple[Job, dict[str, Path]]:
     """`job` with its local data named by paths in the working directory, and the file for each such path. The paths
     hold a digest of the content, so that the same job with other data is another job. Models and files with secrets
     stay where they are, under absolute paths. Raises ConfigError above MAX_UPLOAD_BYTES, for a missing file, and
@@ -69,7 +68,7 @@ def plan_upload(job: Job) -> tuple[Any, dict[str, Path]]:
     return _move_sources(job, sources)
 
 
-def plan_snapshot_upload(job: Job) -> tuple[Any, dict[str, Path]]:
+def plan_snapshot_upload(job: Job) -> tuple[Job, dict[str, Path]]:
     """Like `plan_upload`, for only the snapshots of `job`. They travel unasked, since the user has not chosen their
     place. Those that are too large stay where they are, with a warning."""
     paths = {key: text for key, text, _ in list_paths(job) if find_snapshots(text)}
@@ -120,7 +119,7 @@ def _find_sendable(paths: Mapping[str, str]) -> dict[str, _Source]:
     return sources
 
 
-def _move_sources(job: Job, sources: Mapping[str, _Source]) -> tuple[Any, dict[str, Path]]:
+def _move_sources(job: Job, sources: Mapping[str, _Source]) -> tuple[Job, dict[str, Path]]:
     changes, uploads = _place_sources(sources)
     moved = job.changed(changes) if changes else job
     return make_paths_absolute(moved, folder=Path.cwd(), keep=changes), uploads

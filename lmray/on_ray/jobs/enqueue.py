@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.state import Described
@@ -51,7 +50,7 @@ def join_queue(
     return replace(entry, holds_resources=gcs.internal_kv_exists(RECORD_KEY.format(job.name).encode(), NAMESPACE))
 
 
-def find_dashboard_url(gcs: Any) -> str:
+def find_dashboard_url(gcs: private.Gcs) -> str:
     """The address of the Jobs API, as seen from this node. Raises RemoteError if the cluster has none."""
     address = private.read_dashboard_address(gcs)
     if address is None:

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from types import FrameType
 
 from lmray.common.logs import get_logger
 from lmray.common.units import human_seconds
@@ -342,7 +342,7 @@ def check_node_timeout(request: ResourceRequest, cluster: Cluster, *, waited_s: 
         raise CapacityError("resources", found, allowed=describe_capacity(cluster), hint=hint)
 
 
-def _forward_signal(number: int, frame: Any) -> None:
+def _forward_signal(number: int, frame: FrameType | None) -> None:
     """Forwards SIGUSR1, on which an endpoint reloads its job, to the driver."""
     children = Path(f"/proc/self/task/{os.getpid()}/children").read_text(encoding="ascii")
     for pid in children.split():

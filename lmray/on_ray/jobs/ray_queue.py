@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Any
 
 import ray
 from ray.job_submission import JobSubmissionClient
@@ -88,7 +87,7 @@ class RayQueue:
         return select_inherited(ray.get_runtime_context().runtime_env)
 
     @cached_property
-    def _gcs(self) -> Any:
+    def _gcs(self) -> private.Gcs:
         return private.connect_gcs(ray.get_runtime_context().gcs_address)
 
     @cached_property

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import lmray
 from lmray.common.logs import get_logger
@@ -60,6 +60,10 @@ from lmray.on_ray.runtime_env import (
 from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.store.audit.log import ACTOR_VARIABLE
 from lmray.store.storage.store import Store
+
+if TYPE_CHECKING:
+    from ray.job_submission import JobDetails, JobSubmissionClient
+
 
 POLL_S = 5.0
 MAX_CONFLICTS = 5
@@ -119,7 +123,7 @@ class _View:
     def __init__(self, store: Store, address: str | None, *, name: str | None = None):
         self.store = store
         self.address = address
-        self.infos: list[Any] = []
+        self.infos: list[JobDetails] = []
         """Ray's entries."""
         self.stored: dict[str, JobRecord] = {}
         """The records as they were read, by key."""
@@ -163,7 +167,7 @@ class _View:
             return mark_lost(record)
         return replace(record, state="running") if record.has_ended else record
 
-    def _find_info(self, record: JobRecord) -> Any | None:
+    def _find_info(self, record: JobRecord) -> JobDetails | None:
         return next((info for info in self.infos if is_same_job(record, info)), None)
 
     def await_verdicts(self, *, only: str | None = None) -> None:
@@ -204,7 +208,7 @@ def _resume(view: _View, key: str, *, allows_stopped: bool) -> Run:
         own = [info for info in view.infos if (info.metadata or {}).get(RESUMES_KEY) == get_record_name(record)]
         for info in own:
             if not info.status.is_terminal():
-                return Run(info.submission_id, client)
+                return Run(str(info.submission_id), client)
         _check_resumable(view, record, own, allows_stopped=allows_stopped)
 
         # Another resume has claimed it, and may be submitting it right now: here, or to another cluster.
@@ -224,7 +228,7 @@ def _resume(view: _View, key: str, *, allows_stopped: bool) -> Run:
     raise NotResumableError(f"job `{record.id}`", "its record keeps changing, or has been removed", hint=hint)
 
 
-def _check_resumable(view: _View, record: JobRecord, own: Sequence[Any], *, allows_stopped: bool) -> None:
+def _check_resumable(view: _View, record: JobRecord, own: Sequence[JobDetails], *, allows_stopped: bool) -> None:
     """`own`: the cluster's ended submissions that resumed `record`."""
     where = f"job `{record.id}`"
     if (refusal := explain_refusal(record)) is not None:
@@ -245,20 +249,20 @@ def _check_resumable(view: _View, record: JobRecord, own: Sequence[Any], *, allo
     failed_names = {get_record_name(one) for one in records if one.state == "failed"}
     successor_ids = [] if successor is None else [successor.id]
     # These may have been unable to write a record.
-    successor_ids += [info.submission_id for info in own if info.status.value == "SUCCEEDED"]
+    successor_ids += [str(info.submission_id) for info in own if info.status.value == "SUCCEEDED"]
     for info in view.infos:
         metadata = info.metadata or {}
         work = get_work(metadata.get("lmray.kind", ""), metadata.get("lmray.name", ""))
         is_users = RESUMES_KEY not in metadata and not is_control_job(info)
         is_retry = metadata.get(RESUMES_KEY) in failed_names
         if (is_users or is_retry) and not info.status.is_terminal() and work == get_work(record.kind, record.name):
-            successor_ids.append(info.submission_id)
+            successor_ids.append(str(info.submission_id))
     if successor_ids:
         hint = f"`lmray jobs status {record.name}` shows the latest job of its name"
         raise NotResumableError(where, f"was started again, as {successor_ids[0]}", hint=hint)
 
 
-def _claim_and_submit(view: _View, record: JobRecord, client: Any) -> Run | None:
+def _claim_and_submit(view: _View, record: JobRecord, client: JobSubmissionClient) -> Run | None:
     """None if another process has written the record first."""
     stem, number = split_id(record)
     run_id = f"{stem}-{max(number, *index_by_number(view.infos, stem), 0) + 1}"

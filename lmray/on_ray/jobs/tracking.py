@@ -135,7 +135,7 @@ def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     return selected
 
 
-def _may_hold_secret(field: Any) -> bool:
+def _may_hold_secret(field: object) -> bool:
     text = strip_node_variables(json.dumps(field))
     if redact(text) != text:
         return True

@@ -7,7 +7,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ray import serve as ray_serve
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy, RequestRouterConfig
@@ -34,6 +34,10 @@ from lmray.serve.fleet.request_queue import QUEUED_PER_SLOT, compute_max_wait_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.gpu_defaults import get_engine_name, resolve_job
 from lmray.serve.plan import ServePlan, get_artifact_ref, get_stage_ref
+
+if TYPE_CHECKING:
+    from ray.serve.handle import DeploymentHandle
+
 
 SPARE_SLOTS = 8
 """Extra call slots of a replica for broadcasts (one at a time from the gateway, a few from admin calls), which would
@@ -199,7 +203,7 @@ class UnusedIngress:
     """Every application has an ingress, which behind HAProxy opens a port and cannot have a router of its own. So it is
     not the engine, but this deployment, which nobody calls and which never has a replica."""
 
-    def __init__(self, engines: Any):
+    def __init__(self, engines: DeploymentHandle):
         pass
 
 

@@ -13,7 +13,8 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any
+from types import FrameType
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
 from lmray.context import Result
@@ -30,6 +31,10 @@ from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
 from lmray.on_ray.serve.preflight import Plans, start_preflight
 from lmray.store.metrics.polling import polling
 
+if TYPE_CHECKING:
+    from lmray.on_ray.serve.endpoint import Service
+
+
 COMMAND_POLL_S = 1.0
 logger = get_logger(__name__)
 
@@ -44,7 +49,7 @@ class _Orders:
         self.stoppers: list[str | None] = []
         """The actors that have asked it to stop; None for a signal."""
 
-    def on_signal(self, number: int, frame: Any) -> None:
+    def on_signal(self, number: int, frame: FrameType | None) -> None:
         if number != signal.SIGUSR1:
             self.stoppers.append(None)
         self.queue.put(number)
@@ -107,7 +112,7 @@ def _serve_until_stopped(
     return {"url": service.url}
 
 
-def _update(service: Any, read_job: Callable[[], Job], actor: str | None) -> LmrayError | None:
+def _update(service: Service, read_job: Callable[[], Job], actor: str | None) -> LmrayError | None:
     """Returns the reason if the previous job keeps running."""
     try:
         job = read_job()

@@ -14,7 +14,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.inference.engines._remote.process import ServerProcess, find_free_port
-from lmray.inference.engines.base import Placement
+from lmray.inference.engines.base import EngineConfig, Placement
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.on_ray.gpus import hide_unassigned_gpus
 from lmray.scheduling.resources.torch_process import open_torch_process
@@ -33,7 +33,7 @@ class Follower:
         hide_unassigned_gpus()
         self._plan = plan
 
-    async def run(self, config: Any, placement: Placement, *, dtype: str, num_cpus: int) -> str:
+    async def run(self, config: EngineConfig, placement: Placement, *, dtype: str, num_cpus: int) -> str:
         """Starts the node's workers, and returns the reason once they exit."""
         placement = replace(placement, host_ip=ray.util.get_node_ip_address())
         process = self._start_workers(config, placement, dtype, num_cpus)
@@ -67,7 +67,7 @@ class Follower:
 class Followers:
     """Starts the followers. Runs in the replica, which is in the first bundle."""
 
-    def __init__(self, plan: ServePlan, config: Any, placement: Placement, *, dtype: str, num_cpus: int):
+    def __init__(self, plan: ServePlan, config: EngineConfig, placement: Placement, *, dtype: str, num_cpus: int):
         address = ray.util.get_node_ip_address()
         group = ray.util.get_current_placement_group()
         assert group is not None

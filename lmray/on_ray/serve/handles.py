@@ -134,7 +134,7 @@ class RoutedReplicas:
             self._cold_s = time.monotonic()
         return has_failed_to_start(deployment.message, is_running="RUNNING" in states)
 
-    async def call_all(self, method: str, *arguments: Any) -> list[Any]:
+    async def call_all(self, method: str, *arguments: object) -> list[Any]:
         try:
             response = _call_detached(self._engines.broadcast, method, *arguments)
             outcomes = await response.results_async(timeout_s=self._timeout_s, return_exceptions=True)
@@ -150,7 +150,7 @@ class RoutedReplicas:
         return results
 
 
-def _call_detached(call: Callable[..., Any], *arguments: Any) -> Any:
+def _call_detached(call: Callable[..., Any], *arguments: object) -> Any:
     """Calls outside the context of the present HTTP request. Ray Serve would cancel the call if that client left, while
     others may wait for it too: a batch of embeddings, the replicas' statistics."""
     return contextvars.Context().run(call, *arguments)

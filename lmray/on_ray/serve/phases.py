@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 import ray
 
@@ -112,7 +111,7 @@ def read_replica_phase(endpoint: str, actor: str) -> str:
     return (private.read_value(NAMESPACE, _REPLICA_KEY.format(endpoint, actor)) or b"starting").decode()
 
 
-def publish_file(name: str, value: Any) -> None:
+def publish_file(name: str, value: object) -> None:
     """Writes JSON to this node's log folder, if it can."""
     folder = find_log_folder()
     if folder is not None:

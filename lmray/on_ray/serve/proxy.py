@@ -6,7 +6,7 @@ from __future__ import annotations
 import os
 import socket
 from collections import deque
-from typing import Any
+from typing import TYPE_CHECKING
 
 from ray import serve as ray_serve
 from ray.serve.exceptions import RayServeException
@@ -16,6 +16,10 @@ from lmray.config.endpoint import Http, HttpLimits
 from lmray.on_ray import private
 from lmray.serve.http.flow_control import FlowControlMiddleware
 from lmray.serve.http.slow_clients import SendTimeoutMiddleware
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
 
 LOOPBACK = "127.0.0.1"
 ALL_INTERFACES = "0.0.0.0"
@@ -102,10 +106,10 @@ class FailoverMiddleware:
     """ASGI middleware around Ray Serve's proxy, which returns without a response if the replica dies. There is one
     repetition only, so that a request that crashes gateways does not crash all of them."""
 
-    def __init__(self, app: Any):
+    def __init__(self, app: ASGIApp):
         self._app = app
 
-    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         method = scope.get("method")
         if method != "GET" and not (method == "POST" and scope["path"].endswith(REPEATED_POSTS)):
             await self._app(scope, receive, send)
@@ -119,14 +123,14 @@ class FailoverMiddleware:
 class _Attempt:
     """The first attempt of a request."""
 
-    def __init__(self, receive: Any, send: Any):
+    def __init__(self, receive: Receive, send: Send):
         self._receive = receive
         self._send = send
         self._num_bytes = 0
-        self.messages: deque[Any] | None = deque()
+        self.messages: deque[Message] | None = deque()
         """What the client has sent; None once the request cannot be repeated."""
 
-    async def receive(self) -> Any:
+    async def receive(self) -> Message:
         message = await self._receive()
         self._num_bytes += len(message.get("body", b""))
         if message["type"] != "http.request" or self._num_bytes > MAX_BODY_BYTES:
@@ -135,9 +139,9 @@ class _Attempt:
             self.messages.append(message)
         return message
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: Message) -> None:
         self.messages = None
         await self._send(message)
 
-    async def replay(self) -> Any:
+    async def replay(self) -> Message:
         return self.messages.popleft() if self.messages else await self._receive()

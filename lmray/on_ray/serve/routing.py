@@ -5,8 +5,6 @@ Runs in the gateway. Calls other than generation requests are spread over the re
 
 from __future__ import annotations
 
-from typing import Any
-
 from ray.serve.request_router import PendingRequest, RunningReplica
 
 from lmray.inference.engines.base import Request
@@ -20,7 +18,7 @@ from lmray.scheduling.placement import ReplicaRanker, compute_routing_key
 class AdapterRouter(make_router_base()):
     """Multi-LoRA and prefix-aware routing: ranks replicas by a request's adapter and its conversation."""
 
-    def initialize_state(self, *, batch_size: int, light: int = 1, **kwargs: Any) -> None:
+    def initialize_state(self, *, batch_size: int, light: int = 1, **kwargs: object) -> None:
         """`batch_size`: concurrent requests per replica, below its limit for all calls. Up to as many again may wait
         there for an adapter to load."""
         super().initialize_state(**kwargs)

@@ -274,7 +274,7 @@ def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage, shrinker: Shr
     return _get_result(future, job, folder)
 
 
-def _wait(future: Future[Any], *, when: Callable[[], bool] = lambda: True) -> None:
+def _wait(future: Future[ray.train.Result], *, when: Callable[[], bool] = lambda: True) -> None:
     """Waits for `future` while `when()` holds. Polls, since a signal delivered to another thread wakes no one."""
     while wait([future], timeout=POLL_S).not_done and when():
         pass

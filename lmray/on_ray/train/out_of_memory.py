@@ -4,7 +4,7 @@ error is raised in the controller, so it does not count toward `resources.max_fa
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ray.train import UserCallback
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 class AbortOnOom(UserCallback):
     """Runs in the controller. Ray Train does not retry a callback's error: `fit` raises it."""
 
-    def after_exception(self, run_context: Any, worker_exceptions: Mapping[int, BaseException]) -> None:
+    def after_exception(self, run_context: object, worker_exceptions: Mapping[int, BaseException]) -> None:
         for error in worker_exceptions.values():
             if isinstance(inner := find_lmray_error(error), OutOfMemoryError):
                 raise inner

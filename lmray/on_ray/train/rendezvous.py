@@ -6,11 +6,15 @@ from __future__ import annotations
 import gc
 import os
 import socket
-from typing import Any
+from typing import TYPE_CHECKING
 
 import psutil
 import ray.train
 from ray.train.backend import Backend, BackendConfig
+
+if TYPE_CHECKING:
+    from lmray.on_ray.private import BaseWorkerGroup
+
 
 IMPORT_GC_THRESHOLD = 100_000
 """Allocations between two garbage collections while a worker imports torch. At Python's default, collections take a
@@ -29,7 +33,7 @@ class RendezvousConfig(BackendConfig):
 class _EnvironmentBackend(Backend):
     share_cuda_visible_devices = True  # workers of one node copy between their GPUs
 
-    def on_start(self, worker_group: Any, backend_config: BackendConfig) -> None:
+    def on_start(self, worker_group: BaseWorkerGroup, backend_config: BackendConfig) -> None:
         address, port = worker_group.execute_single(0, _find_address)
         worker_group.execute(_set_environment, address, port)
         worker_group.execute(_begin_imports)  # a worker's next call unpickles the training function

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass, field
 from io import StringIO
-from typing import Any
+from typing import TYPE_CHECKING
 
 import ray
 from ray.tune.experiment import Trial as TuneTrial
@@ -29,6 +29,10 @@ from lmray.scheduling.queue import ResourceRequest
 from lmray.store.metrics.polling import polling
 from lmray.sweep.record import Trial
 from lmray.sweep.search import SearchState
+
+if TYPE_CHECKING:
+    from ray.tune.execution.tune_controller import TuneController
+
 
 OWN_LEASE = "own"
 """One lease for the sweep's own trials, so that its minimum running time does not begin again with each trial."""
@@ -102,7 +106,7 @@ class Borrower:
         """Whether `trial` died because it missed its deadline, which is no failure."""
         return any(live.tune_trial is trial and live.is_killed for live in self._live)
 
-    def update(self, controller: Any) -> None:
+    def update(self, controller: TuneController) -> None:
         """Call it in each turn of Tune's loop, after new trials are added and before they get actors."""
         if self._clock() >= self._poll_due_s:
             self._poll_due_s = self._clock() + POLL_S
@@ -168,7 +172,7 @@ class Borrower:
             elif trial.notice is None:
                 self._holder.release(trial.lease)
 
-    def _withdraw_surplus(self, controller: Any) -> None:
+    def _withdraw_surplus(self, controller: TuneController) -> None:
         """Takes back the youngest trials that still wait for resources, if there is no room for them any more."""
         num_surplus = sum(not trial.is_leaving for trial in self._live) - self._count_allowed()
         for trial in reversed(self._live):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ray.tune.experiment import Trial as TuneTrial
 from ray.tune.schedulers import ASHAScheduler, FIFOScheduler, MedianStoppingRule, TrialScheduler
@@ -17,6 +17,10 @@ from lmray.on_ray.tune.trainable import TRIAL_KEY
 from lmray.store.metrics.names import get_metric
 from lmray.sweep.rungs import count_steps_to_size
 from lmray.sweep.sizes import Size, get_size
+
+if TYPE_CHECKING:
+    from ray.tune.execution.tune_controller import TuneController
+
 
 MAX_STEPS = 2**40
 """ASHA needs a last rung; trials end by themselves."""
@@ -55,7 +59,7 @@ class SizeScheduler(FIFOScheduler):
         """The lowest cost of each size, by step: the metric, negated if it is maximized."""
         self._first_steps: dict[str, int] = {}
 
-    def set_search_properties(self, metric: str | None, mode: str | None, **spec: Any) -> bool:
+    def set_search_properties(self, metric: str | None, mode: str | None, **spec: object) -> bool:
         if self._follows_tuner and metric and mode and is_known_at_rungs(self._job, metric):
             self._rung_metric = metric
             self._mode = mode
@@ -90,10 +94,10 @@ class SizeScheduler(FIFOScheduler):
     def _get_size(self, trial: TuneTrial) -> Size:
         return get_size(self._job, self._get_values(trial), self._sizes)
 
-    def on_trial_add(self, tune_controller: Any, trial: TuneTrial) -> None:
+    def on_trial_add(self, tune_controller: TuneController, trial: TuneTrial) -> None:
         self._by_size[self._get_size(trial)].on_trial_add(tune_controller, trial)
 
-    def on_trial_result(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> str:
+    def on_trial_result(self, tune_controller: TuneController, trial: TuneTrial, result: dict[str, Any]) -> str:
         size = self._get_size(trial)
         step = result["step"]
         value = result.get(self._rung_metric)
@@ -111,5 +115,5 @@ class SizeScheduler(FIFOScheduler):
         is_dominated = step >= self._config.grace_steps and smaller < cost - CLEAR_LEAD * abs(cost)
         return self.STOP if is_dominated or decision != self.CONTINUE else self.CONTINUE
 
-    def on_trial_complete(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> None:
+    def on_trial_complete(self, tune_controller: TuneController, trial: TuneTrial, result: dict[str, Any]) -> None:
         self._by_size[self._get_size(trial)].on_trial_complete(tune_controller, trial, result)

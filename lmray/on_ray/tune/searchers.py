@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from itertools import count
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ray import tune
 from ray.tune.search import Searcher
@@ -27,6 +27,10 @@ from lmray.sweep.record import Trial
 from lmray.sweep.sampler import MAX_SAMPLES, get_next_grid_point, sample_next_values
 from lmray.sweep.search import Propose
 from lmray.sweep.warm_start import read_start_points
+
+if TYPE_CHECKING:
+    from ray.tune.search.sample import Domain
+
 
 SEED_ARGUMENTS = ("seed", "random_state_seed", "random_state")
 POINTS_ARGUMENT = "points_to_evaluate"
@@ -248,7 +252,7 @@ def _is_indexed(space: Space) -> bool:
     return space.choice is not None and not all(isinstance(value, str | int | float) for value in space.choice)
 
 
-def _to_domain(space: Space) -> Any:
+def _to_domain(space: Space) -> Domain:
     if space.choice is not None:
         return tune.choice(list(range(len(space.choice)) if _is_indexed(space) else space.choice))
     low, high = space.bounds or (0, 0)

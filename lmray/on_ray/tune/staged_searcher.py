@@ -24,7 +24,12 @@ class StagedSearcher(Searcher):
     """
 
     def __init__(
-        self, job: TrainJob, *, objectives: dict[str, str] | None = None, max_concurrent_trials: int = 2, **search: Any
+        self,
+        job: TrainJob,
+        *,
+        objectives: dict[str, str] | None = None,
+        max_concurrent_trials: int = 2,
+        **search: object,
     ):
         metric, mode = next(iter(objectives.items())) if objectives else (None, None)
         super().__init__(metric=metric, mode=mode)
@@ -34,7 +39,7 @@ class StagedSearcher(Searcher):
         self._sweep: SweepJob | None = None
         self._trials: dict[str, Trial] = {}
 
-    def set_search_properties(self, metric: str | None, mode: str | None, config: dict, **spec: Any) -> bool:
+    def set_search_properties(self, metric: str | None, mode: str | None, config: dict, **spec: object) -> bool:
         objectives = self._tree["objectives"] or {}
         if not objectives and metric is not None:
             objectives = {metric: mode}
@@ -75,7 +80,7 @@ class StagedSearcher(Searcher):
         vars(self).update(state)
 
 
-def _to_space(key: str, domain: Any) -> dict[str, Any]:
+def _to_space(key: str, domain: object) -> dict[str, Any]:
     if isinstance(domain, Categorical):
         return {"choice": list(domain.categories)}
     if isinstance(domain, Float | Integer) and not isinstance(domain.sampler, Quantized):

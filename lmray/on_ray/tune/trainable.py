@@ -234,7 +234,7 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
     return type("LmrayTrial", (JobTrial,), fields)
 
 
-def to_python(value: Any) -> Any:
+def to_python(value: object) -> Any:
     """Converts the NumPy scalars that searchers return."""
     return value.item() if isinstance(value, np.generic) else value
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ray import tune
 from ray.tune.experiment import Trial as TuneTrial
@@ -37,6 +37,10 @@ from lmray.sweep.jobs import get_train_job
 from lmray.sweep.record import Trial, is_repeat
 from lmray.sweep.search import SearchState
 from lmray.sweep.step import replay_reports, report_outcome
+
+if TYPE_CHECKING:
+    from ray.tune.execution.tune_controller import TuneController
+
 
 POLL_S = 0.2
 TUNE_VARIABLES = {"RAY_AIR_NEW_OUTPUT": "0", "RAY_CHDIR_TO_TRIAL_DIR": "0", "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1"}
@@ -68,7 +72,7 @@ class TrialSearcher(_NotSaved, Searcher):
             return Searcher.FINISHED if self._is_idle() else None
         return {TRIAL_KEY: trial.id, **trial.values}
 
-    def on_trial_complete(self, trial_id: str, result: Any = None, error: bool = False) -> None:
+    def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
         """Results are read from the trial folders."""
 
     def save(self, checkpoint_path: str) -> None:
@@ -88,13 +92,13 @@ class ReplayScheduler(_NotSaved, FIFOScheduler):
         """What the scheduler knows each open trial as. A trial that gave way returns as another trial of Tune's, whose
         rungs must not count twice."""
 
-    def on_trial_add(self, tune_controller: Any, trial: TuneTrial) -> None:
+    def on_trial_add(self, tune_controller: TuneController, trial: TuneTrial) -> None:
         trial_id = trial.config[TRIAL_KEY]
         if not is_repeat(trial_id) and trial_id not in self._known:
             self._known[trial_id] = trial
             self._inner.on_trial_add(tune_controller, trial)
 
-    def on_trial_result(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> str:
+    def on_trial_result(self, tune_controller: TuneController, trial: TuneTrial, result: dict[str, Any]) -> str:
         if is_repeat(trial.config[TRIAL_KEY]):
             return self.CONTINUE
         trial = self._known[trial.config[TRIAL_KEY]]
@@ -107,7 +111,7 @@ class ReplayScheduler(_NotSaved, FIFOScheduler):
             return self.CONTINUE
         return self.STOP
 
-    def on_trial_complete(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> None:
+    def on_trial_complete(self, tune_controller: TuneController, trial: TuneTrial, result: dict[str, Any]) -> None:
         if is_repeat(trial.config[TRIAL_KEY]) or result.get("state") == "unfinished":
             return
         trial = self._known.pop(trial.config[TRIAL_KEY])
@@ -123,11 +127,11 @@ class BorrowingScheduler(ReplayScheduler):
         super().__init__(search)
         self._borrower = borrower
 
-    def on_trial_add(self, tune_controller: Any, trial: TuneTrial) -> None:
+    def on_trial_add(self, tune_controller: TuneController, trial: TuneTrial) -> None:
         super().on_trial_add(tune_controller, trial)
         self._borrower.add(trial)
 
-    def choose_trial_to_run(self, tune_controller: Any) -> TuneTrial | None:
+    def choose_trial_to_run(self, tune_controller: TuneController) -> TuneTrial | None:
         self._borrower.update(tune_controller)
         return super().choose_trial_to_run(tune_controller)
 
@@ -150,7 +154,7 @@ class SearchCallback(_NotSaved, tune.Callback):
         self._budget = None if budget_s is None else TimeoutStopper(budget_s)
         self.num_interrupts = 0
 
-    def on_step_begin(self, iteration: int, trials: list[TuneTrial], **info: Any) -> None:
+    def on_step_begin(self, iteration: int, trials: list[TuneTrial], **info: object) -> None:
         if self.num_interrupts > 1:
             raise _AbortError
         if self.num_interrupts and self._search.stop_reason != "interrupt":
@@ -160,16 +164,16 @@ class SearchCallback(_NotSaved, tune.Callback):
             self._search.stop("time budget")
 
     def on_trial_result(
-        self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, result: dict[str, Any], **info: Any
+        self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, result: dict[str, Any], **info: object
     ) -> None:
         self._search.record_report(trial.config[TRIAL_KEY], result)
         if result["done"] and result["state"] == "running":
             result["state"] = "stopped"
 
-    def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: Any) -> None:
+    def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         self._record_failure(trial, is_last=False)
 
-    def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: Any) -> None:
+    def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         self._record_failure(trial, is_last=True)
 
     def _record_failure(self, trial: TuneTrial, *, is_last: bool) -> None:
@@ -198,7 +202,7 @@ class _AfterSaving(_NotSaved, Stopper, tune.Callback):
         self._search = search
         self.trials = list[TuneTrial]()
 
-    def on_step_begin(self, iteration: int, trials: list[TuneTrial], **info: Any) -> None:
+    def on_step_begin(self, iteration: int, trials: list[TuneTrial], **info: object) -> None:
         self.trials = trials
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
@@ -286,7 +290,12 @@ def _make_config(job: SweepJob, searcher: Searcher, *, max_concurrent_trials: in
     )
 
 
-def _run_tuner(trainable: Any, config: tune.TuneConfig, callbacks: list[Any], **settings: Any) -> tune.ResultGrid:
+def _run_tuner(
+    trainable: type[tune.Trainable] | Callable[..., object],
+    config: tune.TuneConfig,
+    callbacks: list[tune.Callback],
+    **settings: Any,
+) -> tune.ResultGrid:
     folder = tempfile.mkdtemp(prefix="lmray-tune-")
     run_config = tune.RunConfig(
         name=Path(folder).name,
