@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from lmray.job import FederateJob, Job, Resources, SweepJob
 
@@ -37,7 +36,7 @@ def required_resources(job: Job | None, machine: ComputeResources) -> ComputeRes
     return ComputeResources(cpus, gpus)
 
 
-def has_capacity(job: Job | None, running: Sequence[Any], machine: ComputeResources) -> bool:
+def has_capacity(job: Job | None, running: Sequence[Job | None], machine: ComputeResources) -> bool:
     """True if `machine` has capacity for `job` in addition to the `running` jobs."""
     demands = [required_resources(other, machine) for other in (job, *running)]
     return sum(need.cpus for need in demands) <= machine.cpus and sum(need.gpus for need in demands) <= machine.gpus

@@ -53,7 +53,7 @@ SHOWN_PREFIXES = ("eval.", "generate.", "synthesize.", "train.loss")
 """Prefixes of the metrics shown here; a run's own report has all."""
 
 
-def call_in_process(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+def call_in_process(name: str, function: Callable[..., object], *arguments: object) -> object:
     """Runs the non-job work of step `name` in this process."""
     return function(*arguments)
 

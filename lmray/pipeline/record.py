@@ -90,7 +90,7 @@ class StepRecord:
         failed = [self.error] if self.state == FAILED else []
         return failed + [verdict.describe() for verdict in self.verdicts if not verdict.passed]
 
-    def finish(self, state: str, **changes: Any) -> StepRecord:
+    def finish(self, state: str, **changes: object) -> StepRecord:
         """A copy in the final `state`, with its duration."""
         return replace(self, state=state, seconds=round(time.time() - self.began, 3), **changes)
 

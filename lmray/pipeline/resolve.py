@@ -51,7 +51,7 @@ def resolve_references(config: C, outputs: Mapping[str, Mapping[str, str]]) -> C
     return decode(type(config), Document(f"step `{getattr(config, 'name', '')}`", _substitute(tree, outputs)))
 
 
-def _substitute(tree: Any, outputs: Mapping[str, Mapping[str, str]]) -> Any:
+def _substitute(tree: object, outputs: Mapping[str, Mapping[str, str]]) -> Any:
     if isinstance(tree, str):
         return REFERENCE.sub(lambda match: _look_up(match[1], outputs), tree)
     if isinstance(tree, dict):

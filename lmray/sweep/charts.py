@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
-from typing import Any
 
 from matplotlib.ticker import LogLocator, MaxNLocator
 
@@ -67,14 +66,14 @@ class Axis:
         return cls(name, low - margin, high + margin, is_integer=whole)
 
     @classmethod
-    def from_space(cls, name: str, space: Space, tried: Sequence[Any] = ()) -> Axis:
+    def from_space(cls, name: str, space: Space, tried: Sequence[object] = ()) -> Axis:
         """The axis of a hyperparameter. `tried`: the trials' values, which may be outside a narrowed search space."""
         if space.choice is not None:
             return cls(name, choices=[*dict.fromkeys(format_value(value) for value in (*space.choice, *tried))])
         numbers = [value for value in tried if isinstance(value, int | float)]
         return cls.from_values(name, [*(space.bounds or ()), *numbers], log=bool(space.loguniform or space.loginteger))
 
-    def locate(self, value: Any) -> float | None:
+    def locate(self, value: object) -> float | None:
         """The position of `value`; None if it has none, like a hyperparameter that the trial did not set."""
         if self.choices:
             text = format_value(value)
@@ -97,7 +96,7 @@ class Axis:
 def draw_scatter(
     x: Axis,
     y: Axis,
-    points: Sequence[tuple[TrialMark, Any, Any]],
+    points: Sequence[tuple[TrialMark, object, object]],
     *,
     front: bool = False,
     bars: Mapping[str, tuple[float, float]] | None = None,
@@ -167,7 +166,7 @@ def draw_curves(lines: Sequence[tuple[TrialMark, Mapping[int, float]]], *, label
     return _wrap_svg(height, f"{label} of each trial", [_draw_axes(x, y, height), *parts])
 
 
-def draw_parallel_coordinates(axes: Sequence[Axis], lines: Sequence[tuple[TrialMark, Sequence[Any]]]) -> str:
+def draw_parallel_coordinates(axes: Sequence[Axis], lines: Sequence[tuple[TrialMark, Sequence[object]]]) -> str:
     """A parallel-coordinates plot with one line per trial, broken where the trial has no value."""
     height = 360
     gap = (WIDTH - 2 * LEFT) / max(1, len(axes) - 1)
@@ -217,7 +216,7 @@ def draw_bars(shares: Mapping[str, float]) -> str:
     return _wrap_svg(12 + 26 * len(shares), "importance of each hyperparameter", parts)
 
 
-def _to_pixels(x: Axis, y: Axis, across: Any, up: Any, height: int) -> tuple[float, float] | None:
+def _to_pixels(x: Axis, y: Axis, across: object, up: object, height: int) -> tuple[float, float] | None:
     right = x.locate(across)
     high = y.locate(up)
     if right is None or high is None:

@@ -125,7 +125,7 @@ def find_difference(measure: Mapping[str, Any], other: Mapping[str, Any]) -> str
     return next((what for what in {**measure, **other} if not _agree(measure.get(what), other.get(what))), None)
 
 
-def _agree(part: Any, other: Any) -> bool:
+def _agree(part: object, other: Any) -> bool:
     if isinstance(part, frozenset):  # digests of which one must match
         return not part.isdisjoint(other)
     return part == other
@@ -138,7 +138,7 @@ def describe_measure(job: TrainJob, digests: ValidationDigests, metric: str) -> 
     is_sampled = job.method.rollout_config is not None
     # The prompt belongs to what is tried: a score, or the loss of the same answer tokens, compares after another.
     parts = ["identities"]
-    formula: Any = None
+    formula: object = None
     max_examples = None
 
     if is_own:

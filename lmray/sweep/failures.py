@@ -34,7 +34,7 @@ class UnknownRegion:
 
     key: str
     relation: Literal["<=", ">=", "="]
-    value: Any
+    value: object
     trials: tuple[str, ...]
 
     def __str__(self) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from lmray.common.redaction import redact_urls
 from lmray.job import SweepJob
@@ -49,7 +48,7 @@ def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], 
     return head, body
 
 
-def format_value(value: Any) -> str:
+def format_value(value: object) -> str:
     """A value for display: short numbers, and `-` for None."""
     if isinstance(value, float):
         return f"{value:,.0f}" if value.is_integer() and abs(value) >= 1000 else f"{value:.4g}"

@@ -10,7 +10,6 @@ import re
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 import yaml
 from matplotlib.axes import Axes
@@ -110,7 +109,7 @@ def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
     return sheet.getvalue()
 
 
-def _to_cell(value: Any) -> Any:
+def _to_cell(value: object) -> object:
     if isinstance(value, int | float) or value is None:
         return "" if value is None else value
     value = redact_urls(value)

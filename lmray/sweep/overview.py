@@ -212,6 +212,6 @@ def _read_job(folder: Path) -> SweepJob:
     return job
 
 
-def _to_cell(value: Any) -> Any:
+def _to_cell(value: object) -> object:
     leaves = dict(flatten(value))
     return leaves[""] if "" in leaves else ", ".join(f"{key}: {leaf}" for key, leaf in leaves.items())

@@ -236,7 +236,7 @@ def _from_optuna(space: Space, param: Any) -> Any:
     return int(param) if space.integer or space.loginteger else round(float(param), 12)
 
 
-def _to_optuna(space: Space, value: Any) -> Any:
+def _to_optuna(space: Space, value: object) -> object:
     """`value` as a parameter of `_to_distribution(space)`; None if it is outside the space."""
     if not space.contains(value):
         return None

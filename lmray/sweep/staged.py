@@ -145,7 +145,7 @@ class _Search:
         shifted = (shift(self.axes[key], center[key], factor) for factor in factors if key in self.axes)
         return [self._set(center, key, value) for value in shifted if value is not None]
 
-    def _set(self, center: Values, key: str, value: Any) -> Values:
+    def _set(self, center: Values, key: str, value: float) -> Values:
         """Another rank keeps alpha, as far as `alpha_over_r` can."""
         values = center | {key: value}
         if key == RANK and RATIO in self.axes:

@@ -8,7 +8,7 @@ from typing import Any
 
 from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
-from lmray.job import SweepJob, TrainJob
+from lmray.job import SweepJob, Task, TrainJob
 from lmray.job.space import with_values
 from lmray.job.sweep import QUANTIZE_KEY
 
@@ -62,7 +62,7 @@ def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) ->
     return job.model_copy(update={"report_to": trackers, "output": job.unregistered_output})
 
 
-def produces_any(task: Any, wanted: set[str]) -> bool:
+def produces_any(task: Task, wanted: set[str]) -> bool:
     """Whether `task` produces one of the `wanted` metrics other than the loss, which most methods report anyway."""
     names = [f"eval.{name}" for name in task.metrics or (task.name,)]
     return any(fnmatchcase(metric, name) for metric in wanted - {"eval.loss"} for name in names)
