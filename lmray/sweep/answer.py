@@ -1,4 +1,4 @@
-"""A sweep's answer in words: which values to use, what they gain and how sure that is, and whether to search on."""
+"""A sweep's answer in words: which values to use, how large and sure their gain is, and whether to search further."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ MIN_EXAMPLES_PER_TRIAL = 10
 
 
 def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
-    """The winner, its gain, what more data would decide, what failed, and the edges of the search space. Without a
-    winner, only what failed. `trials` come from `compare_trials`."""
+    """Returns sentences on the winner, its gain, what more data would decide, the failed trials, and the edges of the
+    search space. Without a winner, only phases and failures are described. `trials` must come from `compare_trials`."""
     if (best := pick_best(job, trials)) is None:
         return list_findings(job, trials)
 
@@ -35,7 +35,7 @@ def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
 
 
 def explain_pick(job: SweepJob, trials: Sequence[Trial], best: Trial) -> str | None:
-    """What `best` is, if `pick: tied` has preferred it to a trial with a better score."""
+    """A phrase that says why `pick: tied` preferred `best` to the best-scoring trial. None if that did not happen."""
     if _find_leader(job, trials, best).id == best.id:
         return None
     return f"the cheapest that is shown to be within {get_margin(job)} of the best {job.quality_metric}"
@@ -53,12 +53,12 @@ def list_findings(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
         return [*phases, *failures]
 
     undecided = _describe_undecided(job, trials, best) if job.pick.tied else []
-    # The leader's edges, since the cheapest trial is at the lower end by design.
+    # Check the edges of the best-scoring trial, since the cheapest trial is at the lower end by design.
     return [*phases, *undecided, *failures, _describe_edges(job, trials, _find_leader(job, trials, best))]
 
 
 def describe_recorded_answer(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> list[str]:
-    """For a finished sweep whose `winner` is not the one that `pick` selects today."""
+    """The answer of a finished sweep whose recorded `winner` differs from the trial that `pick` selects today."""
     why = ", picked by the rule of the release that finished this sweep"
     return [_recommend(winner, why), *describe_failures(job, trials)]
 
@@ -69,7 +69,7 @@ def _recommend(best: Trial, why: str) -> str:
 
 
 def _describe_undecided(job: SweepJob, trials: Sequence[Trial], best: Trial) -> list[str]:
-    """A sentence on the most promising cheaper trial that lost for lack of evidence, if there is one."""
+    """A sentence on the best-scoring cheaper trial that lost to `best` for lack of evidence. Empty if no trial did."""
     margin = get_margin(job)
     for trial in sort_by_score(job, list_contenders(job, trials)):
         if get_price(job, trial) >= get_price(job, best):
@@ -92,7 +92,7 @@ def _describe_undecided(job: SweepJob, trials: Sequence[Trial], best: Trial) -> 
 
 
 def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
-    """The runner-up, what the intervals cover, and a warning of selection bias."""
+    """Sentences on the runner-up, on what the confidence intervals cover, and on the risk of selection bias."""
     if (best := pick_best(job, trials)) is None or best.interval is None:
         return []
     lines = []
@@ -109,7 +109,7 @@ def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
 
 
 def _describe_difference(job: SweepJob, other: Trial) -> str:
-    """The winner against `other`."""
+    """A phrase that compares the winner's quality metric with the metric of the trial `other`."""
     metric = job.quality_metric
     interval = get_winner_interval(job, other, metric)
     if interval is None:
@@ -119,7 +119,8 @@ def _describe_difference(job: SweepJob, other: Trial) -> str:
 
 
 def judge_difference(job: SweepJob, metric: str, interval: tuple[float, float]) -> str:
-    """What the winner is in `metric`, given the `interval` of its value minus another trial's."""
+    """Says whether the winner's `metric` is significantly better, significantly worse, or within the noise. `interval`
+    is the confidence interval of the winner's value minus another trial's value."""
     low, high = interval
     if low <= 0 <= high:
         return "within the noise"

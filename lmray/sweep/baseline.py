@@ -1,6 +1,6 @@
 """The baseline of a sweep: the trial with the job's own values, which shows what the search gained.
 
-With `prune_after_tuning` it is a tuning trial: it trains the dense model with `sft`, and prunes nothing.
+With `prune_after_tuning` the baseline is a tuning trial: it trains the dense model with `sft`, and prunes nothing.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ def describe_baseline(job: SweepJob) -> str:
 
 
 def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
-    """A sentence that compares the best trial with the baseline, or says why there is none."""
+    """A sentence that compares the best trial with the baseline, or says that the baseline is outside the search space.
+    None if there is no best trial, or if the baseline has not finished."""
     best = pick_best(job, trials)
     baseline = find_baseline(job, trials)
     if best is None:

@@ -67,14 +67,14 @@ class Axis:
 
     @classmethod
     def from_space(cls, name: str, space: Space, tried: Sequence[object] = ()) -> Axis:
-        """The axis of a hyperparameter. `tried`: the trials' values, which may be outside a narrowed search space."""
+        """The axis of a hyperparameter. It also covers the `tried` values, which may lie outside a narrowed space."""
         if space.choice is not None:
             return cls(name, choices=[*dict.fromkeys(format_value(value) for value in (*space.choice, *tried))])
         numbers = [value for value in tried if isinstance(value, int | float)]
         return cls.from_values(name, [*(space.bounds or ()), *numbers], log=bool(space.loguniform or space.loginteger))
 
     def locate(self, value: object) -> float | None:
-        """The position of `value`; None if it has none, like a hyperparameter that the trial did not set."""
+        """The position of `value`. None if the axis cannot show the value, as when a trial did not set it."""
         if self.choices:
             text = format_value(value)
             return (self.choices.index(text) + 0.5) / len(self.choices) if text in self.choices else None
@@ -101,8 +101,13 @@ def draw_scatter(
     front: bool = False,
     bars: Mapping[str, tuple[float, float]] | None = None,
 ) -> str:
-    """A scatter plot with one point per trial. `front`: connect the Pareto front with a step line. `bars`: intervals
-    of `y`, by trial."""
+    """Draws a scatter plot with one point per trial.
+
+    Args:
+        points: The mark, the x value and the y value of each trial.
+        front: Whether to connect the Pareto front with a step line.
+        bars: The intervals of the y values, by trial id.
+    """
     height = 380
     parts = []
     marked = [(across, up) for mark, across, up in points if mark.is_on_front]
@@ -129,7 +134,7 @@ def draw_scatter(
 def draw_heat_map(
     cells: Mapping[tuple[float, float], tuple[TrialMark, float | None]], *, x: str, y: str, is_lower_better: bool
 ) -> str:
-    """A trial and its score for each (x, y); darker is better. A trial without a score shows its state."""
+    """Draws a cell with a trial's score for each (x, y); darker is better. A trial without a score shows its state."""
     axes = [Axis(name, choices=[*map(format_value, sorted({at[n] for at in cells}))]) for n, name in enumerate((x, y))]
     scores = sorted({score for _, score in cells.values() if score is not None}, reverse=is_lower_better)
     height = TOP + BOTTOM + ROW_HEIGHT * len(axes[1].choices)

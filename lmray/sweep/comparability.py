@@ -1,6 +1,6 @@
 """Checks before a sweep trains that its trials' metrics will be comparable: the same rows, tokens and formula.
 
-No list of forbidden keys decides that. The data is prepared at points of the search space and its digests are compared,
+There is no list of forbidden keys. The data is prepared at points of the search space and its digests are compared,
 and each method says which settings are part of a metric's formula.
 """
 
@@ -29,7 +29,7 @@ from lmray.train.validation_digests import ValidationDigests, hash_validation
 SECTIONS = ("model", "data", "method", "evaluate")
 """The sections of a job that can change what validation measures."""
 MAX_VALUES = 16
-"""Values of one list that are tried."""
+"""The maximum number of values of one `choice`, and of stored trials' points, that are checked."""
 ROWS = "the validation rows"
 TOKENS = "the validation tokens"
 DIFFERENCES = {
@@ -50,7 +50,7 @@ class Probe:
     job: TrainJob
     digests: ValidationDigests
     is_sample: bool
-    """Whether the digests are those of a sample of large data, and so compare only with those of another."""
+    """Whether the digests cover only a sample of large data. Such digests compare only with other samples' digests."""
     has_completions: bool
     """Whether a task can score completions for its validation rows."""
     has_references: bool = True
@@ -58,11 +58,15 @@ class Probe:
 
 
 def check_comparable(sweep: SweepJob, job: TrainJob, tried: Iterable[Mapping[str, Any]] = ()) -> None:
-    """Raises ConfigError unless all trials report the sweep's metrics, and measure them alike. `job`: the sweep's
-    training job. `tried`: the values of its stored trials, which may be from another space."""
+    """Raises ConfigError unless all trials report the sweep's metrics, and measure them in the same way.
+
+    Args:
+        job: The sweep's training job.
+        tried: The values of the sweep's stored trials, which may come from an earlier search space.
+    """
     earlier = {repr(point): point for point in map(_select_relevant, tried)}
     points = [*list(earlier.values())[:MAX_VALUES], *list_probes(job, sweep.space, _select_values)]
-    # A point has the keys of all phases of a sweep that prunes after tuning, as a trial that does both at once.
+    # With `prune_after_tuning`, a point has the keys of all phases. Check it as one trial that both tunes and prunes.
     joint = sweep.model_copy(update={"prune_after_tuning": False})
     probes = [replace(probe, job=resolve_trial_job(joint, probe.values)) for probe in prepare_probes(job, points)]
 
@@ -126,17 +130,18 @@ def find_difference(measure: Mapping[str, Any], other: Mapping[str, Any]) -> str
 
 
 def _agree(part: object, other: Any) -> bool:
-    if isinstance(part, frozenset):  # digests of which one must match
+    if isinstance(part, frozenset):  # two sets of digests agree if they share a digest
         return not part.isdisjoint(other)
     return part == other
 
 
 def describe_measure(job: TrainJob, digests: ValidationDigests, metric: str) -> dict[str, Any]:
-    """All that must be equal for the `metric` of two jobs to be comparable, by a description of each part."""
+    """Everything that must be equal for the `metric` of two jobs to be comparable. Each key describes its value in
+    words, for error messages."""
     task = _find_task(job, metric)
     is_own = metric in list_validation_metrics(job.method)
     is_sampled = job.method.rollout_config is not None
-    # The prompt belongs to what is tried: a score, or the loss of the same answer tokens, compares after another.
+    # A sweep may vary the prompt. Scores, and losses of the same answer tokens, stay comparable when it does.
     parts = ["identities"]
     formula: object = None
     max_examples = None
@@ -173,7 +178,11 @@ def describe_measure(job: TrainJob, digests: ValidationDigests, metric: str) -> 
 
 
 def choose_metric(job: TrainJob, probes: Sequence[Probe]) -> tuple[str, str | None] | None:
-    """A score by which `probes` can be ranked, with the task that `job` must add for it, if any."""
+    """Chooses a score by which all `probes` can be ranked.
+
+    Returns:
+        The metric, and the task that `job` must add to measure it, if any. None if no score suits all probes.
+    """
     candidates = [f"eval.{name}" for task in job.evaluate.tasks if task.needs != "model" for name in task.metrics]
     candidates += list_validation_metrics(job.method)
     for metric in candidates:

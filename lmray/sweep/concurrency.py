@@ -13,11 +13,16 @@ from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import FreeResources, NodeSpec, ResourceRequest, count_cores, to_request
 
 CPU_TRIALS_PER_NODE = 2
-"""Trials that name no cores divide those of a node. More of them would be no faster, and each takes its own memory."""
+"""How many trials share a node's cores if the job sets no core count. More would take more memory, and be no faster."""
 
 
 def estimate_concurrency(job: SweepJob, nodes: Sequence[NodeSpec], worker_bytes: int) -> int:
-    """The trials that run at once if `nodes`, which suit the job, are idle. A worker needs `worker_bytes` of memory."""
+    """Estimates how many trials run at once on an idle cluster.
+
+    Args:
+        nodes: The nodes that match the job's accelerator type and labels.
+        worker_bytes: The memory that one worker needs.
+    """
     limit = min(job.concurrency_limit, job.num_trials)
     if job.max_concurrent_trials != "auto":
         return limit
@@ -34,8 +39,8 @@ def estimate_concurrency(job: SweepJob, nodes: Sequence[NodeSpec], worker_bytes:
 def count_fitting_trials(
     trial: ResourceRequest, nodes: Sequence[NodeSpec], *, limit: int, waiting: Sequence[Sequence[ResourceRequest]] = ()
 ) -> int:
-    """The trials that `nodes` hold, from 1 to `limit`. Each group of `waiting` workers that fits beside the first trial
-    goes before the other trials."""
+    """Counts the trials that fit on `nodes`, from 1 to `limit`. Resources go to the first trial, then to each group of
+    `waiting` workers that still fits, and only then to further trials."""
     free = FreeResources(nodes)
     free.take(trial)
     for group in waiting:
@@ -60,7 +65,7 @@ def is_blocked(group: Sequence[ResourceRequest], free: Mapping[str, NodeSpec], b
 
 
 def release_workers(free: Mapping[str, NodeSpec], workers: Sequence[Replica]) -> dict[str, NodeSpec]:
-    """The `free` resources of each node, by its id, once `workers` have left."""
+    """The free resources of each node, by node id, after adding to `free` what `workers` hold."""
     nodes = dict(free)
     for worker in workers:
         if worker.node_id is not None and worker.node_id in nodes:
@@ -77,8 +82,16 @@ def release_workers(free: Mapping[str, NodeSpec], workers: Sequence[Replica]) ->
 def share_with_queue(
     state: QueueState, job_id: str, trial: ResourceRequest, *, num_wanted: int, others: Mapping[str, int]
 ) -> tuple[int, int]:
-    """The trials that the queue allows a sweep which could use `num_wanted`, and the sweep's entry in the argument
-    `wanted` of `share_idle_room`. `others` has the other sweeps' entries."""
+    """Works out how many trials the queue allows the sweep `job_id` to run at once.
+
+    Args:
+        trial: The resources of one trial.
+        num_wanted: How many trials the sweep could run at once.
+        others: How many extra copies of its queued request each other sweep wants, by job id.
+
+    Returns:
+        The number of trials allowed, and how many extra copies of its queued request this sweep wants.
+    """
     own = next((job for job in state.jobs if job.id == job_id), None)
     if own is None or own.request is None or not own.request.workers:  # `lmray run` has not passed through the queue
         jobs = [job for job in state.jobs if job is not own]
@@ -94,6 +107,7 @@ def share_with_queue(
 
 
 def _count_trials_within(request: ResourceRequest, trial: ResourceRequest, nodes: Sequence[NodeSpec]) -> int:
-    """The queue counts in whole requests. A pipeline's is its largest step, and one without cores or GPUs is a node."""
+    """Counts the trials that fit in one `request`, the unit in which the queue shares out resources. A pipeline
+    requests the resources of its largest step, and a request without cores or GPUs stands for a whole node."""
     per_worker = request.gpus / trial.gpus if trial.gpus else count_cores(request, nodes) / count_cores(trial, nodes)
     return max(1, int(per_worker * request.workers / trial.workers))

@@ -24,22 +24,22 @@ from lmray.train.planning.plan import make_plan
 
 MAX_PLANS = 8
 PRUNING_COST = 1 / 3
-"""Pruning without steps, as a fraction of a short trial. It is less of a long one."""
+"""The time to prune without training, as a fraction of a short trial's time. It is too high for a long trial."""
 
 
 @dataclass(frozen=True)
 class SweepDisk:
-    """A sweep's space in the store, if every trial were as large as the largest."""
+    """The space that a sweep takes in the store, if every trial is as large as the largest trial."""
 
     peak_bytes: int
     final_bytes: int
     num_results: int
-    """The most trials that keep their result at the end."""
+    """The maximum number of trials that keep their result at the end."""
 
 
 def find_largest_trial(job: SweepJob, machines: tuple[Machine, ...] = ()) -> dict[str, Any]:
-    """The values of the trial that needs the most memory. Numeric hyperparameters are taken at their maximum; of the
-    others, the first few combinations are planned and compared."""
+    """The values of the trial that needs the most memory. Numeric hyperparameters are taken at their maximum. For the
+    other hyperparameters, the first `MAX_PLANS` combinations are planned and compared."""
     ends = {key: _list_largest_values(space) for key, space in job.space.items()}
     candidates = list(islice(enumerate_combinations(job.job, job.space, ends), MAX_PLANS))
     if len(candidates) == 1:
@@ -55,8 +55,13 @@ def _list_largest_values(space: Space) -> list[Any]:
 
 
 def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, int], steps: int) -> SweepDisk:
-    """What `lmray.sweep.retention` leaves in the store, and the artifacts. `sizes` and `steps` are from the plan of
-    `largest`."""
+    """Estimates the space for the weights that `lmray.sweep.retention` keeps, and for the registered artifacts.
+
+    Args:
+        largest: The job of the largest trial.
+        sizes: The disk sizes in the plan of `largest`.
+        steps: The optimizer steps in the plan of `largest`.
+    """
     num_runs = job.num_trials + 3 * job.confirm_seeds
     num_running = min(job.concurrency_limit, num_runs)
     keeps_all = job.search.keep_weights == "all"
@@ -70,7 +75,7 @@ def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, in
         num_results = min(num_runs, _count_front(job, with_ranks=False) + job.pick.tied)
         num_candidates = _count_front(job, with_ranks=job.pick.tied) + job.pick.tied
         num_held = 2 * num_candidates + 1 if job.confirm_seeds else num_candidates
-        if get_timed_metrics(job):  # each waits for its measurement
+        if get_timed_metrics(job):  # each trial keeps its model until its speed is measured
             num_held = num_runs
 
     has_dense_model = job.prune_after_tuning and largest.adapter.artifact_kind == "model"
@@ -79,11 +84,11 @@ def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, in
         num_held += 1
 
     num_paused = 0
-    if QUANTIZE_KEY in job.space:  # a training waits for its other schemes, which come in any order
+    if QUANTIZE_KEY in job.space:  # a training is kept for its other quantization schemes, which come in any order
         num_paused = num_held = num_runs
     elif job.stops_early and keeps_all:
         num_paused = num_runs
-    elif job.stops_early:  # stopped trials may be revived until the first has finished
+    elif job.stops_early:  # stopped trials may be revived until any trial has finished
         num_paused = (num_running - 1) * math.ceil(steps / job.scheduler.grace_steps)
 
     num_ended = num_runs - num_running
@@ -93,15 +98,18 @@ def estimate_sweep_disk(job: SweepJob, largest: TrainJob, sizes: Mapping[str, in
         final = num_runs * max(result, paused)
 
     registered = 0
-    if not isinstance(open_store(job.storage), FileStore):  # there, artifacts are hard links
+    if not isinstance(open_store(job.storage), FileStore):  # in a folder, artifacts are hard links
         registers_winner = job.job.output is not None and job.job.output.registry
         registered = (registers_winner + has_dense_model) * result
     return SweepDisk(max(peak, final) + registered, final + registered, num_results)
 
 
 def _count_front(job: SweepJob, *, with_ranks: bool) -> int:
-    """The most trials that a Pareto front of full models can hold: one of each size, if all that is traded for the
-    quality metric is size."""
+    """The maximum number of trials on a Pareto front of full models.
+
+    If quality is traded only against size, the front holds one trial of each size. With `with_ranks`, different adapter
+    ranks count as different sizes.
+    """
     others = {*job.objectives, *job.constraints} - {job.quality_metric}
     if not others <= {*SIZE_METRICS}:
         return job.num_trials
@@ -110,7 +118,7 @@ def _count_front(job: SweepJob, *, with_ranks: bool) -> int:
 
     neutral = NEUTRAL_KEYS
     if not with_ranks and "model.trainable_parameters" not in others:
-        neutral += ("adapter.r",)  # it is merged
+        neutral += ("adapter.r",)  # a merged adapter adds nothing to the model's size
     count = 1
     for key, space in job.space.items():
         if not any(fnmatchcase(key, pattern) for pattern in neutral):
@@ -119,8 +127,15 @@ def _count_front(job: SweepJob, *, with_ranks: bool) -> int:
 
 
 def estimate_pruning_seconds(num_sizes: int, workers: int, per_trial: float) -> float:
-    """The wall time of the phases after tuning, if `workers` trials run at once and a whole one takes `per_trial`
-    seconds. Each phase waits for the one before, so workers beyond its trials are idle."""
+    """Estimates the wall time of the pruning and recovery phases.
+
+    Each phase waits for the previous phase, so workers are idle if a phase has fewer trials than workers.
+
+    Args:
+        num_sizes: The number of sizes to prune to.
+        workers: The number of trials that run at once.
+        per_trial: The seconds that a trial with all its steps takes.
+    """
     num_recoveries = min(num_sizes, NUM_EXPECTED_RECOVERIES)
     return per_trial * (PRUNING_COST * math.ceil(num_sizes / workers) + math.ceil(num_recoveries / workers))
 

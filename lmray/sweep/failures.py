@@ -1,4 +1,4 @@
-"""The trials of a sweep that failed: why, and which part of the search space is unknown because of it."""
+"""Explains why a sweep's trials failed, and which part of the search space their failures leave unknown."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ VERBS = {"oom": "ran out of memory", "diverged": "diverged", "failed": "failed"}
 
 @dataclass(frozen=True)
 class FailureGroup:
-    """Trials that failed alike. Field names are stored in `sweep.json`."""
+    """Trials that failed in the same way. Field names are stored in `sweep.json`."""
 
     cause: FailureCause
     reason: str
-    """The first line of the first one's error."""
+    """The first line of the first trial's error."""
     trials: tuple[str, ...]
 
 
@@ -46,7 +46,7 @@ def list_failed(trials: Sequence[Trial]) -> list[Trial]:
 
 
 def list_scored(trials: Sequence[Trial]) -> list[Trial]:
-    """The trials that say something about their values: a stopped one has shown that it is weak."""
+    """The finished and the stopped trials. A trial that was stopped early has shown that its values are weak."""
     return [trial for trial in trials if trial.state in ("finished", "stopped")]
 
 
@@ -76,15 +76,19 @@ def _get_reason(trial: Trial) -> str:
 
 
 def find_unknown_regions(job: SweepJob, trials: Sequence[Trial]) -> list[UnknownRegion]:
-    """The regions in which all trials failed, the largest first; without those whose failures a larger one explains.
-    Empty if no trial has a score, since then everything is unknown."""
+    """The regions in which all trials failed, the region with the most trials first.
+
+    A region is left out if a larger region covers all its trials. The list is empty if no trial has a score, since the
+    whole space is unknown then.
+    """
     regions = list(list_failed_regions(job, trials))
     widest = [one for one in regions if not any(set(one.trials) < set(other.trials) for other in regions)]
     return sorted(widest, key=lambda region: -len(region.trials))
 
 
 def list_failed_regions(job: SweepJob, trials: Sequence[Trial]) -> Iterator[UnknownRegion]:
-    """For each key: the values below and above all that have a score, and the entries of a list that have none."""
+    """Yields the regions of each key that have only failed trials: the range below all scored values, the range above
+    them, and each other entry of a `choice` that was tried and has no score."""
     scored = list_scored(trials)
     if not scored:
         return
@@ -109,7 +113,7 @@ def list_failed_regions(job: SweepJob, trials: Sequence[Trial]) -> Iterator[Unkn
 
 
 def describe_failures(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
-    """A sentence on the causes and one on what is unknown; none if no trial failed."""
+    """A sentence on the causes of failure, and a sentence on the values that stay unknown. Empty if no trial failed."""
     failed = list_failed(trials)
     if not failed:
         return []
@@ -138,7 +142,7 @@ def _list_ids(ids: Sequence[str]) -> str:
 
 
 def summarize_failures(job: SweepJob, trials: Sequence[Trial]) -> dict[str, list[dict[str, Any]]]:
-    """`failures` and `unknown`, as `sweep.json` and the result have them."""
+    """The entries `failures` and `unknown` of `sweep.json` and of the result's details."""
 
     def to_json(entry: FailureGroup | UnknownRegion) -> dict[str, Any]:
         return asdict(entry) | {"trials": list(entry.trials)}

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 MODEL_KEYS = ("model*", "method*", "adapter*", "train.gradient_checkpointing", "train.torch_compile", QUANTIZE_KEY)
 """Keys whose values may not suit the model."""
 SCALE_KEYS = ("adapter.*alpha*", "adapter.*dropout")
-"""Those among them that any model takes."""
+"""The keys among `MODEL_KEYS` whose values suit every model."""
 MAX_VALUES = 16
-"""Values of one key that are tried."""
+"""The maximum number of values of one key that are checked."""
 
 
 def check_feasible(job: TrainJob, space: Mapping[str, Space]) -> None:
@@ -41,7 +41,8 @@ def check_feasible(job: TrainJob, space: Mapping[str, Space]) -> None:
         if not _matches(key, MODEL_KEYS) or _matches(key, SCALE_KEYS):
             return ()
         if key == "adapter.r" and all(isinstance(rank, int) for rank in one.corners):
-            return sorted({min(one.corners), max(one.corners)})  # only a bound refuses a rank, and each costs a model
+            # A rank can only be too small or too large, and a model is built for each rank that is checked.
+            return sorted({min(one.corners), max(one.corners)})
         return spread_values(one, MAX_VALUES)
 
     points = [point for point in list_probes(job, space, select) if point]
@@ -52,7 +53,7 @@ def check_feasible(job: TrainJob, space: Mapping[str, Space]) -> None:
 def find_infeasible(
     job: TrainJob, points: Sequence[Mapping[str, Any]]
 ) -> Iterator[tuple[Mapping[str, Any], ConfigError]]:
-    """Those of `points` that the model cannot have, each with the reason."""
+    """Yields each point whose values do not suit the model, with the error that says why."""
     by_model = defaultdict[str, list[tuple[Mapping[str, Any], TrainJob]]](list)
     for values in points:
         trial = make_probe_job(job, values)
@@ -65,7 +66,7 @@ def find_infeasible(
 
 
 def _check_on_one_model(trials: Sequence[TrainJob]) -> dict[int, ConfigError]:
-    """The errors of `trials`, by index. They have the same model, adapter and kind of method."""
+    """Checks `trials`, which share their model, adapter and kind of method. Returns their errors by index."""
     job = trials[0]
     model = find_job_model(job)
     steps = count_steps(job)

@@ -17,7 +17,7 @@ def find_task_score(job: SweepJob, trials: Sequence[Trial]) -> str | None:
 
 
 def list_shown_metrics(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
-    """The metrics in a table of `trials`: those that the sweep names, and the task's score."""
+    """The metrics that a table of `trials` shows: the metrics that the sweep names, and the task's score."""
     names = [*job.objectives, find_task_score(job, trials), *job.extra_metrics, *job.constraints]
     return [name for name in dict.fromkeys(names) if name is not None]
 

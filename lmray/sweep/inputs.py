@@ -1,5 +1,5 @@
-"""The model, data and validation set of a sweep's trials, by the digests in their folders: trials that were given
-different ones are never ranked together."""
+"""Checks that a sweep's trials had the same model, data and validation set, by the digests in their folders. Trials
+whose inputs have changed in between are never ranked together."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from lmray.train.record import PLAN
 from lmray.train.validation_digests import read_validation_digests
 
 MAX_CHECKED = 8
-"""Variants of model and data that are read again when a sweep resumes."""
+"""The maximum number of combinations of model and data that are read again when a sweep resumes."""
 
 
 def read_input_digests(run: Path) -> dict[str, str] | None:
-    """The digests of the `model`, the `data` and a `teacher` in the plan of a trial; None if it has not begun."""
+    """The digests of the `model`, the `data` and the `teacher` in a trial's plan. None if the trial has no plan yet."""
     if not (run / PLAN).is_file():
         return None
     plan = read_json(run / PLAN, hint=RESTART_HINT)
@@ -35,11 +35,11 @@ def read_input_digests(run: Path) -> dict[str, str] | None:
 
 
 def name_inputs(job: TrainJob) -> str:
-    """All settings that the digests of model, data and teacher depend on: where two jobs agree in them, only a changed
-    file makes their digests differ."""
+    """A key made of all settings that the digests of model, data and teacher depend on. If two jobs have the same key,
+    only a changed file can make their digests differ."""
     method = job.method
     parts = [dump(job.model), dump(job.data), method.name, get_data_kind(method), method.teacher_config]
-    if job.data.replay is not None:  # the size of its sample follows the tokens that are trained on
+    if job.data.replay is not None:  # the size of the replay sample depends on the tokens that are trained on
         parts += [method.concat_mode, method.reserved_fraction]
         if method.reserved_fraction:  # the seed chooses the rows that are reserved
             parts.append(job.train.seed)
@@ -47,7 +47,7 @@ def name_inputs(job: TrainJob) -> str:
 
 
 def select_planned(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> list[Trial]:
-    """The latest trial that has a plan, of each of the latest few variants of model and data."""
+    """For each of the latest `MAX_CHECKED` combinations of model and data, the latest trial that has a plan."""
     latest = dict[str, Trial]()
     for trial in reversed(trials):
         if (folder / "trials" / trial.id / PLAN).is_file():
@@ -56,7 +56,8 @@ def select_planned(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> li
 
 
 def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
-    """Raises ConfigError if `job`, that of the trial in the folder `run`, now reads another model or other data."""
+    """Raises ConfigError if the model, data or teacher of a trial's `job` has changed since the trial wrote its plan
+    into the folder `run`."""
     stored = read_input_digests(run) or {}
     prepared = prepare_training(job)
     teacher = prepared.teacher.digest if prepared.teacher else ""
@@ -99,8 +100,13 @@ def check_same_references(sweep: SweepJob, folder: Path, trials: Sequence[Trial]
 
 
 def explain_other_sources(stored: SweepJob, sweep: SweepJob, folder: Path, others: Sequence[str]) -> ConfigError:
-    """The refusal of a sweep whose data sources differ from those `stored` in `folder`, as an uploaded file's path
-    does after any edit. `others` are the other keys that differ."""
+    """The error for a sweep whose data sources have changed. Any edit changes the path of an uploaded file.
+
+    Args:
+        stored: The sweep as it is stored in `folder`.
+        sweep: The sweep as it is given now.
+        others: The keys outside `job.data` that differ too.
+    """
     examples = prepare_training(sweep.job).examples
     changes = list(describe_fields(dump(stored.job.data), dump(sweep.job.data), "job.data"))
     plan = min(folder.glob(f"trials/*/{PLAN}"), default=None)
@@ -120,7 +126,8 @@ def _make_data_error(sweep: SweepJob, changes: Sequence[str]) -> ConfigError:
 
 
 class InputGuard:
-    """Is shown the trials of a sweep one by one, and compares each with the first of its kind."""
+    """Checks one trial at a time. A trial must have the same digests as the first trial with the same input settings,
+    and must measure each metric as the first trial did."""
 
     def __init__(self, sweep: SweepJob, folder: Path):
         self._sweep = sweep
@@ -128,7 +135,7 @@ class InputGuard:
         self._first: dict[tuple[str, str], tuple[str, Mapping[str, Any]]] = {}
 
     def check(self, trial: Trial) -> None:
-        """Raises ConfigError if `trial` cannot be ranked with those before it."""
+        """Raises ConfigError if `trial` cannot be ranked with the trials that were checked before."""
         if trial.state not in ("finished", "stopped"):
             return
         run = self._folder / "trials" / trial.id

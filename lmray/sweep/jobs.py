@@ -37,8 +37,12 @@ logger = get_logger(__name__)
 
 
 def check_sweep(sweep: SweepJob, folder: Path) -> None:
-    """Raises ConfigError if the job has no held-out data or rejects a point of the search space, if the trials would
-    not be comparable, or if `folder` holds a different sweep with the same name, or one of another model or data."""
+    """Checks that `sweep` can start or resume in `folder`.
+
+    Raises:
+        ConfigError: If the job has no held-out data or rejects a point of the search space, if the trials would not be
+            comparable, if `folder` holds a different sweep of the same name, or if the model or data has changed.
+    """
     from lmray.sweep.comparability import check_comparable
     from lmray.sweep.feasibility import check_feasible
     from lmray.sweep.inputs import InputGuard, check_same_references
@@ -52,7 +56,7 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     if stored is not None and stored.job.quantization_settings != sweep.job.quantization_settings:
         ignore.remove("job.output")
     if stored is not None and stored.is_learning_curve != sweep.is_learning_curve:
-        ignore.remove("space")  # their trials differ in tasks and subsets
+        ignore.remove("space")  # a curve's trials have other tasks and subsets than a search's trials
     elif sweep.is_learning_curve:
         ignore.append("objectives")
     if stored is not None:
@@ -66,12 +70,12 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
         TrialStore(sweep).pull()
         trials = read_trials(folder)
 
-    # A finished sweep is only looked up. It may be one that would be refused today, or whose files are gone.
+    # A finished sweep is only looked up. Today's checks might refuse it, and its model or data may be gone.
     if stored is not None and (folder / RESULT_FILE).is_file() and _asks_the_same(stored, sweep):
         try:
             _check_inputs(sweep, folder, trials)
         except (ArtifactError, DataError) as error:
-            if UNKNOWN_LABEL in str(error):  # the files are there, and are not those that the trials have read
+            if UNKNOWN_LABEL in str(error):  # the files exist, but have changed since the trials read them
                 raise
         return
 
@@ -121,7 +125,8 @@ def _check_inputs(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> Non
 
 
 def _omit_pruned(sweep: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """Those pruned after tuning have the dense winner's data, and to look at their model would merge it here."""
+    """Leaves out the trials that were pruned after tuning. They have the dense winner's data, and a check of their
+    model would merge that model on this machine."""
     return [trial for trial in trials if not is_pruned_after_tuning(sweep, trial)]
 
 
@@ -130,20 +135,23 @@ def is_pruned_after_tuning(sweep: SweepJob, trial: Trial) -> bool:
 
 
 def inherit_calibration(sweep: SweepJob, folder: Path) -> SweepJob:
-    """`sweep` with the calibration rows of the one stored in `folder`, if it leaves them out. Earlier releases took the
-    field's default then, and new trials must calibrate as the stored ones did."""
+    """Returns `sweep` with the stored sweep's number of calibration rows, if `sweep` sets no number and the stored
+    number is the default of earlier releases. New trials must calibrate as the stored trials did."""
     stored = read_sweep(folder)
     if stored is None or not counts_calibration_tokens(sweep.job):
         return sweep
     rows = value_of(stored.job, CALIBRATION_KEY, {})
-    if rows != DEFAULT_CALIBRATION_ROWS:  # still left out, or a difference that `check_sweep` names
+    if rows != DEFAULT_CALIBRATION_ROWS:  # the number is unset there too, or `check_sweep` reports the difference
         return sweep
     return sweep.changed({f"job.{CALIBRATION_KEY}": rows})
 
 
 def inherit_objectives(sweep: SweepJob, folder: Path) -> SweepJob:
-    """`sweep` with the objective `eval.loss` of the one stored in `folder`, if it has today's default. The loss was the
-    default of earlier releases for a quantized result of an online method, whose trials have no other metric."""
+    """Returns `sweep` with the stored sweep's objective `eval.loss`, if `sweep` has today's default objective.
+
+    This applies to online methods with a quantized result. Earlier releases ranked their trials by the loss, so the
+    stored trials have no other metric.
+    """
     job = sweep.job
     if not job.quantize or job.method.rollout_config is None or sweep.is_learning_curve:
         return sweep
@@ -168,7 +176,7 @@ def write_sweep(sweep: SweepJob, folder: Path) -> None:
         comments += "# The sweep was started with `max_concurrent_trials: auto`.\n"
     if tree.pop("preemptible", False):
         comments += "# The sweep was started with `preemptible: true`.\n"
-    tree["job"].pop("preemptible", None)  # that of an inner job has no effect
+    tree["job"].pop("preemptible", None)  # the setting has no effect in an inner job
     write_atomic(folder / "job.yaml", comments + yaml.safe_dump(tree, sort_keys=False, allow_unicode=True))
 
 
@@ -195,7 +203,7 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     tasks = tuple(task for task in sweep.job.evaluate.tasks if task.needs_idle_machine and produces_any(task, wanted))
     if not tasks or trial.details is None or value_of(sweep.job, QUANTIZE_KEY, trial.values) not in (None, "merged"):
         return None
-    if sweep.get_phase(trial.values) == "tune":  # it cannot win
+    if sweep.get_phase(trial.values) == "tune":  # a dense trial cannot win
         return None
     kind = trial.details["kind"]
     job = get_train_job(sweep)
@@ -216,8 +224,8 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
 
 
 def localize_timing_job(job: EvaluateJob) -> EvaluateJob:
-    """Fetches the weights that a job of `make_timing_job` measures, and returns the job with this node's path of them.
-    The driver's mirror of a bucket, which the job names, has no weights."""
+    """Fetches the weights that a job from `make_timing_job` measures, and returns the job with their path on this node.
+    The original path is in the driver's mirror of the bucket, which holds no weights."""
     (target,) = job.targets
     result = Path(target.adapter or job.model.source)
     place = "/".join(result.parent.parts[-4:])  # runs/SWEEP/trials/ID

@@ -1,6 +1,6 @@
 """Non-inferiority: which trials are shown to be worse than the best by less than a margin.
 
-A trial's shortfall is bounded against every rival, because the truly best trial need not be the one that scored best
+A trial's shortfall is bounded against every rival, because the truly best trial need not have the best score
 (Hsu 1984, multiple comparisons with the best). The cheapest of many trials that pass is selected, so they share one
 error rate (Bonferroni), and each further trial makes it harder to pass.
 
@@ -26,7 +26,8 @@ from lmray.store.metrics.names import get_metric
 DEFAULT_MARGIN = 0.02
 """Two points of a share, and 2 % of any other metric."""
 MIN_GAP = 0.25
-"""No number of rows decides on a trial that lies on the margin; forecasts assume this fraction of it between them."""
+"""The smallest distance between a trial and the margin that a forecast assumes, as a fraction of the margin. No number
+of rows could decide on a trial that lies exactly on the margin."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +39,8 @@ class Margin:
 
     @property
     def is_absolute(self) -> bool:
-        """Whether the metric is a share, such as accuracy. Others have no scale but the best trial's value."""
+        """Whether the margin is in points, as it is for a share such as accuracy. For any other metric, the margin is
+        relative to the best trial's value."""
         return get_metric(self.metric).unit == "fraction"
 
     def to_units(self, best: float) -> float:
@@ -46,7 +48,12 @@ class Margin:
         return self.fraction if self.is_absolute else self.fraction * abs(best)
 
     def estimate_row_cost(self, best: float, row_deviation: float) -> float:
-        """By how much two trials may differ on a row unlike those seen, from the best trial's mean and spread."""
+        """Estimates how much two trials may differ on a kind of row that the validation set lacks.
+
+        Args:
+            best: The best trial's mean score.
+            row_deviation: The standard deviation of the best trial's score from row to row.
+        """
         if self.is_absolute:
             return 1.0
         if get_metric(self.metric).unit.startswith("nats"):
@@ -78,30 +85,35 @@ class Verdict:
     is_tied: bool
     """Whether the trial is the best, or is shown to be within the margin of it."""
     max_shortfall: float
-    """The upper confidence bound on how much worse it is than the best."""
+    """The upper confidence bound on how much worse the trial is than the best trial."""
     is_undecided: bool = False
-    """Whether it is shown to be neither within the margin nor beyond it."""
+    """Whether the examples cannot tell on which side of the margin the trial lies."""
     num_examples_needed: int | None = None
-    """About how many examples would decide; None if none would, since the seeds differ by too much."""
+    """About how many examples would decide. None if more examples cannot help, as when the seeds differ too much."""
 
 
 def judge_trials(scores: PairedScores, margin: Margin, *, rivals: Sequence[int], num_trials: int) -> list[Verdict]:
-    """A verdict on each trial. `rivals`: the positions of those that could be selected, the best-scoring first.
-    `num_trials` counts all trials of the sweep. Needs two or more examples."""
+    """Decides for each trial whether it is within `margin` of the best trial.
+
+    Args:
+        scores: The trials' scores on two or more examples.
+        rivals: The positions in `scores` of the trials that could be selected, the best-scoring trial first.
+        num_trials: The number of all trials of the sweep, which share the error rate.
+    """
     count = scores.num_examples
     leader = rivals[0]
     best = float(scores.means_K[leader])
     allowed = margin.to_units(best)
     error_rate = (1 - CONFIDENCE_LEVEL) / max(1, num_trials - 1)
 
-    # Variances are those of one row. A resample lacks the metric if none of its examples has a score.
+    # Variances are scaled to a single row. A resample lacks the metric if none of its examples has a score.
     centered_KR = np.nan_to_num(scores.draws_KR - np.nanmean(scores.draws_KR, 1, keepdims=True))
     centered_KR *= count / math.sqrt((count - 1) * centered_KR.shape[1])
     variances_K = np.square(centered_KR).sum(1)
     covariances_KV = centered_KR @ centered_KR[rivals].T
     paired_KV = (variances_K[:, None] + variances_K[rivals] - 2 * covariances_KV).clip(0)
 
-    # The three parts of a bound. More rows shrink the first two.
+    # A bound has three parts: the rows seen, the rows missed, and the seeds. More rows shrink the first two parts.
     rows_KV = paired_KV * student_t.isf(error_rate, count - 1) ** 2
     unseen = -math.log(error_rate) * margin.estimate_row_cost(best, math.sqrt(variances_K[leader]))
     seeds_KV = scores.seed_variance * (1 / scores.num_seeds_K[:, None] + 1 / scores.num_seeds_K[rivals])
@@ -132,6 +144,6 @@ def judge_trials(scores: PairedScores, margin: Margin, *, rivals: Sequence[int],
 
 
 def _round_up(number: float) -> int:
-    """To two significant digits."""
+    """Rounds `number` up to two significant digits."""
     unit = 10 ** max(0, math.floor(math.log10(number)) - 1)
     return math.ceil(number / unit) * unit

@@ -1,4 +1,4 @@
-"""Chooses the objective of a generated sweep: the job's own measure, or a smooth one where that has too few rows."""
+"""Chooses the objective of a generated sweep: the job's own metric, or a smoother metric if too few rows are scored."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ class Objective:
     metric: str
     reason: str
     score: str | None = None
-    """The task's score, if the job has one. It is shown beside any other metric."""
+    """The score of the job's task, if there is a task. It is shown even if another metric ranks the trials."""
     obstacle: str | None = None
     """Why the metric is known only at a trial's end."""
     needs_validation_task: bool = False
-    """Whether the sweep must make it the job's `train.metric_for_best_model`, for the rungs to have it."""
+    """Whether the sweep must set `train.metric_for_best_model` to the metric, so that each rung measures the metric."""
 
 
 def choose_objective(job: TrainJob) -> Objective:
-    """Reads the data of `job`, which needs a validation set, if it has a task."""
+    """Chooses the metric that ranks the trials of `job`. If the job has a task, this reads the job's data, which must
+    include a validation set."""
     (default,) = get_default_objectives(job)
     # A judge is paid for each trial, so the user has to ask for it.
     scores = {name: task for name, task in list_task_scores(job).items() if not task.is_deferred}
@@ -47,7 +48,7 @@ def choose_objective(job: TrainJob) -> Objective:
     unscorable = list_unscorable_tasks(job, has_references=bool(prepared.references))
     score = next((name for name, task in scores.items() if task not in unscorable), None)
     is_named = job.train.metric_for_best_model is not None
-    # Rewards and preferences are a measure of their own, which the likeness to a reference answer does not replace.
+    # Methods with rewards or preferences have their own metric. Similarity to a reference answer does not replace it.
     is_supervised = "eval.loss" in list_validation_metrics(job.method) and job.method.rollout_config is None
     if score is None or not (is_named or is_supervised or job.method.pooling):
         return Objective(default, AT_RUNGS, score)

@@ -162,7 +162,7 @@ def make_no_eligible_trial_error(job: SweepJob, trials: Sequence[Trial], folder:
 
 
 def plot_sweep(path: Path, sweep: SweepJob, trials: Sequence[Trial]) -> None:
-    """Plots `trials`, which must be ranked. Those without the first objective are omitted."""
+    """Plots `trials`, which must be ranked. Trials without a value for the first objective are omitted."""
     set_fonts()
     metric, mode = next(iter(sweep.objectives.items()))
     scored = [trial for trial in trials if metric in trial.metrics]

@@ -1,4 +1,4 @@
-"""A sweep as it stands, for the console: its trials, front and present winner. All I/O blocks."""
+"""Describes a sweep's current trials, Pareto front and winner for the console. All I/O is blocking."""
 
 from __future__ import annotations
 
@@ -43,15 +43,15 @@ OUTCOME_FILES = (
     *(RESULT_FILE, STOPPED_FILE, ERROR_FILE, TIMED_METRICS_FILE),
     *(EXAMPLE_LOSSES, EXAMPLE_METRICS, SCORES_FILE, VALIDATION),
 )
-"""The files of a trial on which its comparison with the others depends."""
+"""The files of a trial that its comparison with other trials depends on."""
 PROGRESS_FILES = (TRIAL_FILE, EVENTS, REMOVED_FILE)
 Stamps = Mapping[str, tuple[int | str, ...]]
 """The stamps of a sweep's files, by their paths in its folder."""
 
 
 class SweepFollower:
-    """Describes the sweep `name` again and again. It reads the trials only if a file has changed, and repeats their
-    bootstrap only if one has begun or ended. Thread-safe."""
+    """Describes the sweep `name` for a caller that polls. The trials are read again only if a file has changed, and the
+    bootstrap is repeated only if a trial has begun or ended. Thread-safe."""
 
     def __init__(self, store: Store, name: str):
         self._store = store
@@ -60,7 +60,7 @@ class SweepFollower:
         self._folder = store.root / self._prefix
         self._scratch = None
         if not isinstance(store, FileStore):
-            # Not the mirror: a trial on this machine may be writing to it.
+            # Do not download into the bucket's mirror, since a trial on this machine may be writing there.
             self._scratch = tempfile.TemporaryDirectory(prefix="lmray-sweep-")
             self._folder = Path(self._scratch.name, name)
         self._stamps: Stamps = {}
@@ -81,7 +81,7 @@ class SweepFollower:
             return self._description
 
     def _list_stamps(self) -> Stamps:
-        """One request for each trial, however many checkpoints it has."""
+        """Lists the stamps of the sweep's files, with one request for each trial however many checkpoints it has."""
         folders = [f"trials/{id}" for id in self._store.scan(f"{self._prefix}/trials").folders]
         with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
             scans = list(pool.map(self._store.scan, [f"{self._prefix}/{folder}" for folder in folders]))
@@ -121,7 +121,8 @@ class SweepFollower:
 
 
 def describe_sweep(folder: Path) -> dict[str, Any]:
-    """Trials from best to worst. `interval`: of a trial's quality metric minus the winner's."""
+    """Describes the sweep in `folder` as JSON, with its trials from best to worst. A trial's `interval` is the
+    confidence interval of its quality metric minus the winner's quality metric."""
     job = _read_job(folder)
     compared = compare_trials(job, folder, read_trials(folder), winner_id=_read_winner_id(folder))
     return _describe_trials(job, folder, compared)
@@ -173,8 +174,8 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
 
 
 def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
-    """Registers a finished trial's result under the sweep's `output.artifact`, and puts it in production. It
-    is not compared with its probe: the console runs no models."""
+    """Registers a finished trial's result under the sweep's `output.artifact`, and puts the new version in production.
+    The saved model is not checked against the outputs that its trainer recorded, because the console runs no models."""
     job = _read_job(folder)
     trial = next((trial for trial in read_trials(folder) if trial.id == trial_id), None)
     if job.job.output is None:

@@ -46,7 +46,7 @@ def compute_violation(job: SweepJob, trial: Trial) -> float:
 
 
 def list_results(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """The finished trials, but for those that only tune the model which others are pruned from."""
+    """The finished trials, without the dense tuning trials of a sweep with `prune_after_tuning`."""
     return [trial for trial in trials if trial.state == "finished" and job.get_phase(trial.values) != "tune"]
 
 
@@ -61,14 +61,16 @@ def find_least_violating(job: SweepJob, trials: Sequence[Trial]) -> Trial | None
 
 
 def find_pareto_front(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """The eligible trials that no other dominates, sorted by the first objective; of ties, only the first."""
+    """The eligible trials that no other trial dominates, sorted by the first objective. If trials are equal in all
+    objectives, only the first of these trials is kept."""
     by_id = {trial.id: trial for trial in filter_eligible(job, trials)}
     costs = {name: get_costs(job, trial) or () for name, trial in by_id.items()}
     return [by_id[name] for name in list_nondominated(costs)]
 
 
 def list_nondominated(costs: Mapping[str, tuple[float, ...]]) -> list[str]:
-    """The names whose costs no other's match or beat in every place, sorted by them; of equal ones, the first."""
+    """The names of the points that no other point dominates, sorted by their costs. A point is dominated if another
+    point is at least as low in every cost. Among equal points, the first point is kept."""
     front: list[str] = []
     for name in sorted(costs, key=costs.__getitem__):  # whatever dominates a point comes before it
         if not any(all(map(operator.le, costs[other], costs[name])) for other in front):
@@ -77,7 +79,7 @@ def list_nondominated(costs: Mapping[str, tuple[float, ...]]) -> list[str]:
 
 
 def list_contenders(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """The trials among which the winner is picked: the eligible ones, or the finalists if they were confirmed."""
+    """The trials that can win: the eligible finalists if they ran with more seeds, else all eligible trials."""
     eligible = filter_eligible(job, trials)
     return [trial for trial in eligible if trial.seed_scores] or eligible
 
@@ -86,14 +88,14 @@ def get_price(job: SweepJob, trial: Trial) -> tuple[float, ...]:
     """What `pick: tied` minimizes: the objectives other than the quality metric, then the trained parameters."""
     position = [*job.objectives].index(job.quality_metric)
     others = [cost for index, cost in enumerate(get_costs(job, trial) or ()) if index != position]
-    if job.prune_after_tuning:  # a recovery that has been paid for makes its model no dearer
+    if job.prune_after_tuning:  # the parameters that a recovery has trained do not make its model more expensive
         return tuple(others)
     return *others, trial.metrics.get("model.trainable_parameters", 0.0)
 
 
 def sort_by_score(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """Eligible `trials`, the best in the quality metric first. Of equal ones the dearest leads: on few examples equal
-    scores are common, and are no evidence for the cheaper."""
+    """Sorts eligible `trials` by the quality metric, best first. Among equal scores the most expensive trial comes
+    first: equal scores are common on few examples, and do not show that the cheaper trial is as good."""
 
     def sort_key(trial: Trial) -> tuple:
         return get_score(job, trial), [-cost for cost in get_price(job, trial)], trial.id
@@ -130,22 +132,24 @@ def pick_best(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
 
 
 def _pick_cheapest_tied(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """The best-scoring trial, as long as no ties are known. No other trial wins if one is both cheaper and no
-    worse, so its weights can go while the sweep runs."""
+    """The cheapest trial that is tied with the best-scoring trial, or else the best-scoring trial itself.
+
+    Any other trial loses if a rival is both cheaper and no worse, so its weights can be removed while the sweep runs.
+    """
     by_id = {trial.id: trial for trial in sort_by_score(job, trials)}
     costs = {name: (*get_price(job, trial), get_score(job, trial) or 0.0) for name, trial in by_id.items()}
     leader = next(iter(by_id.values()), None)
     if leader is None:
         return None
 
-    # A dearer trial is undominated if it is cheaper in a later part of the price.
+    # A more expensive trial is undominated if it is cheaper in a later part of the price.
     cheapest_first = (by_id[name] for name in list_nondominated(costs))
     no_dearer = (trial for trial in cheapest_first if get_price(job, trial) <= get_price(job, leader))
     return next((trial for trial in no_dearer if trial.is_tied), leader)
 
 
 def rank_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:
-    """The trials, best first: the selected one, the Pareto front, other finished trials by the first objective, stopped
+    """Sorts the trials, best first: the winner, the Pareto front, other finished trials by the first objective, stopped
     trials by how far they got, then the rest."""
     best = pick_best(job, trials)
     optimal = [trial.id for trial in find_pareto_front(job, trials)]

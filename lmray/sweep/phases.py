@@ -1,8 +1,8 @@
 """The decisions of a sweep with `prune_after_tuning`: pure functions of its trials.
 
 Reconstruction towards a tuned model is layer-wise distillation, so a model that is pruned after tuning is good without
-any step. All sizes therefore share one tuning, and only those that may win get recovery steps. A trial's values say
-which phase it belongs to (`SweepJob.get_phase`), and are all that is needed to repeat it.
+further training. All sizes therefore share one tuning, and only the sizes that may win get recovery steps. A trial's
+values say which phase it belongs to (`SweepJob.get_phase`), and are all that is needed to repeat the trial.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ def find_dense_winner(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
 
 
 def list_pruned_values(job: SweepJob, winner: Trial, source: str) -> list[Values]:
-    """The values that prune `winner`, which is registered as `source`, to each size without any step."""
+    """For each size, the values of a trial that prunes the dense `winner` and trains no step. `source` names the
+    winner's artifact."""
     sizes = list_combinations(job.job, job.pruning_space) or ()
     return [{**winner.values, **size, SOURCE_KEY: source, STEPS_KEY: 0} for size in sizes]
 
@@ -47,8 +48,16 @@ def add_recovery_steps(winner: Trial, values: Mapping[str, Any]) -> Values:
 
 
 def list_recoveries(job: SweepJob, trials: Sequence[Trial], winner: Trial, source: str) -> list[Values]:
-    """The values of the recoveries that `trials`, which come from `compare_trials`, call for: of the size that `pick`
-    selects, and of the next smaller one on the front. If that one then wins, the search moves on down the front."""
+    """The values of the recovery trials that are needed now.
+
+    Two sizes are recovered: the size that `pick` selects, and the next smaller size on the Pareto front. If the smaller
+    size then wins, the next call moves on down the front. If the pick depends on speed, the whole front is recovered.
+
+    Args:
+        trials: All trials, from `compare_trials`.
+        winner: The best dense trial.
+        source: The `model.source` that names the winner's artifact.
+    """
     pruned = [trial for trial in select_phase(job, trials, "prune") if trial.values[SOURCE_KEY] == source]
     front = sort_by_score(job, find_pareto_front(_keep_known_metrics(job), pruned))
 
@@ -63,7 +72,8 @@ def list_recoveries(job: SweepJob, trials: Sequence[Trial], winner: Trial, sourc
 
 
 def _keep_known_metrics(job: SweepJob) -> SweepJob:
-    """`job` with what can rule out a size before its recovery. A speed is measured later, and follows the size."""
+    """`job` with only the objectives and constraints that can rule out a size before its recovery. Speed is measured
+    later, so the number of parameters stands in for speed."""
     timed = get_timed_metrics(job)
     objectives = {name: mode for name, mode in job.objectives.items() if name not in timed}
     if timed:
@@ -88,7 +98,7 @@ def list_untried_sizes(job: SweepJob, trials: Sequence[Trial]) -> list[Values]:
 
 
 def _list_unrecovered_sizes(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> list[Values]:
-    """The sizes whose recoveries `trials` call for, but have not ended."""
+    """The sizes that `list_recoveries` asks for, and whose recovery trials have not ended."""
     # An extended sweep has the prunings of its earlier dense winners too.
     latest = max(select_phase(job, trials, "prune"), key=lambda trial: (len(trial.id), trial.id))
     source = latest.values[SOURCE_KEY]

@@ -12,14 +12,14 @@ from lmray.job import TrainJob
 from lmray.job.space import enumerate_combinations, with_values
 
 MAX_COMBINATIONS = 32
-"""Points that vary several keys at once."""
+"""The maximum number of points that vary several keys at once."""
 
 
 def list_probes(
     job: TrainJob, space: Mapping[str, Space], select: Callable[[str, Space], Sequence[Any]]
 ) -> list[dict[str, Any]]:
     """Distinct points of `space`: the first value of each key, then each key varied alone, then some combinations.
-    `select` gives the values to try of a key, and none for a key that does not matter."""
+    `select` returns the values to try for a key, or an empty sequence if the key does not matter."""
     listed = {key: select(key, one) for key, one in space.items()}
     for key in reversed([*space]):  # a condition names only earlier keys
         for condition in space[key].when:
@@ -38,7 +38,7 @@ def list_probes(
 
 
 def spread_values(space: Space, limit: int) -> Sequence[Any]:
-    """All values of `space`, or else `limit` evenly spaced ones with both ends. Of a continuous range, the ends."""
+    """At most `limit` evenly spaced values of `space`, including both ends. A continuous range gives only its ends."""
     values = space.values or space.corners
     if len(values) <= limit:
         return values
@@ -46,7 +46,7 @@ def spread_values(space: Space, limit: int) -> Sequence[Any]:
 
 
 def make_probe_job(job: TrainJob, values: Mapping[str, Any]) -> TrainJob:
-    """`job` with `values`. Raises ConfigError at `space`."""
+    """`job` with `values`. If the values are invalid, raises a ConfigError that points to the field `space`."""
     try:
         return with_values(job, values)
     except ConfigError as error:

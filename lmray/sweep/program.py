@@ -1,4 +1,4 @@
-"""The sweep program: runs the trials on an engine, ranks them and registers the best one.
+"""The sweep program: runs the trials on an engine, ranks them and registers the best trial's result.
 
 The trial folders (`lmray.sweep.record`) are the only state, so a sweep can be extended, and a kill at any moment loses
 no finished rung (the steps between two of the scheduler's decisions on a trial). Weights that nothing needs any more
@@ -106,9 +106,14 @@ def run_sweep(
     verify: VerifyTrial = verify_trial,
 ) -> Result:
     """Runs or resumes `job` until it ends or is interrupted. The caller must hold the run folder's write lock.
-    `on_change` is called with all trials whenever one ends, and `verify` for each that is registered.
 
-    Raises LmrayError if no trial finishes, none satisfies the constraints, or the time budget leaves sizes untried.
+    Args:
+        progress: Whether to show the trials' progress and the outcome.
+        on_change: Called with all trials whenever a trial ends.
+        verify: Checks a trial's saved model before the model is registered.
+
+    Raises:
+        LmrayError: If no trial finishes, no trial satisfies the constraints, or the time budget leaves sizes untried.
     """
     started = time.monotonic()
     folder = open_run_storage(job).folder
@@ -118,7 +123,7 @@ def run_sweep(
     pick_needs_trials = bool(job.confirm_seeds) or job.prune_after_tuning
     needs_trials = pick_needs_trials or not _has_finished_with_same(job, folder, SEARCH_FIELDS)
 
-    # The old result goes first: beside the new job file, it would mark that job as finished after a kill.
+    # Remove the old result first. After a kill, an old result beside the new job file would mark the job as finished.
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_owner_if_new(folder)
     write_sweep(job, folder)
@@ -138,7 +143,7 @@ def run_sweep(
     search = SearchState(job, propose, log=log, on_change=on_trial_end)
 
     def retrain(trials: Sequence[Trial]) -> None:
-        """Trains those of `trials` again whose weights are gone. Raises KeyboardInterrupt."""
+        """Trains each trial again whose weights are gone. Raises KeyboardInterrupt if the training is interrupted."""
         missing = [trial for trial in trials if _needs_retraining(job, folder, trial)]
         if not missing:
             return
@@ -189,7 +194,7 @@ def _needs_retraining(job: SweepJob, folder: Path, trial: Trial) -> bool:
 
 
 def _find_budget_problem(job: SweepJob, trials: Sequence[Trial], stop_reason: StopReason | None) -> str | None:
-    """What the time budget has left undone, if that is too much to pick a winner."""
+    """Describes the work that the time budget left undone, if no winner can be picked without that work."""
     if stop_reason != "time budget":
         return None
     budget = f"`time_budget_s` of {job.time_budget_s:g} s"
@@ -203,12 +208,12 @@ def _find_budget_problem(job: SweepJob, trials: Sequence[Trial], stop_reason: St
 def _measure_speed(
     job: SweepJob, engine: SweepEngine, folder: Path, retrain: Callable[[Sequence[Trial]], None]
 ) -> None:
-    """Evaluates the metrics that depend on a machine's load, such as throughput. Other trials would distort them, so
-    this runs after all have ended, for one trial at a time."""
+    """Evaluates the metrics that depend on a machine's load, such as throughput. Running trials would distort these
+    metrics, so the trials are measured one at a time, after all training has ended."""
     trial_store = TrialStore(job)
     timed = [trial for trial in read_trials(folder) if make_timing_job(job, trial) is not None]
     pending = [trial for trial in timed if not (folder / "trials" / trial.id / TIMED_METRICS_FILE).is_file()]
-    if get_timed_metrics(job):  # the pick depends on them, not only a plot
+    if get_timed_metrics(job):  # training again pays only if the pick needs the speed, and not just a plot
         retrain(pending)
 
     for trial in pending:
@@ -235,7 +240,7 @@ def _finalize(
     *,
     progress: bool,
 ) -> Result:
-    """Writes the outcome of the ranked `trials`; registers the best one unless the sweep was interrupted."""
+    """Writes the outcome of the ranked `trials`, and registers the best trial unless the sweep was interrupted."""
     best = pick_best(job, trials)
     weights = None if best is None else find_weights(folder, best)
 
@@ -273,7 +278,7 @@ def _finalize(
         logger.warning(f"the weights of trial {best.id} were removed; `lmray run {folder}/best.yaml` trains it again")
 
     metrics, details = _summarize_result(job, trials, best)
-    if artifact is not None and weights is not None:  # they may have been trained again
+    if artifact is not None and weights is not None:  # the registered weights may come from a second training
         metrics = {name: weights.metrics[name] for name in metrics}
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:  # this file marks the sweep as finished, so it comes last
@@ -291,7 +296,7 @@ def _make_no_weights_error(job: SweepJob, folder: Path, best: Trial) -> LmrayErr
 def _summarize_result(
     job: SweepJob, trials: Sequence[Trial], best: Trial | None
 ) -> tuple[dict[str, float], dict[str, Any]]:
-    """The `metrics` and `details` of the sweep's result: the best trial's, and the baseline's to compare them with."""
+    """The result's `metrics` and `details`, which describe the best trial, the baseline and the failures."""
     names = list_shown_metrics(job, trials)
     metrics = {}
     details: dict[str, Any] = {"trials": len(trials)}
@@ -352,7 +357,7 @@ def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[ob
 def summarize_progress(
     job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], ProgressState]
 ) -> ProgressState:
-    """The number of ended trials, and the metrics of the best one. `pace` estimates the time that is left."""
+    """The number of ended trials, and the metrics of the best trial. `pace` estimates the time that is left."""
     best = pick_best(job, trials)
     facts = ""
     loss = None
@@ -369,7 +374,7 @@ def summarize_progress(
 def render_progress_table(
     job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], ProgressState]
 ) -> RenderableType:
-    """A progress line above a table of the running trials and the best ended ones."""
+    """A progress line above a table of the running trials and the best trials that have ended."""
     running = [trial for trial in trials if trial.state == "unfinished"]
     ended = [trial for trial in rank_trials(job, trials) if trial.state != "unfinished"]
     header, rows = tabulate_trials(job, [*running, *ended][:MAX_ROWS])

@@ -45,11 +45,11 @@ class Trial:
     state: TrialStatus
     """`finished`, `stopped` (early, by the scheduler), `failed`, `oom` (out of memory) or `unfinished`."""
     metrics: Mapping[str, float] = field(default_factory=dict)
-    """All metrics of a finished trial; otherwise the latest logged ones."""
+    """All metrics of a finished trial. Any other trial has the latest logged value of each metric."""
     step: int = 0
     """Optimizer steps done."""
     seconds: float = 0.0
-    """Time during which it occupied a worker."""
+    """The time during which the trial occupied a worker."""
     error: str = ""
     is_final: bool = True
     """For a failed trial, whether a retry would fail again. For a stopped trial, whether a scheduler stopped it;
@@ -57,29 +57,35 @@ class Trial:
     until: int | None = None
     """The trial's latest target step; None for the end of training."""
     losses: Mapping[int, float] = field(default_factory=dict)
-    """The sweep's `rung_metric` by step, which need not be a loss; without one, `eval.loss`."""
+    """The sweep's `rung_metric` by step, which need not be a loss. Without a rung metric, this holds `eval.loss`."""
     details: Mapping[str, Any] | None = None
-    """The details of a finished trial: `kind`, the output folder under that key, `base` and `run_key`."""
+    """A finished trial's `kind`, `base` and `run_key`, and its output folder under the key that `kind` names."""
     seed_scores: tuple[float, ...] = ()
     """The quality metric with each seed, for a finalist of `confirm_seeds`. See `lmray.sweep.uncertainty`."""
     is_tied: bool = False
-    """Whether it has the best quality metric, or is shown to be within the margin of that. See `lmray.sweep.margin`."""
+    """Whether the trial has the best score, or is shown to be within the margin of it. See `lmray.sweep.margin`."""
     interval: tuple[float, float] | None = None
-    """The confidence interval of its quality metric minus the winner's, over `num_examples` examples."""
+    """The confidence interval of the trial's quality metric minus the winner's, over `num_examples` examples."""
     num_examples: int = 0
     score_intervals: Mapping[str, tuple[float, float]] = field(default_factory=dict)
-    """For the baseline, the same interval of the task's score by its name, if that is not the quality metric."""
+    """Like `interval`, but for the task's score, by the score's name. Only the baseline has this interval, and only if
+    the score is not the quality metric."""
     cause: FailureCause | None = None
     """Why the trial failed: `oom`, `diverged`, or `failed` for any other error. None if the trial has not failed."""
 
     @property
     def is_open(self) -> bool:
-        """Whether resuming the sweep continues to train it."""
+        """Whether a resumed sweep continues to train the trial."""
         return self.state == "unfinished" or (self.state == "failed" and not self.is_final)
 
 
 def open_trial(folder: Path, values: Mapping[str, Any], *, until: int | None = None, metric: str | None = None) -> None:
-    """Marks the trial in `folder` as started or resumed. `metric`: what its `losses` hold from now on."""
+    """Marks the trial in `folder` as started or resumed.
+
+    Args:
+        until: The step to train to, or None for the end of training.
+        metric: The metric that `Trial.losses` holds from now on. None keeps the stored metric.
+    """
     stored = _read_optional_json(folder / TRIAL_FILE) or {}
     if metric is not None:
         stored["metric"] = metric
@@ -121,7 +127,7 @@ def read_trials(folder: Path) -> tuple[Trial, ...]:
 
 
 def name_repeat(trial_id: str, number: int) -> str:
-    """The id of a trial's run with its seed plus `number`."""
+    """The id of the run that repeats a trial with the trial's seed plus `number`."""
     return f"{trial_id}{REPEAT_INFIX}{number:02d}"
 
 

@@ -112,8 +112,8 @@ def _render_code_spans(text: str) -> str:
 
 
 def _render_heat_map(job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]) -> Iterator[str]:
-    """The best trial for each rank and rate, among those of the winner's size or the dense ones. `trials` must be
-    ranked."""
+    """Renders the best trial for each rank and learning rate. Only trials of the winner's size are shown, or only the
+    dense trials if the sweep prunes after tuning. `trials` must be ranked."""
     if not {RANK, RATE} <= job.space.keys() or not trials:
         return
     trials = select_phase(job, trials, "tune") or trials
@@ -149,7 +149,7 @@ def _read_loss_curves(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> t
 def _render_objectives(
     folder: Path, job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]
 ) -> Iterator[str]:
-    """Plots the quality metric against each other one, or against the trial number if it is the only one."""
+    """Plots the quality metric against each other objective and a measured speed, or else against the trial number."""
     first = job.quality_metric
     others = [name for name in job.objectives if name != first]
     done = [(mark, trial) for mark, trial in zip(marks, trials, strict=True) if trial.state == "finished"]

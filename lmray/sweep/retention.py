@@ -1,4 +1,4 @@
-"""Which weights a sweep still needs: pure functions of its trials. `lmray.sweep.weights` removes the others."""
+"""Decides from a sweep's trials which weights are still needed. `lmray.sweep.weights` removes all other weights."""
 
 from __future__ import annotations
 
@@ -23,15 +23,20 @@ from lmray.sweep.record import Trial, is_repeat, name_repeat
 from lmray.sweep.step import is_awaiting_promotion
 
 Kept = Literal["everything", "result", "nothing"]
-"""`everything` lets a training continue. `result` is the one folder that can be registered. An adapter is small, and
-stays in any case."""
+"""What a run keeps: `everything` that its training needs to continue, only the `result` folder that can be registered,
+or `nothing`. An adapter is small, and is kept in any case."""
 
 
 def plan_retention(
     job: SweepJob, runs: Sequence[Trial], *, untimed: Collection[str] = (), is_over: bool = False
 ) -> dict[str, Kept]:
-    """What each of `runs`, the trials and their repeats, keeps. `untimed`: the trials whose speed is yet to be
-    measured. `is_over`: no more trials start, and the winner is known."""
+    """Decides which weights each run keeps, by the run's id.
+
+    Args:
+        runs: The trials and their repeats.
+        untimed: The ids of the trials whose speed is yet to be measured.
+        is_over: Whether the winner is known and no more trials will start.
+    """
     trials = [run for run in runs if not is_repeat(run.id)]
     needed = {*untimed, *_list_candidates(job, trials, is_over=is_over)}
     needed |= {name_repeat(name, 0) for name in needed}  # holds the weights of a trial that was trained again
@@ -53,8 +58,8 @@ def plan_retention(
 
 
 def _list_candidates(job: SweepJob, trials: Sequence[Trial], *, is_over: bool) -> set[str]:
-    """The Pareto front, and whatever else may win. A trial that breaks a constraint but is better than those that do
-    not is among them, for the user who loosens it."""
+    """The ids of the trials on the Pareto front, and of any other trial that may win. A trial that breaks a constraint
+    is included if it beats the eligible trials, since the user may loosen the constraint."""
     costs = {}
     for trial in list_results(job, trials):
         if (objectives := get_costs(job, trial)) is not None:

@@ -25,7 +25,7 @@ def is_rung(scheduler: SchedulerConfig, step: int) -> bool:
 
 
 def explain_no_rungs(job: SweepJob) -> str | None:
-    """Why no trial stops early although the sweep has a scheduler; None if it has none, or trials do stop."""
+    """Says why no trial can stop early. None if trials can stop early, or if the sweep has no scheduler."""
     if job.stops_early or job.scheduler.name == "none":
         return None
     others = [name for name in job.objectives if name not in job.size_metrics]
@@ -41,7 +41,7 @@ def explain_no_rungs(job: SweepJob) -> str | None:
 
 
 def count_steps_to_size(job: TrainJob, values: Mapping[str, Any]) -> int:
-    """The steps after which the trial with `values` has its final size. Before, its loss is a larger model's."""
+    """Counts the steps until the trial with `values` has its final size. Earlier losses measure a larger model."""
     from lmray.train.planning.schedule import count_steps
 
     if not job.method.prunes and value_of(job, "method.name", values) == job.method.name:
@@ -49,5 +49,5 @@ def count_steps_to_size(job: TrainJob, values: Mapping[str, Any]) -> int:
     try:
         trial = with_values(job, values)
         return trial.method.count_steps_to_budget(count_steps(trial)) if trial.method.trains_under_masks else 0
-    except LmrayError:  # the trial fails with it
+    except LmrayError:  # the trial itself will fail with this error
         return 0

@@ -79,8 +79,8 @@ def compute_importances(job: SweepJob, trials: Sequence[Trial]) -> dict[str, dic
 
 
 def get_next_grid_point(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
-    """The least-tried combination of the grid keys, which is empty without any. None if all keys are grid keys and
-    every combination has been tried."""
+    """The least-tried combination of the grid keys, or an empty dict if the space has no grid key. None if all keys are
+    grid keys and every combination has been tried."""
     grid = {key: space.values or () for key, space in job.space.items() if space.grid}
     if not grid:
         return {}
@@ -93,8 +93,8 @@ def get_next_grid_point(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any
 
 
 def get_first_values(job: SweepJob, fixed: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """The job's own value for each key that is not `fixed`. For one outside the search space, `staged` takes the
-    nearest number, and the other searchers a quasi-random value."""
+    """The values of the first trial: the `fixed` values, and the job's own value for each other key. If a value is
+    outside the search space, `staged` takes the nearest number, and the other searchers take a quasi-random value."""
     points = Halton(len(job.space), scramble=True, rng=job.search.seed).random(1)[0]
     values = dict[str, Any]()
     for (key, space), point in zip(job.space.items(), points, strict=True):
@@ -180,7 +180,7 @@ def _make_sampler(job: SweepJob, draw: int) -> BaseSampler:
 
 def _to_optuna_trials(job: SweepJob, trials: Sequence[Trial]) -> list[FrozenTrial]:
     """The sampler's history. A trial that failed, ran out of memory, violates a constraint or is unfinished gets the
-    worst result so far, so that the sampler avoids similar ones."""
+    worst result so far, so that the sampler avoids similar values."""
     finished = [cost for trial in trials if (cost := get_costs(job, trial)) is not None and trial.state == "finished"]
     worst = [max(values) for values in zip(*finished, strict=True)]
     history = []
@@ -215,7 +215,8 @@ def _to_optuna_trial(job: SweepJob, trial: Trial, keys: Sequence[str], values: S
 
 
 def _to_distribution(space: Space) -> BaseDistribution:
-    """A `choice` is sampled by index, because samplers cannot compare lists. Sorted numbers get an ordered range."""
+    """`space` as an Optuna distribution. A `choice` is sampled by index, because samplers cannot compare lists. If the
+    choices are sorted numbers, the index is an ordered range."""
     if space.choice is not None:
         numbers = [value for value in space.choice if isinstance(value, int | float) and not isinstance(value, bool)]
         if len(numbers) == len(space.choice) > 1 and numbers == sorted(set(numbers)):

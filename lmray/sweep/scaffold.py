@@ -35,7 +35,8 @@ from lmray.train.planning.schedule import count_steps
 NUM_TRIALS = 8
 NUM_PRUNING_TRIALS = 12
 NUM_DENSE_TRIALS = 5
-"""Before pruning. On published grids, `staged` is then within 0.5 % of the best loss: less than any pruning costs."""
+"""The number of trials before pruning. On published grids, `staged` is then within 0.5 % of the best loss, which is
+less than any pruning costs."""
 MAX_TRIALS = 64
 MAX_CONCURRENT_TRIALS = NUM_TRIALS // 2
 LORA_RATES = (1e-4, 4e-3)
@@ -46,7 +47,7 @@ SCHEMES = (None, "w8a8", "w4a16")
 STEP_FRACTION = 0.7
 """The fraction of all steps that a sweep with early stopping is expected to take."""
 Line = tuple[str, Any, str]
-"""A key with its indentation, its value (None for a section), and the reason."""
+"""A line of the sweep's file: the key with its indentation, the value (None for a section), and the comment."""
 CONCURRENCY: Line = ("max_concurrent_trials", "auto", "as many as idle resources hold and the search can use")
 
 
@@ -60,8 +61,19 @@ def scaffold_sweep(
     time: Callable[[TrainJob], float],
     nodes: Sequence[NodeSpec] = (),
 ) -> Scaffold:
-    """The sweep over `job`, which it finds at `path`. `time` estimates a job's seconds. `nodes` are those of the
-    cluster to run on, instead of this machine. Raises ConfigError."""
+    """Generates the file of a sweep over the training job `job`.
+
+    Args:
+        path: The path by which the sweep's file refers to the job's file.
+        name: The sweep's name. By default it is derived from the job's name.
+        prune: Whether the sweep also searches the pruning ratio.
+        budget: A number of trials, or a time such as `2h`.
+        time: Estimates how many seconds a job takes.
+        nodes: The nodes of the cluster to plan for. Without nodes, the sweep is planned for this machine.
+
+    Raises:
+        ConfigError: If the budget is invalid or too short, or if the job does not suit the sweep.
+    """
     changes = _list_changes(job, prune=prune)
     sizes = []
     if prune:
@@ -156,7 +168,12 @@ def _choose_scheduler(job: TrainJob, objective: Objective) -> Line:
 
 
 def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: Sequence[str]) -> Scaffold:
-    """The grid over quantization, the smaller base models `bases` and the pruning ratio of `job`, at `path`."""
+    """Generates the file of a grid search over quantization schemes, base models and pruning ratios.
+
+    Args:
+        path: The path by which the sweep's file refers to the file of `job`.
+        bases: Smaller base models to try beside the job's own model.
+    """
     prunes = job.method.prunes or _can_prune(job)
     changes = _list_changes(job, prune=prunes, remaining=1.0, bases=bases)
     if job.output is None:
@@ -201,7 +218,7 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
 
 
 def _find_refused_schemes(job: TrainJob, models: Sequence[Mapping[str, Any]]) -> dict[str | None, str]:
-    """Those of SCHEMES that cannot hold one of `models`, with the reason."""
+    """The quantization schemes in `SCHEMES` that fail for at least one of `models`, each with the reason."""
     refused = dict[str | None, str]()
     for model in models:
         trial = with_values(job, model)
@@ -215,8 +232,11 @@ def _find_refused_schemes(job: TrainJob, models: Sequence[Mapping[str, Any]]) ->
 
 
 def _choose_compression_metric(job: TrainJob, models: Sequence[Mapping[str, Any]]) -> tuple[str, str | None]:
-    """The score of the job's tasks, else the loss if that compares between `models`, else a score with the task to
-    add for it."""
+    """Returns the metric that ranks the compressed models, and the task that the job must add to measure it, if any.
+
+    The first choice is a score of the job's tasks, then the loss if it is comparable between `models`, then any
+    comparable score.
+    """
     if job.validation_task is not None:
         return job.best_metric, None
     job = job.changed({QUANTIZE_KEY: "merged"})
@@ -237,14 +257,14 @@ def _choose_compression_metric(job: TrainJob, models: Sequence[Mapping[str, Any]
 
 
 def _apply_changes(job: TrainJob, changes: Sequence[Line]) -> TrainJob:
-    """`job` as the sweep has it."""
+    """`job` with the `changes` that the sweep's file makes to it, including a validation split if the job has none."""
     if job.data.eval is None:
         job = job.changed({"data.eval": {"split": 0.1}})
     return job.changed({key.strip(): value for key, value, _ in changes if key.strip() != "data"})
 
 
 def _select_feasible(job: TrainJob, key: str, values: Sequence[Any]) -> list[Any]:
-    """Those `values` of `key` that the model can have. Raises ConfigError if it can have none."""
+    """The `values` of `key` that suit the model. Raises ConfigError if no value does."""
     errors = {point[key]: error for point, error in find_infeasible(job, [{key: value} for value in values])}
     feasible = [value for value in values if value not in errors]
     if not feasible:
@@ -336,7 +356,7 @@ def _list_space(job: TrainJob, sizes: Sequence[float]) -> list[Line]:
 
 
 def _estimate_concurrency(job: TrainJob, nodes: Sequence[NodeSpec]) -> int:
-    """The trials that run at a time on a cluster's `nodes`, or without any on this machine, if all is idle."""
+    """Estimates how many trials run at once on the idle `nodes`, or on this machine if no nodes are given."""
     request = job.request_resources()
     if not nodes:
         count = int(get_local_machine().gpus / request.gpus / request.max_workers) if request.gpus else 2

@@ -1,7 +1,7 @@
-"""The driver's side of a sweep: chooses Ray Tune's next trial and records how each one ends.
+"""The driver's side of a sweep: chooses Ray Tune's next trial and records how each trial ends.
 
-Trial folders are the only state. Every attempt gives Tune the stored trials first, then new ones, whose folders are
-written before Tune learns of them.
+Trial folders are the only state. Every attempt gives Tune the stored trials first, then new trials. A new trial's
+folder is written before Tune learns of the trial.
 """
 
 from __future__ import annotations
@@ -39,14 +39,17 @@ from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import list_finalists
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
-"""Returns a new trial's values, given all trials so far; None if there are none until another trial ends."""
+"""Returns a new trial's values, given all trials so far. None if nothing can be proposed until another trial ends."""
 StopReason = Literal["interrupt", "time budget", "error"]
 
 
 class SearchState:
     """The state of one attempt at a sweep. Used by one thread at a time.
 
-    `repeats`: runs to train in place of the stored trials and the finalists' repeats.
+    Args:
+        propose: Chooses the values of each new trial.
+        on_change: Called with all trials after a trial has ended.
+        repeats: Runs to train in place of the stored trials and the finalists' repeats.
     """
 
     def __init__(
@@ -72,7 +75,7 @@ class SearchState:
         self._has_repeated = bool(repeats)
         self.stop_reason: StopReason | None = None
         self.error: ConfigError | None = None
-        """Why no further trial could be ranked. It ends the sweep, once the running trials are saved."""
+        """Why no further trial could be ranked. This error ends the sweep once the running trials are saved."""
         self._guard = InputGuard(job, self._folder)
 
     @property
@@ -89,8 +92,11 @@ class SearchState:
         return trial_id in self._exempt
 
     def next_trial(self) -> Trial | None:
-        """The trial that Tune runs next. None if there is none until a running trial ends, or none at all when idle.
-        Raises `error` when idle."""
+        """Returns the trial that Tune runs next.
+
+        None means that Tune must wait for a running trial to end. If no trial is running, None means that the search is
+        over. Raises `self.error`, if that is set, once no trial is running.
+        """
         if self.error is not None and self.is_idle:
             raise self.error
         if self.stop_reason is not None or self._is_waiting:
@@ -126,7 +132,12 @@ class SearchState:
         self._end(trial_id, is_new=not report["replayed"])
 
     def record_failure(self, trial_id: str, *, is_oom: bool, is_last: bool) -> None:
-        """Records that the trial's worker raised or died. `is_last`: Tune does not retry it."""
+        """Records that the trial's worker raised an error or died.
+
+        Args:
+            is_oom: Whether Ray killed the worker because its node ran out of memory.
+            is_last: Whether Tune will not retry the trial.
+        """
         started = self._running[trial_id]
         self._running[trial_id] = time.monotonic()
         storage = self._trials.get_storage(trial_id)
@@ -144,7 +155,7 @@ class SearchState:
             self.log(f"trial {trial_id}: {'ran out of memory' if is_oom else 'its worker failed; restarting it'}")
 
     def stop(self, reason: StopReason) -> None:
-        """Starts no more trials, and asks the running ones to save a checkpoint and end."""
+        """Starts no more trials, and asks the running trials to save a checkpoint and end."""
         self.stop_reason = reason
         for trial_id in self._running:
             self.request_stop(trial_id)
@@ -165,7 +176,7 @@ class SearchState:
         del self._running[trial_id]
         self._is_waiting = False
         trial = read_trial(self._trials.get_storage(trial_id).folder)
-        if trial.state == "unfinished" and self.stop_reason is None:  # it gave way, or someone else stopped it
+        if trial.state == "unfinished" and self.stop_reason is None:  # it was preempted, or stopped from outside
             self._stored.append(trial)
         if is_new and trial.state != "unfinished":
             self.log(f"trial {trial.id}: {_describe_ending(self.job, trial)}")
@@ -180,7 +191,8 @@ class SearchState:
             self.stop("error")
 
     def _find_ready_trial(self) -> Trial | None:
-        """A stored trial or else a new one, whose training no running trial does. Others wait for that."""
+        """The next stored trial that can start, or else a new trial. A trial that shares its training with a running
+        trial cannot start: it is queued until the running trial has ended."""
         running = [read_trial(self._trials.get_storage(trial_id).folder).values for trial_id in self._running]
 
         def is_ready(trial: Trial) -> bool:
@@ -241,7 +253,7 @@ class SearchState:
         return self._stored.pop(0) if self._stored else None
 
     def _order_replay(self, trial: Trial) -> tuple[Any, ...]:
-        """Ended trials come first, so that the scheduler knows them when it decides on the others."""
+        """Sorts ended trials first, so that the scheduler knows their results when it judges the other trials."""
         if is_awaiting_promotion(self.job, trial):
             return (1, *self._rank_stopped(trial))
         return (2 if trial.is_open else 0,)
@@ -251,7 +263,7 @@ class SearchState:
 
 
 def _check_objectives(job: SweepJob, trial: Trial) -> None:
-    """Raises ConfigError if `trial` has finished without an objective, as all others would."""
+    """Raises ConfigError if `trial` has finished without an objective, since every trial would do the same."""
     if trial.state != "finished":
         return
     timed = get_timed_metrics(job)

@@ -1,5 +1,5 @@
-"""Work that trials share. Those that differ only in `output.quantize` start from one training's checkpoint, and a
-recovery starts from the model that the trial of its size has pruned."""
+"""Lets trials share work. Trials that differ only in `output.quantize` start from the checkpoint of one training. A
+recovery trial starts from the model that the pruning trial of the same size has saved."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TRAINING_FILES = (
     *("events.jsonl", "masks.jsonl", "attempts.json", "memory.json"),
     *(EXAMPLE_LOSSES, EXAMPLE_METRICS, "pruned", "best*"),
 )
-"""What a run needs besides its checkpoint and its plan, to resume."""
+"""The files that a run needs in order to resume, besides its checkpoint and its plan."""
 
 
 def is_same_training(values: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
@@ -37,7 +37,8 @@ def is_same_training(values: Mapping[str, Any], other: Mapping[str, Any]) -> boo
 
 
 def adopt_training(trials: TrialStore, trial: Trial) -> None:
-    """Gives a `trial` that has not begun the state of the furthest one with the same training, none of which runs."""
+    """If `trial` has not begun, copies into its folder the state of the furthest trial with the same training. No other
+    trial with that training may be running."""
     own = trials.get_storage(trial.id)
     if QUANTIZE_KEY not in trial.values or (own.folder / PLAN).is_file():
         return
@@ -49,8 +50,10 @@ def adopt_training(trials: TrialStore, trial: Trial) -> None:
 
 
 def adopt_pruned_model(job: SweepJob, trials: TrialStore, trial: Trial) -> None:
-    """Spares a recovery that has not begun its own pruning, where it can. Not in a bucket, from which this node would
-    have to fetch the model, and to which it would upload it again."""
+    """If `trial` is a recovery that has not begun, gives it the pruned model of its size, so it need not prune again.
+
+    Does nothing if the store is a bucket, because this node would have to download the model and upload it again.
+    """
     own = trials.get_storage(trial.id)
     if job.get_phase(trial.values) != "recover" or not own.is_shared or (own.folder / PLAN).is_file():
         return
@@ -62,7 +65,7 @@ def adopt_pruned_model(job: SweepJob, trials: TrialStore, trial: Trial) -> None:
 
     source = trials.get_storage(twin.id).folder
     staging = make_temporary_path(own.folder / "pruned")
-    with suppress(OSError):  # its weights are gone, or are being removed
+    with suppress(OSError):  # the pruned weights are gone, or are being removed
         shutil.copytree(source / "model", staging, copy_function=link_or_copy)
         if not (source / REMOVED_FILE).exists():
             shutil.copyfile(source / "masks.jsonl", own.folder / "masks.jsonl")

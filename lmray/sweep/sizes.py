@@ -19,10 +19,10 @@ NEUTRAL_KEYS = (
 
 @dataclass(frozen=True)
 class Size:
-    """Trials of equal size compete at a rung."""
+    """The values that determine the size of a trial's result. Trials of equal size compete at a rung."""
 
     numbers: tuple[float, ...] = ()
-    """Each makes the result larger."""
+    """Values that make the result larger as they grow, such as the adapter's rank."""
     others: str = ""
     """Further values that may change the size in an unknown direction."""
 

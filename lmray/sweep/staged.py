@@ -31,8 +31,12 @@ Values = dict[str, Any]
 
 
 def propose_staged(job: SweepJob, trials: Sequence[Trial], start: Values, *, num_seeded: int = 1) -> Values | None:
-    """The next values around `start`, the first trial's; None once the stages are through. The best of the first
-    `num_seeded` trials replaces `start`."""
+    """Proposes the values of the next trial, or None once all stages are done.
+
+    Args:
+        start: The first trial's values, around which the search begins.
+        num_seeded: How many of the first trials are starting points. The best starting point replaces `start`.
+    """
     grid = [key for key, space in job.space.items() if space.grid]
     trials = [trial for trial in trials if all(trial.values.get(key) == start.get(key) for key in grid)]
     tried = [dict(trial.values) for trial in trials]
@@ -75,7 +79,7 @@ class _Search:
         self.start = self._find_best(seeded[1:] if is_waiting else seeded, default)
 
     def iter_candidates(self) -> Iterator[Values]:
-        """Best first; most have been tried."""
+        """Yields candidate values, the most promising first. The caller skips the candidates that have been tried."""
         if SIZE in self.axes:
             yield from self._iter_front()
             return
@@ -101,7 +105,8 @@ class _Search:
             yield from self._move(center, key, 2, 1 / 2)
 
     def _iter_front(self) -> Iterator[Values]:
-        """A third of the trials tune the first size, and up to half open a new size; the others refine the rates."""
+        """Yields candidates that fill the Pareto front. A third of the trials tune the first size, up to half of the
+        trials try a new size, and the remaining trials refine the learning rates."""
         budget = self.job.num_trials
         by_size = dict[float, list[Trial]]()
         for trial in self.trials:
@@ -122,7 +127,7 @@ class _Search:
             yield from new
 
     def _list_new_sizes(self, by_size: Mapping[float, Sequence[Trial]]) -> list[float]:
-        """The ends of the range, then the middles of the front's gaps, widest first."""
+        """The untried sizes: the ends of the range, then the middle of each gap in the front, widest gap first."""
         space = self.axes[SIZE]
         scores = {size: min(self._rank(trial)[1] for trial in group) for size, group in by_size.items()}
         finite = [score for score in scores.values() if math.isfinite(score)] or [0.0]
@@ -146,7 +151,7 @@ class _Search:
         return [self._set(center, key, value) for value in shifted if value is not None]
 
     def _set(self, center: Values, key: str, value: float) -> Values:
-        """Another rank keeps alpha, as far as `alpha_over_r` can."""
+        """`center` with `key` set to `value`. A new rank also adjusts `alpha_over_r`, to keep alpha if possible."""
         values = center | {key: value}
         if key == RANK and RATIO in self.axes:
             values[RATIO] = find_nearest(self.axes[RATIO], center[RATIO] * center[RANK] / value)
@@ -157,7 +162,7 @@ class _Search:
         return all(value == center[name] for name, value in self._fit(values, center).items() if name not in free)
 
     def _rank(self, trial: Trial) -> tuple[float, float]:
-        """Lower is better. A trial that was stopped early or failed is behind all that finished."""
+        """The sort key of a trial; lower is better. Stopped and failed trials come after all finished trials."""
         score = get_score(self.job, trial) if trial.state == "finished" else None
         violation = compute_violation(self.job, trial)
         return (math.inf, math.inf) if score is None else (violation if math.isfinite(violation) else 0.0, score)
@@ -169,7 +174,8 @@ class _Search:
         return self._fit(best.values, default)
 
     def _fit(self, values: Mapping[str, Any], like: Values) -> Values:
-        """`values` with the keys of `like`, within the search space, which may have changed since."""
+        """A trial's `values` for the keys of `like`. The search space may have changed since the trial ran, so a value
+        outside the space is replaced by the value in `like`."""
         fitted = {}
         for key, default in like.items():
             value = value_of(self.job.job, key, values)

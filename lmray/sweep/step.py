@@ -1,7 +1,7 @@
 """One Ray Tune iteration of a trial: training up to the next rung. Runs in the trial's worker.
 
 A rung that is already in the trial's folder is replayed instead of trained, so a new Tuner, or a worker that replaces a
-dead one, reports the whole history.
+dead worker, reports the whole history.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class TrainFunction(Protocol):
 
 
 def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: TrainFunction) -> TuneReport:
-    """The trial's next report after `reported_step`. Raises only errors that a retry on a new worker might avoid."""
+    """Returns the trial's next report after `reported_step`, and trains if that report is not stored yet. A training
+    error is recorded, and is raised only if a retry on a new worker might avoid it."""
     trials = TrialStore(job)
     storage = trials.get_storage(trial_id)
     storage.pull()
@@ -62,7 +63,7 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
         if not is_final:
             raise
     trial = read_trial(storage.folder)
-    # A trial that was asked to stop is judged when it resumes: this may be its last step, and then no rung.
+    # A trial that was asked to stop is judged when it resumes: this may be its last step, which is not a rung.
     is_paused = trial.state == "unfinished" and not storage.is_stop_requested()
     if is_paused and until is not None and trial.step >= until:
         return _report_rung(job, trial, until) | {"replayed": False}
@@ -70,7 +71,7 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
 
 
 def replay_reports(job: SweepJob, trial: Trial) -> list[TuneReport]:
-    """The reports stored in the trial's folder. The last one is `done` unless the trial can train further."""
+    """The reports stored in the trial's folder. The last report is `done` unless the trial can train further."""
     rungs = [step for step in sorted(trial.losses) if step < trial.step and is_rung(job.scheduler, step)]
     reports = [_report_rung(job, trial, step) for step in rungs if _has_rungs(job, trial)]
     if is_awaiting_promotion(job, trial):
@@ -79,8 +80,11 @@ def replay_reports(job: SweepJob, trial: Trial) -> list[TuneReport]:
 
 
 def _has_rungs(job: SweepJob, trial: Trial) -> bool:
-    """Recoveries were chosen already. So were repeats, but they pause where their originals did: the validation at
-    a rung counts for `load_best_model_at_end`."""
+    """Whether the trial pauses at rungs.
+
+    A trial that is pruned after tuning has been chosen already, so it does not pause. A repeat is never stopped either,
+    but it pauses where its original did, because the validation at a rung counts for `load_best_model_at_end`.
+    """
     return job.stops_early and not is_pruned_after_tuning(job, trial)
 
 
@@ -102,7 +106,8 @@ def _get_rung_metric(job: SweepJob) -> str:
 
 
 def _report_rung(job: SweepJob, trial: Trial, step: int) -> TuneReport:
-    """Tune demands the first objective in every report, although a size is known only at the end."""
+    """The report at the rung `step`. Tune demands the first objective in every report, so objectives that are known
+    only at the end, such as a size, are NaN."""
     metrics = dict.fromkeys(job.objectives, math.nan)
     metrics[_get_rung_metric(job)] = trial.losses.get(step, math.nan)
     return {**metrics, "step": step, "state": "running", "done": False, "replayed": True}

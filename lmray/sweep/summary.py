@@ -18,11 +18,11 @@ from lmray.sweep.uncertainty import get_winner_interval
 
 @dataclass(frozen=True)
 class Summary:
-    """Without a winner it has only notes. Backticks in its texts enclose code."""
+    """The table, conclusion and notes of a sweep. Without a winner there are only notes. Backticks enclose code."""
 
     head: Sequence[str] = ()
     rows: Sequence[Sequence[str]] = ()
-    """One for each metric and each varied key, so that the table stays narrow however many there are."""
+    """One row for each metric and each varied key, so that the table stays narrow however many there are."""
     sentence: str = ""
     notes: Sequence[str] = ()
 
@@ -30,8 +30,13 @@ class Summary:
 def summarize_sweep(
     job: SweepJob, trials: Sequence[Trial], *, recorded: Trial | None = None, is_over: bool = True
 ) -> Summary:
-    """`trials` come from `compare_trials`. `recorded`: the winner of a finished sweep, which an earlier release may
-    have picked by another rule. Until the sweep `is_over`, its winner only leads."""
+    """Compares the sweep's winner with its baseline.
+
+    Args:
+        trials: All trials, from `compare_trials`.
+        recorded: The winner that a finished sweep has stored. An earlier release may have picked it by another rule.
+        is_over: Whether the sweep has ended. Until then, the summary says that the best trial "leads so far".
+    """
     picked = pick_best(job, trials)
     winner = recorded or picked
     if winner is None:
@@ -108,7 +113,8 @@ def _format_difference(job: SweepJob, baseline: Trial, winner: Trial, metric: st
 
 
 def _conclude(job: SweepJob, trials: Sequence[Trial], baseline: Trial | None, winner: Trial, verb: str) -> str:
-    """The task's score comes first: a better loss is no gain to the user unless that score follows."""
+    """The sentence that names the winner. It gives the task's score first, because a better loss is no gain to the user
+    unless the score improves too."""
     metrics = dict.fromkeys([find_task_score(job, trials) or job.quality_metric, job.quality_metric])
     scores = " and ".join(f"{name} {_format_metric(job, winner, name)}" for name in metrics)
     if baseline is None:
@@ -132,7 +138,7 @@ def _compare(job: SweepJob, baseline: Trial, winner: Trial, metric: str) -> str:
 
 
 def _describe_task_score(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> Iterator[str]:
-    """What the table does not say about the task's score."""
+    """Yields a note if no trial measured the task's score, or if the score covers only the first of several seeds."""
     score = find_task_score(job, trials)
     wanted = next(iter(list_task_scores(job.job)), None)
     if score is None and wanted is not None:

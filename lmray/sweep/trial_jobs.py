@@ -14,39 +14,40 @@ from lmray.job.sweep import QUANTIZE_KEY
 
 
 def get_train_job(sweep: SweepJob) -> TrainJob:
-    """The sweep's training job. Its store defaults to the sweep's, which holds the models it may start from."""
+    """The sweep's training job. By default it uses the sweep's store, which holds the models it may start from."""
     return sweep.job.model_copy(update={"storage": sweep.job.storage or sweep.storage})
 
 
 def apply_values(sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
-    """The sweep's training job with a trial's values, as its phase has it."""
+    """The sweep's training job with a trial's values, and with the changes that the trial's phase needs."""
     job = get_train_job(sweep)
     phase = sweep.get_phase(values)
     if phase == "tune":
         job = job.changed({"method": "sft", "output": None})
-    elif phase is not None:  # the artifact of the dense winner includes these
+    elif phase is not None:  # the artifact of the dense winner includes these settings
         job = job.changed({"model.revision": None, "model.rope_scaling": None})
     return with_values(job, values)
 
 
 def resolve_trial_job(sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
-    """What the trial with `values` reads, trains and saves. It still has all tasks of the sweep's job."""
+    """The job that says what the trial with `values` reads, trains and saves. Unlike the result of `make_trial_job`, it
+    still has all tasks of the sweep's job."""
     job = apply_values(sweep, values)
     if sweep.is_learning_curve:  # each seed has its own subsets
         job = job.changed({"data.seed": sweep.job.data.seed + job.train.seed - sweep.job.train.seed})
     if QUANTIZE_KEY in sweep.space and job.output is not None and job.result_folder == "adapter":
-        job = job.changed({QUANTIZE_KEY: "merged"})  # its size is compared with that of full models
+        job = job.changed({QUANTIZE_KEY: "merged"})  # the other trials' sizes are sizes of full models too
     return job
 
 
 def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
-    """The job of one trial: it evaluates only the sweep's metrics and registers no artifact. That of a learning
-    curve runs all tasks, so that another metric needs no training."""
+    """The job of one trial, which evaluates only the sweep's metrics and registers no artifact. A trial of a learning
+    curve runs all tasks, so that a curve of another metric needs no new training."""
     wanted = {*sweep.objectives, *sweep.constraints, *sweep.extra_metrics}
     job = resolve_trial_job(sweep, values)
     if job.validation_task is not None:
         wanted.add(job.best_metric)
-    # The task `decision` fits the temperature, without which the winner would be registered.
+    # The task `decision` always runs, because it fits the temperature that is registered with the winner.
     relevant = [task for task in sweep.job.evaluate.tasks if produces_any(task, wanted) or task.needs == "decisions"]
     if "eval.loss" in wanted and "eval.loss" not in list_validation_metrics(sweep.job.method):
         relevant += [task for task in sweep.job.evaluate.tasks if task.name == "loss" and task not in relevant]

@@ -31,7 +31,7 @@ from lmray.sweep.weights import (
 
 
 class TuneThenPrune:
-    """A `Propose`. A phase begins once all trials of the one before have ended."""
+    """A `Propose` function that works in phases. A phase begins once all trials of the previous phase have ended."""
 
     def __init__(
         self, job: SweepJob, propose_tuning: Propose, log: Callable[[str], None], verify: VerifyTrial = verify_trial
@@ -42,7 +42,7 @@ class TuneThenPrune:
         self._verify = verify
         self._folder = open_run_storage(job).folder
         self._sources: dict[str, str] = {}
-        """By trial, since registering reads all its weights."""
+        """The `model.source` of each registered trial, by id. It is cached because registering reads all weights."""
 
     def __call__(self, trials: Sequence[Trial]) -> Mapping[str, Any] | None:
         job = self._job
@@ -73,7 +73,7 @@ class TuneThenPrune:
         return self._propose_tuning(tuned)
 
     def _register(self, winner: Trial) -> str:
-        """Returns the `model.source` of the new version. Idempotent."""
+        """Registers the dense winner, and returns the `model.source` that names the new version. Idempotent."""
         run = find_weights(self._folder, winner)
         if run is None or run.details is None:
             raise ArtifactError(f"trial {winner.id}", "is to be pruned, but its weights are gone", hint=RESTART_HINT)

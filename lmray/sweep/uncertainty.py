@@ -2,7 +2,7 @@
 
 The standard error of a difference comes from a bootstrap over the validation examples, with the same resamples for all
 trials, and from the seeds if trials were repeated. The winner is selected among all trials, so the intervals hold for
-all its comparisons at once (Bonferroni); one for a single comparison would often mistake noise for a gain.
+all its comparisons at once (Bonferroni). An interval for a single comparison would often mistake noise for a gain.
 That an interval includes zero does not make two trials equally good: `lmray.sweep.margin` decides on ties.
 """
 
@@ -40,12 +40,12 @@ class Resampled:
     num_examples: int
     seeds: tuple[float, ...]
     digest: str | None = None
-    """Of its examples, in their order; None for a trial of an earlier release."""
+    """The digest of the trial's examples, in their order. None for a trial of an earlier release."""
 
 
 @dataclass(frozen=True)
 class JudgedTrial(Trial):
-    """An eligible trial that could be compared with the best-scoring one, example by example."""
+    """An eligible trial that could be compared with the best-scoring trial, example by example."""
 
     verdict: Verdict = field(kw_only=True)
 
@@ -64,7 +64,7 @@ def resample_losses(losses_N2: np.ndarray) -> Resampled:
 
 
 def can_pair(trial: Resampled, other: Resampled) -> bool:
-    """Whether two trials were scored on the same examples, and on enough for a variance."""
+    """Whether two trials were scored on the same examples, and on enough examples to estimate a variance."""
     if trial.digest and other.digest and trial.digest != other.digest:
         return False
     return trial.num_examples == other.num_examples >= 2
@@ -73,8 +73,12 @@ def can_pair(trial: Resampled, other: Resampled) -> bool:
 def compute_interval(
     trial: Resampled, other: Resampled, *, num_trials: int, repeated: Sequence[Sequence[float]] = ()
 ) -> tuple[float, float] | None:
-    """The interval of `trial` minus `other`, one of which is the best of `num_trials`; None if they do not pair.
-    The variance between seeds is pooled over `repeated`, the scores of each trial that has several."""
+    """The confidence interval of the score of `trial` minus the score of `other`. None unless `can_pair` holds.
+
+    Args:
+        num_trials: The number of trials among which one of the two was selected. More trials widen the interval.
+        repeated: The scores of each trial that ran with several seeds. The variance between seeds is pooled over them.
+    """
     if not can_pair(trial, other):
         return None
     count = trial.num_examples
@@ -98,8 +102,13 @@ def _pool_variance(repeated: Sequence[Sequence[float]]) -> tuple[float, int]:
 def compare_trials(
     job: SweepJob, folder: Path, trials: Sequence[Trial], *, with_seeds: bool = True, winner_id: str | None = None
 ) -> list[Trial]:
-    """`trials`, those of the sweep in `folder`, with their `seed_scores`, `is_tied` and `interval`. `winner_id`: the
-    trial that the intervals refer to, in place of the one that `pick` selects."""
+    """Returns `trials` with their `seed_scores`, `is_tied` and `interval` filled in.
+
+    Args:
+        folder: The sweep's run folder, which holds the trials' per-example scores.
+        with_seeds: Whether to include the finalists' repeats with other seeds.
+        winner_id: The trial that the intervals refer to. By default it is the trial that `pick` selects.
+    """
     metric = job.quality_metric
     resampled = dict[str, Resampled]()
     compared = list[Trial]()
@@ -123,7 +132,7 @@ def compare_trials(
 
 
 def add_verdicts(job: SweepJob, trials: Sequence[Trial], resampled: Mapping[str, Resampled]) -> list[Trial]:
-    """`trials`, with a `JudgedTrial` for each eligible one that pairs with the best-scoring."""
+    """Returns `trials`, in which each eligible trial that pairs with the best-scoring trial is now a `JudgedTrial`."""
     contenders = sort_by_score(job, list_contenders(job, trials))
     if not contenders or (reference := resampled.get(contenders[0].id)) is None:
         return list(trials)
@@ -163,8 +172,8 @@ def _add_intervals(trials: Sequence[Trial], resampled: Mapping[str, Resampled], 
 
 
 def _add_score_interval(job: SweepJob, folder: Path, trials: list[Trial], winner: Trial | None) -> list[Trial]:
-    """Compares the baseline with the winner in the task's score. That score follows the objective by which the winner
-    was selected, so its interval is widened for the number of trials too."""
+    """Gives the baseline the interval of its task score minus the winner's task score. The score correlates with the
+    objective that selected the winner, so this interval is widened for the number of trials too."""
     score = find_task_score(job, trials)
     baseline = find_baseline(job, trials)
     if score is None or score == job.quality_metric or winner is None or baseline is None or baseline.id == winner.id:
@@ -180,14 +189,14 @@ def _add_score_interval(job: SweepJob, folder: Path, trials: list[Trial], winner
 
 
 def get_winner_interval(job: SweepJob, other: Trial, metric: str) -> tuple[float, float] | None:
-    """The interval of the winner's `metric` minus that of `other`, if `compare_trials` has found one."""
+    """The interval of the winner's `metric` minus the `metric` of `other`, if `compare_trials` has computed it."""
     interval = other.interval if metric == job.quality_metric else other.score_intervals.get(metric)
     return None if interval is None else (-interval[1], -interval[0])
 
 
 def find_runner_up(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """The trial that comes second. With `pick: tied` it is the best-scoring other trial, else the one that would be
-    selected without the winner."""
+    """The trial that comes second. With `pick: tied` it is the best-scoring trial other than the winner. Otherwise it
+    is the trial that `pick` would select without the winner."""
     best = pick_best(job, trials)
     others = [trial for trial in filter_eligible(job, trials) if best is not None and trial.id != best.id]
     if job.pick.tied:
@@ -209,7 +218,7 @@ def _resample(run: Path, metric: str, value: float) -> Resampled | None:
     """Bootstrap resamples of `metric`; None if the run has no per-example scores behind its `value`."""
     digests = read_validation_digests(run)
     order = digests.order if digests else None
-    # Scores pair after different prompts too. That the rows are the same, the sweep's `InputGuard` has checked.
+    # Scores can be paired even if the prompts differ. The sweep's `InputGuard` has checked that the rows are the same.
     rows = (digests.answers or digests.rows) if digests else None
 
     values_N2 = read_example_values(run, metric)

@@ -1,4 +1,4 @@
-"""`search.start_from`: the best points of an earlier sweep, moved into this one's search space."""
+"""`search.start_from`: the best points of an earlier sweep, moved into the new sweep's search space."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ NUM_POINTS = 3
 
 
 def read_start_points(job: SweepJob) -> list[dict[str, Any]]:
-    """The values to try after the baseline. Raises ConfigError if the earlier sweep has no finished trial, unless this
-    one is past its start."""
+    """The values to try after the baseline. Raises ConfigError if the earlier sweep has no finished trial, unless the
+    new sweep already has more than one trial."""
     if (name := job.search.start_from) is None:
         return []
     storage = make_run_storage(open_store(job.storage), f"runs/{name}")

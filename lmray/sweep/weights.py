@@ -1,8 +1,8 @@
-"""The weights of a sweep's trials in the store: removes those that nothing needs, and finds those that are left.
+"""Finds the weights of a sweep's trials in the store, and removes the weights that nothing needs.
 
-A trial gets `weights_removed.json` before its result goes, so a removal that is killed never leaves half a model to be
-registered; the next start of the sweep completes it. A trial whose weights are needed after all is trained again as
-`ID-seed00`, its repeat with the same seed, so that its record and the ranking stay as they are.
+A trial gets `weights_removed.json` before its result is removed, so a killed removal never leaves half a model to be
+registered. The next start of the sweep completes the removal. A trial whose weights are needed after all is trained
+again as `ID-seed00`, its repeat with the same seed, so that its record and the ranking stay as they are.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ from lmray.train.record import RESULT_DIGESTS
 logger = get_logger(__name__)
 
 EXEMPT_FILE = "exempt_from_removal.json"
-"""In the sweep's folder: the trials that an earlier release ended. It promised to keep their weights."""
+"""The file in a sweep's folder that lists the trials of an earlier release, which promised to keep their weights."""
 CHECKPOINT_PREFIXES = ("checkpoint-", REJECTED_PREFIX)
 MODEL_FOLDERS = ("pruned", "model", "quantized")
 VerifyTrial = Callable[[SweepJob, str], Verification]
-"""Runs `verify_trial` on a machine that suits it."""
+"""Runs `verify_trial` on a machine that suits the trial's model."""
 
 
 def has_weights(folder: Path, trial: Trial) -> bool:
@@ -62,7 +62,7 @@ def has_weights(folder: Path, trial: Trial) -> bool:
 
 
 def find_weights(folder: Path, trial: Trial) -> Trial | None:
-    """The run whose `details` name the weights of `trial`: itself, or the one that trained it again."""
+    """The run that holds the weights of `trial`: the trial itself, or its second training. None if they are gone."""
     for run in (trial, _read_copy(folder, trial)):
         if run is None or (folder / "trials" / run.id / REMOVED_FILE).is_file():
             continue
@@ -72,7 +72,8 @@ def find_weights(folder: Path, trial: Trial) -> Trial | None:
 
 
 def locate_result(store: Store, run: Trial) -> Path | BucketFolder:
-    """The result of `run`, which comes from `find_weights`, as the registry of the sweep's `store` takes it."""
+    """The local folder or the bucket's folder from which the registry of `store` takes the result of `run`. `run` must
+    come from `find_weights`."""
     folder = _get_result_folder(run)
     assert folder is not None
     if isinstance(store, FileStore) or not folder.is_relative_to(store.root):
@@ -86,7 +87,7 @@ def locate_result(store: Store, run: Trial) -> Path | BucketFolder:
 
 
 def make_candidate(store: Store, run: Trial) -> Candidate:
-    """The result of `run`, which comes from `find_weights`, for `register_model`."""
+    """Describes the result of `run` for `register_model`. `run` must come from `find_weights`."""
     assert run.details is not None
     return replace(Candidate.from_details(run.details), folder=locate_result(store, run))
 
@@ -96,8 +97,11 @@ def select_model_metrics(trial: Trial) -> dict[str, float]:
 
 
 def verify_trial(job: SweepJob, run_id: str) -> Verification:
-    """Brings the result of a finished trial to this machine, and runs `verify_model`. A trial of an earlier release has
-    no probe, and is not fetched; nor is one that the disk has no room for."""
+    """Brings the result of a finished trial to this machine, and runs `verify_model` on it.
+
+    Returns `NOT_COMPARED` without fetching the result if the disk has no room for it, or if the trial recorded no
+    outputs to compare with, as in earlier releases.
+    """
     storage = TrialStore(job).get_storage(run_id)
     storage.pull()
     if not (storage.folder / PROBE_FILE).is_file():
@@ -124,8 +128,11 @@ def verify_trial(job: SweepJob, run_id: str) -> Verification:
 
 
 def describe_drift(job: SweepJob, trial: Trial, run: Trial) -> str | None:
-    """Why `run`, which comes from `find_weights`, cannot stand for `trial`; None if it can. Kernels that are not
-    deterministic, another scheduler or an interruption can make a second training end elsewhere."""
+    """Says why the weights of `run` cannot replace the weights of `trial`, or returns None if they can.
+
+    `run` must come from `find_weights`. A second training can end with other metrics because of nondeterministic
+    kernels, another scheduler or an interruption.
+    """
     if run.id == trial.id:
         return None
 
@@ -163,7 +170,7 @@ def _read_copy(folder: Path, trial: Trial) -> Trial | None:
     if copy.state != "finished":
         return None
 
-    # Its metrics are its own, but for the speed, which is stored with the trial whichever of the two was timed.
+    # The copy has its own metrics. Only the speed is stored with the original trial, whichever run was timed.
     path = folder / "trials" / trial.id / TIMED_METRICS_FILE
     timed = read_json(path, hint="remove it; the speed is then measured again") if path.is_file() else {}
     return replace(copy, metrics={**copy.metrics, **timed})
@@ -213,7 +220,8 @@ class WeightRemover:
                 self._applied[run.id] = kept
 
     def discard_copy(self, trial: Trial) -> None:
-        """Makes way for training `trial` again. A run that has begun to do so stays, and resumes."""
+        """Removes an earlier second training of `trial`, so that the trial can be trained again. An unfinished second
+        training is kept, and resumes."""
         name = name_repeat(trial.id, 0)
         folder = self._folder / "trials" / name
         self._applied.pop(name, None)
@@ -247,8 +255,8 @@ class WeightRemover:
         if result is not None and result.name in models and kept == "result":
             models.remove(result.name)
 
-        # Checkpoints go first, since a training that finds one expects the other folders. They serve only their own
-        # training, so a sweep of adapters never has to read the rest of the store.
+        # Remove checkpoints first, since a training that finds a checkpoint expects the other folders. Only its own
+        # training needs a checkpoint, so a sweep of adapters never has to read the rest of the store.
         self._remove_folders(run, checkpoints)
         for name in sorted(models, key=lambda name: result is not None and name == result.name):
             if name in MODEL_FOLDERS:

@@ -74,7 +74,11 @@ def read_curve(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> Learning
 
 
 def _resample_runs(job: SweepJob, folders: Sequence[Path], metric: str) -> tuple[np.ndarray, int]:
-    """The metric by resample and run, from the method's own values or else a task's, and the number of examples."""
+    """Bootstraps `metric` for the runs in `folders`, from the method's per-example values or else a task's scores.
+
+    Returns:
+        An array with a row for each resample and a column for each run, and the number of validation examples.
+    """
     different_sets = LmrayError(f"sweep `{job.name}`", "its trials have different validation sets", hint=RESTART_HINT)
     is_own = metric in list_validation_metrics(job.job.method)
     has_loss_task = metric == "eval.loss" and job.job.method.is_generative
@@ -97,8 +101,8 @@ def _resample_runs(job: SweepJob, folders: Sequence[Path], metric: str) -> tuple
 
 
 def resample_metric(scores: Sequence[tuple[Task, Sequence[ScoredExample]]], name: str) -> np.ndarray:
-    """The metric by resample and run; all runs get the same examples. Resamples on which it is undefined are left
-    out."""
+    """Bootstraps the metric `name`, and returns an array with a row for each resample and a column for each run. All
+    runs get the same examples. Resamples on which the metric is undefined are left out."""
     generator = np.random.default_rng(0)
     count = len(scores[0][1])
     rows = []

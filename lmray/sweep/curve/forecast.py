@@ -43,7 +43,7 @@ class Interval:
 
 @dataclass(frozen=True)
 class CurveFit:
-    """All changes are in the metric's own direction: a falling loss has negative ones."""
+    """The points, changes and forecast of a curve. Changes keep their sign, so a falling loss has negative changes."""
 
     points: tuple[Interval, ...]
     changes: tuple[Interval, ...]
@@ -54,8 +54,14 @@ class CurveFit:
 
 
 def fit_curve(sizes_S: np.ndarray, values_KS: np.ndarray, resampled_RKS: np.ndarray, *, mode: str) -> CurveFit:
-    """Fits the metric `values_KS` at ascending `sizes_S`. In `resampled_RKS`, all runs of one resample are scored on
-    the same examples. `mode` is `min` or `max`. Deterministic."""
+    """Fits a learning curve. The result is deterministic.
+
+    Args:
+        sizes_S: The numbers of training examples, ascending.
+        values_KS: The metric of each run.
+        resampled_RKS: The metric on bootstrap resamples. All runs of one resample are scored on the same examples.
+        mode: `min` if lower values are better, else `max`.
+    """
     generator = np.random.default_rng(0)
     sign = 1.0 if mode == "max" else -1.0
     values_S = values_KS.mean(axis=0)
@@ -75,8 +81,13 @@ def fit_curve(sizes_S: np.ndarray, values_KS: np.ndarray, resampled_RKS: np.ndar
 
 
 def extrapolate_gain(gains_G: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """The term after three gains (last axis) of a geometric sequence, and how far it would move if the last gain were
-    taken as measured instead of fitted. Sums of two gains are used, as they have the same noise as one."""
+    """Continues the three gains on the last axis as a geometric sequence.
+
+    The fit uses sums of two consecutive gains, since such a sum has no more noise than a single gain.
+
+    Returns:
+        The next gain, and how far it would move if the last gain were taken as measured instead of fitted.
+    """
     earlier = gains_G[..., 0] + gains_G[..., 1]
     later = gains_G[..., 1] + gains_G[..., 2]
     decay = np.clip(np.divide(later, earlier, out=np.ones_like(later), where=earlier > 0), *DECAY_RANGE)
@@ -85,8 +96,8 @@ def extrapolate_gain(gains_G: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 
 def _sample_seed_errors(values_KS: np.ndarray, count: int, generator: np.random.Generator) -> np.ndarray:
-    """`count` errors of each size's mean over seeds: Student's t, with the variance pooled over sizes. Resampling two
-    or three seeds would understate them."""
+    """Draws `count` errors of each size's mean over seeds from Student's t, with the variance pooled over sizes.
+    Resampling two or three seeds would understate the errors."""
     num_seeds, num_sizes = values_KS.shape
     if num_seeds == 1:
         return np.zeros((count, num_sizes))

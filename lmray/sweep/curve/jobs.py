@@ -31,9 +31,17 @@ MIN_EVAL_EXAMPLES = 10
 def make_curve_sweep(
     job: Job, *, metric: str | None = None, num_seeds: int = 1, max_concurrent_trials: int = 2, restart: bool = False
 ) -> SweepJob:
-    """The sweep `NAME-curve`, which trains `job` on each of CURVE_FRACTIONS of its data, `num_seeds` times. `metric`
-    defaults to that of the job's first task, else to its method's, or to the loss if the stored trials lack that one
-    and `restart` will not discard them. Raises ConfigError."""
+    """Builds the sweep `NAME-curve`, which trains `job` on each of the `CURVE_FRACTIONS` of its data.
+
+    Args:
+        metric: The metric to plot. The default is the metric of the job's first task, or else the method's metric. If
+            stored trials lack per-example values of the method's metric, the loss replaces that default.
+        num_seeds: How often each fraction is trained.
+        restart: Whether the stored trials will be discarded, so that they do not affect the default metric.
+
+    Raises:
+        ConfigError: If `job` is not a training job, has no validation set, or does not report `metric`.
+    """
     where = f"job `{job.name}`"
     if not isinstance(job, TrainJob):
         hint = "give the file of a training job, like one from `lmray new train`"
@@ -112,8 +120,12 @@ def _find_metric(job: TrainJob, tasks: list[Task], wanted: str | None) -> str:
 
 
 def check_curve(sweep: SweepJob, folder: Path) -> None:
-    """Raises DataError if the data is too small for a curve, and ConfigError if the trials in `folder` were trained on
-    other data: people add rows and ask again."""
+    """Checks the data of a learning curve before anything trains.
+
+    Raises:
+        DataError: If the data is too small for a curve.
+        ConfigError: If the trials in `folder` were trained on other data, as when the user has added rows since.
+    """
     TrialStore(sweep).pull()
     planned = [trial for trial in read_trials(folder) if (folder / "trials" / trial.id / "plan.json").is_file()]
     if planned:
