@@ -25,7 +25,7 @@ _REQUEST_KEYS = frozenset(("system", "tools", "tool_choice", "stop", "user", "re
 _LANGCHAIN_TYPES = ("system", "human", "ai", "tool")
 
 
-def format_cell(cell: Any) -> str | None:
+def format_cell(cell: object) -> str | None:
     """The text that stands for `cell`. None for a null, and for what has no text, such as bytes."""
     if isinstance(cell, str):
         return cell
@@ -39,18 +39,18 @@ def format_cell(cell: Any) -> str | None:
         return None
 
 
-def _format_scalar(value: Any) -> str:
+def _format_scalar(value: object) -> str:
     if not isinstance(value, int | float | Decimal | date | time):
         raise TypeError(type(value).__name__)
     return str(value)
 
 
-def _is_null(cell: Any) -> bool:
+def _is_null(cell: object) -> bool:
     """The readers make NaN null, but one may come from JSON within a cell."""
     return cell is None or (isinstance(cell, float) and math.isnan(cell))
 
 
-def _format_renames(value: Any) -> Any:
+def _format_renames(value: object) -> object:
     """YAML reads `{0: true}` as a number and a boolean, but cells are compared as text."""
     if not isinstance(value, Mapping):
         return value
@@ -83,7 +83,7 @@ def read_cell(row: DataRow, column: str, *, allows_bool: bool = False) -> str:
     return text
 
 
-def _is_text_part(item: Any) -> bool:
+def _is_text_part(item: object) -> bool:
     """Whether `item` is a part of a message's content, in OpenAI's and Anthropic's format."""
     return isinstance(item, dict) and item.keys() == {"type", "text"} and item["type"] == "text"
 
@@ -126,7 +126,7 @@ def read_label(row: DataRow, column: str, rename: Mapping[str, str | None]) -> s
     return text
 
 
-def find_turns(cell: Any) -> list[Any] | None:
+def find_turns(cell: object) -> list[Any] | None:
     """The messages that `cell` holds, also as JSON text: a list of them, a single one, or those of a request or a
     response in OpenAI's format. None for any other cell."""
     value = parse_cell(cell)
@@ -141,13 +141,13 @@ def _get_message(value: dict[str, Any]) -> dict[str, Any]:
     return value["message"] if get_speaker(value.get("message")) else value
 
 
-def _convert_langchain(turn: Any) -> Any:
+def _convert_langchain(turn: object) -> object:
     if isinstance(turn, dict) and "additional_kwargs" in turn and turn.get("type") in _LANGCHAIN_TYPES:
         return {"role": _SPEAKERS[turn["type"]], **turn}
     return turn
 
 
-def get_speaker(turn: Any) -> str | None:
+def get_speaker(turn: object) -> str | None:
     """The role of a message. None for another object, even if it has a `role`, as an extracted person may."""
     if not isinstance(turn, dict):
         return None
@@ -157,7 +157,7 @@ def get_speaker(turn: Any) -> str | None:
     return _SPEAKERS.get(str(turn.get("role", turn.get("from"))).strip().casefold())
 
 
-def is_turn_list(cell: Any) -> bool:
+def is_turn_list(cell: object) -> bool:
     """Whether `cell` has the shape of a list of turns. A misspelled role is then reported, not trained as JSON."""
     if not isinstance(cell, list) or not cell or not isinstance(cell[0], dict):
         return False
@@ -165,7 +165,7 @@ def is_turn_list(cell: Any) -> bool:
     return keys == {"role"} or keys >= {"role", "content"} or keys >= {"from", "value"}  # Parquet omits a null content
 
 
-def has_other_texts(cell: Any) -> bool:
+def has_other_texts(cell: object) -> bool:
     """Whether `cell` has texts beside its `messages` that no request has, such as the subject of a ticket."""
     value = parse_cell(cell)
     if not isinstance(value, dict) or "messages" not in value or "model" in value:

@@ -278,24 +278,24 @@ def measure_width(text: str) -> int:
     return len(text) if text.isascii() else len(text) + len(_WIDE.findall(text[:1000]))
 
 
-def is_number(cell: Any) -> bool:
+def is_number(cell: object) -> bool:
     return _NUMBER.fullmatch(str(cell).strip()) is not None
 
 
-def _is_date(cell: Any) -> bool:
+def _is_date(cell: object) -> bool:
     if isinstance(cell, str):
         return len(cell) <= MAX_LABEL_WIDTH and _DATE.fullmatch(cell.strip()) is not None
     return isinstance(cell, datetime.date | datetime.time)
 
 
-def _has_letters(cell: Any) -> bool:
+def _has_letters(cell: object) -> bool:
     """Whether `cell` has text, which a date, a time or an amount has not."""
     if isinstance(cell, list | dict):
         return any(map(_has_letters, cell.values() if isinstance(cell, dict) else cell))
     return isinstance(cell, str) and any(map(str.isalpha, cell)) and not re.match(r"\d{4}-\d\d-\d\dT", cell)
 
 
-def _is_code(cell: Any) -> bool:
+def _is_code(cell: object) -> bool:
     if isinstance(cell, list):
         return all(map(_is_code, cell))
     return isinstance(cell, str) and len(cell) <= MAX_LABEL_WIDTH and _ID_VALUE.fullmatch(cell) is not None

@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from lmray.data.base import Mapping
 from lmray.data.cells import find_turns, get_speaker
@@ -259,7 +258,7 @@ def _may_be_missed_answer(column: Column, text: Column) -> bool:
     return column.kind != "id" or (not column.is_numeric and not column.name.casefold().endswith("id"))
 
 
-def _is_answered(cell: Any) -> bool:
+def _is_answered(cell: object) -> bool:
     """Whether `cell` is a conversation that ends with an answer."""
     speakers = [get_speaker(turn) for turn in find_turns(cell) or ()]
     return "user" in speakers and speakers[-1] in ("assistant", "function_call")

@@ -130,11 +130,11 @@ def _reduce_turn(turn: Turn) -> list[Any]:
     return [turn["role"], text.strip(), images]
 
 
-def _encode(value: Any) -> bytes:
+def _encode(value: object) -> bytes:
     return json.dumps(normalize_json(value), sort_keys=True, default=str).encode()
 
 
-def normalize_json(value: Any) -> Any:
+def normalize_json(value: object) -> Any:
     """`value` without what JSON libraries write differently: null fields, and `1.0` for `1`."""
     if isinstance(value, dict):
         return {key: normalize_json(item) for key, item in value.items() if item is not None}

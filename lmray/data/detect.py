@@ -162,7 +162,7 @@ def _match_preference(value: dict[str, Any]) -> Preference:
     return Preference(prompt=prompt, input="input" if prompt == "instruction" else None, system="system")
 
 
-def _match_conversations(column: str, value: Any) -> Iterator[Mapping]:
+def _match_conversations(column: str, value: object) -> Iterator[Mapping]:
     """Chooses by the first turn; if there is none, both mappings fit."""
     mappings = Messages(column=column), Sharegpt(conversations=column)
     try:

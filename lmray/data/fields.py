@@ -16,7 +16,7 @@ _PYTHON_LITERAL = re.compile(r"""[\[{]+['"]""")
 _NUMPY_GAP = re.compile(r"""['"]\s+['"]""")
 
 
-def parse_cell(cell: Any) -> Any:
+def parse_cell(cell: object) -> Any:
     """The list or object that a text holds, as JSON or as pandas writes it. Any other cell is returned unchanged."""
     if not isinstance(cell, str) or cell.lstrip()[:1] not in ("[", "{"):
         return cell
@@ -57,7 +57,7 @@ def list_neighbors(columns: Mapping[str, Any], name: str) -> list[str]:
     return list(columns)
 
 
-def _find(value: Any, name: str) -> Any:
+def _find(value: object, name: str) -> Any:
     """Keys may have dots themselves, so the longest one that fits is taken."""
     if isinstance(value, Mapping):
         if name in value:

@@ -85,7 +85,7 @@ def _list_columns(rows: Sequence[DataRow]) -> list[Column]:
     return [Column(column.name, list(map(_parse_lists, column.values))) for column in list_columns(rows)]
 
 
-def _parse_lists(cell: Any) -> Any:
+def _parse_lists(cell: object) -> Any:
     with suppress(DataError):  # reported when the data is read
         return parse_texts(cell, "")
     return cell
@@ -343,7 +343,7 @@ def _has_joined_texts(column: Column) -> bool:
     return is_plural and 2 * num_joined > len(column.cells)
 
 
-def _may_hold_negatives(cell: Any) -> bool:
+def _may_hold_negatives(cell: object) -> bool:
     if is_conversation(cell):
         return False
     items = cell if isinstance(cell, list) else [cell]

@@ -33,7 +33,7 @@ def read_lines(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
         yield number, line
 
 
-def check_depth(value: Any, where: str) -> None:
+def check_depth(value: dict[str, Any] | list[Any], where: str) -> None:
     level = [value]
     for _ in range(MAX_DEPTH):
         inner = (node.values() if type(node) is dict else node for node in level)

@@ -130,7 +130,7 @@ def _to_arrays(result: bytes) -> Arrays:
     return safetensors.numpy.load(result) if result else {}
 
 
-def encode_json(value: Any) -> np.ndarray:
+def encode_json(value: object) -> np.ndarray:
     """`value` as an array of a shard's result."""
     return np.frombuffer(json.dumps(value).encode(), dtype=np.uint8)
 

@@ -221,6 +221,6 @@ def _read_name(row: DataRow, column: str | None) -> str | None:
     return None if value in (None, "") else str(value).encode("utf-8", "replace").decode()  # no lone surrogates
 
 
-def _encode_line(value: Any) -> bytes:
+def _encode_line(value: object) -> bytes:
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=get_digest)
     return text.encode("utf-8", "surrogatepass") + b"\n"

@@ -11,7 +11,7 @@ from typing import Any
 COLUMN = "provenance"
 
 
-def make_provenance(parents: Sequence[int], **facts: Any) -> dict[str, Any]:
+def make_provenance(parents: Sequence[int], **facts: object) -> dict[str, Any]:
     """The value of the column `provenance`."""
     return {"model_generated": True, "parents": [f"{parent:016x}" for parent in parents], **facts}
 

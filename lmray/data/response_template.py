@@ -14,12 +14,15 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.detokenize import Detokenizer, StopStrings
 from lmray.data.reasoning import ReasoningStream, find_open_block
 from lmray.models import transformers_internals
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 CONTENT = "content"
 TOOL_CALLS = "tool_calls"
@@ -53,7 +56,7 @@ class ResponseFormat:
     """Whether a response without any field is empty. That tests whether the template describes a sample."""
 
     @classmethod
-    def from_tokenizer(cls, tokenizer: Any, *, opening: str, ending: str) -> ResponseFormat:
+    def from_tokenizer(cls, tokenizer: PreTrainedTokenizerBase, *, opening: str, ending: str) -> ResponseFormat:
         """Raises one of `PARSE_ERRORS` if the template is malformed."""
         # A response that was cut off may lack any field.
         fields = {name: {**field, "optional": True} for name, field in tokenizer.response_template["fields"].items()}
@@ -74,7 +77,7 @@ class ResponseFormat:
                 delimiters[token_id] = token.content
         return cls(template, delimiters, control.hidden_ids, opening, ending, infers_types)
 
-    def opens_turn(self, tokenizer: Any, prompt_ids: Sequence[int]) -> bool:
+    def opens_turn(self, tokenizer: PreTrainedTokenizerBase, prompt_ids: Sequence[int]) -> bool:
         """Whether an assistant's turn starts near the end of the prompt, as it does not in a plain-text prompt."""
         # The parser skips a prefix through the template's start anchor, and reads all of one that has no anchor.
         template = {**self.template, "fields": {CONTENT: {}}}
@@ -88,7 +91,7 @@ class ResponseStream:
     def __init__(
         self,
         form: ResponseFormat,
-        tokenizer: Any,
+        tokenizer: PreTrainedTokenizerBase,
         prompt_ids: Sequence[int],
         *,
         stops: Sequence[str] = (),
@@ -288,7 +291,7 @@ class _SpelledTokens:
         return marked
 
 
-def unescape_patterns(description: Any) -> str:
+def unescape_patterns(description: object) -> str:
     """The text of a template or of one of its fields, in which the tokens of regular expressions can be found."""
     return str(description).replace("\\", "")
 
@@ -300,23 +303,23 @@ def _find_string_parameters(tools: Sequence[dict[str, Any]], name: str) -> set[s
     return {key for key, schema in properties.items() if _allows_string(schema)}
 
 
-def _allows_string(schema: Any) -> bool:
+def _allows_string(schema: object) -> bool:
     if not isinstance(schema, dict):
         return False
     choices = [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
     return "string" in schema.get("type", ()) or any(map(_allows_string, choices))
 
 
-def _infer_type(value: Any) -> Any:
+def _infer_type(value: object) -> object:
     if isinstance(value, str):
         with suppress(ValueError):
             return json.loads(value)
     return value
 
 
-def _decode(tokenizer: Any, ids: Sequence[int]) -> str:
+def _decode(tokenizer: PreTrainedTokenizerBase, ids: Sequence[int]) -> str:
     return str(tokenizer.decode(list(ids), skip_special_tokens=False, clean_up_tokenization_spaces=False))
 
 
-def _decode_end(tokenizer: Any, prompt_ids: Sequence[int]) -> str:
+def _decode_end(tokenizer: PreTrainedTokenizerBase, prompt_ids: Sequence[int]) -> str:
     return _decode(tokenizer, prompt_ids[-_PROMPT_TOKENS:])

@@ -15,7 +15,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import takewhile
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
 from lmray.data.chat.control_tokens import decode_visible, find_prompt_block, get_control_tokens
@@ -31,6 +31,9 @@ from lmray.data.response_template import (
 )
 from lmray.data.tokenization.spans import encode, render_turns
 from lmray.errors import ArtifactError, LmrayError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 HINT = (
     "add a `response_template` that describes the turn to the model's tokenizer_config.json, "
@@ -71,12 +74,14 @@ class Response:
         return split_reasoning(self.text, opened=self.open_markers)[1]
 
 
-def read_response(tokenizer: Any, prompt_ids: Sequence[int], ids: Sequence[int], *, is_complete: bool) -> Response:
+def read_response(
+    tokenizer: PreTrainedTokenizerBase, prompt_ids: Sequence[int], ids: Sequence[int], *, is_complete: bool
+) -> Response:
     """The response `ids`, without its stop token, to a conversation. `is_complete`: the model ended it."""
     return _read(get_response_format(tokenizer), tokenizer, prompt_ids, ids, is_complete=is_complete)
 
 
-def decode_output(tokenizer: Any, ids: Sequence[int]) -> str:
+def decode_output(tokenizer: PreTrainedTokenizerBase, ids: Sequence[int]) -> str:
     """The text of a response whose prompt is not at hand, and is taken to end with the usual generation prompt."""
     form = get_response_format(tokenizer)
     prompt_ids = _get_probe_result(tokenizer).prompt_ids if form else ()
@@ -91,14 +96,14 @@ def join_reasoning(reasoning: str, answer: str) -> str:
     return think.open + think.lead + (think.finish(reasoning) + answer if answer else reasoning)
 
 
-def get_response_format(tokenizer: Any) -> ResponseFormat | None:
+def get_response_format(tokenizer: PreTrainedTokenizerBase) -> ResponseFormat | None:
     """The format by which the tokenizer's responses are parsed; None if they are split at reasoning markers."""
     if not getattr(tokenizer, "response_template", None):
         return None
     return _get_probe_result(tokenizer).form
 
 
-def encode_answer_opening(tokenizer: Any, prompt_ids: Sequence[int]) -> tuple[int, ...]:
+def encode_answer_opening(tokenizer: PreTrainedTokenizerBase, prompt_ids: Sequence[int]) -> tuple[int, ...]:
     """The tokens that lead from a conversation's prompt straight to the answer, past any reasoning."""
     if form := get_response_format(tokenizer):
         return tuple(encode(tokenizer, form.opening))
@@ -107,17 +112,17 @@ def encode_answer_opening(tokenizer: Any, prompt_ids: Sequence[int]) -> tuple[in
     return ()
 
 
-def find_response_problem(tokenizer: Any) -> str | None:
+def find_response_problem(tokenizer: PreTrainedTokenizerBase) -> str | None:
     """Why the model's answers cannot be told from the rest of its responses; None if they can."""
     return _get_probe_result(tokenizer).problem
 
 
-def find_response_warning(tokenizer: Any) -> str | None:
+def find_response_warning(tokenizer: PreTrainedTokenizerBase) -> str | None:
     """What text of the chat template stays in the answers of a model that is not refused, with a hint; None if none."""
     return _get_probe_result(tokenizer).warning
 
 
-def check_responses(tokenizer: Any, where: str, *, action: str) -> None:
+def check_responses(tokenizer: PreTrainedTokenizerBase, where: str, *, action: str) -> None:
     """Raises ArtifactError if the model's answers cannot be told from the rest of its responses. `action` is what
     they are needed for, such as `score`."""
     if problem := find_response_problem(tokenizer):
@@ -125,7 +130,12 @@ def check_responses(tokenizer: Any, where: str, *, action: str) -> None:
 
 
 def _read(
-    form: ResponseFormat | None, tokenizer: Any, prompt_ids: Sequence[int], ids: Sequence[int], *, is_complete: bool
+    form: ResponseFormat | None,
+    tokenizer: PreTrainedTokenizerBase,
+    prompt_ids: Sequence[int],
+    ids: Sequence[int],
+    *,
+    is_complete: bool,
 ) -> Response:
     if form is None:
         return Response(decode_visible(tokenizer, ids), find_prompt_block(tokenizer, prompt_ids))
@@ -158,7 +168,7 @@ class _ProbeTurn:
     """Whether only white space keeps the turn from being exact."""
 
 
-def _get_probe_result(tokenizer: Any) -> _ProbeResult:
+def _get_probe_result(tokenizer: PreTrainedTokenizerBase) -> _ProbeResult:
     templates = (tokenizer.chat_template, getattr(tokenizer, "response_template", None))
     probed, result = tokenizer.__dict__.get(_CACHE_ATTRIBUTE, (None, None))
     if result is None or probed != templates:
@@ -167,7 +177,7 @@ def _get_probe_result(tokenizer: Any) -> _ProbeResult:
     return result
 
 
-def _probe(tokenizer: Any) -> _ProbeResult:
+def _probe(tokenizer: PreTrainedTokenizerBase) -> _ProbeResult:
     if not tokenizer.chat_template:
         return _ProbeResult()
     turns = [turn for reasoning in ("", _REASONING) if (turn := _write_turn(tokenizer, reasoning))]
@@ -185,7 +195,9 @@ def _probe(tokenizer: Any) -> _ProbeResult:
     return _judge_failures(tokenizer, failures, added)
 
 
-def _judge_failures(tokenizer: Any, failures: Sequence[tuple[_ProbeTurn, str]], added: dict[str, int]) -> _ProbeResult:
+def _judge_failures(
+    tokenizer: PreTrainedTokenizerBase, failures: Sequence[tuple[_ProbeTurn, str]], added: dict[str, int]
+) -> _ProbeResult:
     """The problem or the warning for turns that no parser reads. `failures`: each with what it is read as."""
     warning = None
     for turn, found in failures:
@@ -207,7 +219,7 @@ def _judge_failures(tokenizer: Any, failures: Sequence[tuple[_ProbeTurn, str]], 
     return _ProbeResult(warning=warning)
 
 
-def _lacks_generation_prompt(tokenizer: Any, turn: _ProbeTurn) -> bool:
+def _lacks_generation_prompt(tokenizer: PreTrainedTokenizerBase, turn: _ProbeTurn) -> bool:
     """Whether the model has to open `turn` itself. A template whose user's turn does that needs no such prompt."""
     if turn.reasoning or not _decode_again(tokenizer, turn.head):
         return False
@@ -217,7 +229,7 @@ def _lacks_generation_prompt(tokenizer: Any, turn: _ProbeTurn) -> bool:
         return False
 
 
-def _has_inner_control_token(tokenizer: Any, text: str) -> bool:
+def _has_inner_control_token(tokenizer: PreTrainedTokenizerBase, text: str) -> bool:
     """Whether a token that decoding drops has visible text on both sides."""
     hidden_ids = get_control_tokens(tokenizer).hidden_ids
     ids = encode(tokenizer, text)
@@ -228,7 +240,7 @@ def _has_inner_control_token(tokenizer: Any, text: str) -> bool:
     return False
 
 
-def _write_turn(tokenizer: Any, reasoning: str) -> _ProbeTurn | None:
+def _write_turn(tokenizer: PreTrainedTokenizerBase, reasoning: str) -> _ProbeTurn | None:
     """None if the chat template rejects the conversation, or has no place for the `reasoning`."""
     message = {"role": "assistant", "content": _ANSWER}
     if reasoning:
@@ -267,7 +279,7 @@ def _find_prompt_end(prompt: str, completed: str) -> int | None:
     return max(match.end(), len(list(shared)))
 
 
-def _misread_by_markers(tokenizer: Any, turn: _ProbeTurn, added: dict[str, int]) -> str | None:
+def _misread_by_markers(tokenizer: PreTrainedTokenizerBase, turn: _ProbeTurn, added: dict[str, int]) -> str | None:
     return _misread(None, tokenizer, turn, _cut_tail(turn, added))
 
 
@@ -279,7 +291,9 @@ def _cut_tail(turn: _ProbeTurn, added: dict[str, int]) -> str:
     return turn.tail[:end]
 
 
-def _fit_response_template(tokenizer: Any, turns: Sequence[_ProbeTurn], added: dict[str, int]) -> ResponseFormat | None:
+def _fit_response_template(
+    tokenizer: PreTrainedTokenizerBase, turns: Sequence[_ProbeTurn], added: dict[str, int]
+) -> ResponseFormat | None:
     """The format of the tokenizer's `response_template`, if that parses all `turns`."""
     tail = turns[0].tail.rstrip()
     ending = max((token for token in added if tail.endswith(token)), key=len, default="")
@@ -297,7 +311,9 @@ def _fit_response_template(tokenizer: Any, turns: Sequence[_ProbeTurn], added: d
     return form
 
 
-def _misread(form: ResponseFormat | None, tokenizer: Any, turn: _ProbeTurn, tail: str) -> str | None:
+def _misread(
+    form: ResponseFormat | None, tokenizer: PreTrainedTokenizerBase, turn: _ProbeTurn, tail: str
+) -> str | None:
     """What `turn`, ending with `tail`, is read as, if that is not the message that it was written from."""
     ids = encode(tokenizer, turn.head + _ANSWER + tail)
     response = _read(form, tokenizer, turn.prompt_ids, ids, is_complete=True)
@@ -311,11 +327,11 @@ def _misread(form: ResponseFormat | None, tokenizer: Any, turn: _ProbeTurn, tail
     return None
 
 
-def _decode_again(tokenizer: Any, text: str) -> str:
+def _decode_again(tokenizer: PreTrainedTokenizerBase, text: str) -> str:
     return decode_visible(tokenizer, encode(tokenizer, text)).strip()
 
 
-def _has_only_known_fields(tokenizer: Any) -> bool:
+def _has_only_known_fields(tokenizer: PreTrainedTokenizerBase) -> bool:
     """Whether reasoning markers delimit all that the `response_template` has besides content and calls. The probe
     cannot tell: a model may write a field that its chat template leaves out."""
     if has_channels(str(tokenizer.chat_template)):

@@ -7,7 +7,7 @@ import math
 import re
 from ast import literal_eval
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeGuard
 
 from lmray.data.limits import check_depth
 from lmray.data.values import describe_type
@@ -33,13 +33,13 @@ _WRAPPERS = re.compile(r"(array|list|np\.\w+)\(")
 _LIST_HINT = 'write it as a JSON list, like ["first", "second"]; so too a single text that looks like a list'
 
 
-def is_blank(cell: Any) -> bool:
+def is_blank(cell: object) -> bool:
     if isinstance(cell, str):
         return not cell.strip()
     return cell is None or cell in ([], {}) or (isinstance(cell, float) and math.isnan(cell))
 
 
-def parse_texts(cell: Any, where: str) -> Any:
+def parse_texts(cell: object, where: str) -> Any:
     """The list or the passage that `cell` spells as JSON, Python or NumPy do; any other cell is returned unchanged.
     Raises DataError for a list whose items cannot be told apart."""
     if not isinstance(cell, str):
@@ -64,7 +64,7 @@ def parse_texts(cell: Any, where: str) -> Any:
     return cell
 
 
-def _parse_literal(text: str, where: str) -> Any:
+def _parse_literal(text: str, where: str) -> object:
     """The value of `text`, with a list for a tuple or a set; None if it has none."""
     value = None
     try:
@@ -114,7 +114,7 @@ def _continues_after_brackets(text: str) -> bool:
     return re.match(rf"\[\s*({_QUOTED})\s*\]\s*[^\s\]]", text) is not None
 
 
-def read_texts(cell: Any, where: str) -> list[str]:
+def read_texts(cell: object, where: str) -> list[str]:
     """The texts of a cell that holds one document or a list of them, with an empty text for a blank item. Raises
     DataError."""
     value = parse_texts(cell, where)
@@ -125,7 +125,7 @@ def read_texts(cell: Any, where: str) -> list[str]:
     return [read_document(item, where) for item in value]
 
 
-def read_document(item: Any, where: str) -> str:
+def read_document(item: object, where: str) -> str:
     """A text, a number, a passage with its title, or the last turn of a conversation. Raises DataError."""
     if is_blank(item):
         return ""
@@ -147,11 +147,11 @@ def _read_passage(passage: dict[str, Any], where: str) -> str:
     return passage[key] if is_blank(title) else f"{title} {passage[key]}".strip()
 
 
-def is_conversation(value: Any) -> bool:
+def is_conversation(value: object) -> TypeGuard[list[dict[str, Any]]]:
     return isinstance(value, list) and bool(value) and all(isinstance(turn, dict) and "role" in turn for turn in value)
 
 
-def parse_labels(cell: Any) -> list[float] | None:
+def parse_labels(cell: object) -> list[float] | None:
     """The label in `cell`, or its list of labels, as numbers; None if it holds anything else."""
     items = cell if isinstance(cell, list) else [cell]
     if isinstance(cell, str) and cell.strip().startswith("[") and cell.strip().endswith("]"):
@@ -161,7 +161,7 @@ def parse_labels(cell: Any) -> list[float] | None:
     return labels if labels and len(labels) == len(items) else None
 
 
-def _parse_label(item: Any) -> float | None:
+def _parse_label(item: object) -> float | None:
     text = str(item).strip().casefold()
     if text in _FLAGS:
         return _FLAGS[text]

@@ -77,7 +77,7 @@ def read_choices(row: DataRow, columns: Sequence[str]) -> RowChoices:
     return RowChoices(texts, tuple(map(str, keys)))
 
 
-def _unpack(cell: Any) -> tuple[list[Any], list[Any]]:
+def _unpack(cell: object) -> tuple[list[Any], list[Any]]:
     """The keys, if there are any, and the choices of one cell."""
     if isinstance(cell, dict) and isinstance(cell.get("text"), list):
         keys = cell.get("label")

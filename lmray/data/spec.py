@@ -112,7 +112,7 @@ class Replay(DataSource):
 
     @model_validator(mode="before")
     @classmethod
-    def _check_form(cls, value: Any):
+    def _check_form(cls, value: object):
         if isinstance(value, int | float):
             hint = f"name general text or conversations: `replay: {{source: general.jsonl, fraction: {value}}}`"
             raise ValueError(f"needs a source, as there is no built-in one; hint: {hint}")

@@ -60,6 +60,6 @@ class _AccessRecorder(dict[str, Any]):
         self._used.add(name)
         return super().__getitem__(name)
 
-    def get(self, name: str, default: Any = None) -> Any:  # type: ignore[override]
+    def get(self, name: str, default: object = None) -> Any:  # type: ignore[override]
         self._used.add(name)
         return super().get(name, default)

@@ -12,7 +12,7 @@ ERROR_VALUES = frozenset(("#N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM
 """What a spreadsheet saves for a formula that failed."""
 
 
-def parse_list(value: Any, where: str) -> Any:
+def parse_list(value: object, where: str) -> Any:
     """Parses a JSON list or object from a string; any other value is returned unchanged."""
     if not isinstance(value, str) or value.lstrip()[:1] not in ("[", "{"):
         return value
@@ -24,7 +24,7 @@ def parse_list(value: Any, where: str) -> Any:
     return parsed
 
 
-def describe_type(value: Any) -> str:
+def describe_type(value: object) -> str:
     """The type of `value` for messages: `nothing`, `an empty list`, `a str`."""
     if value is None:
         return "nothing"
@@ -32,12 +32,12 @@ def describe_type(value: Any) -> str:
     return f"an empty {type(value).__name__}" if empty else f"a {type(value).__name__}"
 
 
-def parse_bool(value: Any) -> bool | None:
+def parse_bool(value: object) -> bool | None:
     """Parses a boolean or its CSV spelling; None for anything else."""
     return value if isinstance(value, bool) else {"true": True, "false": False}.get(str(value).lower())
 
 
-def drop_nulls(value: Any) -> Any:
+def drop_nulls(value: object) -> Any:
     """Recursively removes keys whose value is null."""
     if isinstance(value, list):
         return [drop_nulls(item) for item in value]

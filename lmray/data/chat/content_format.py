@@ -7,12 +7,15 @@ preamble splits them again. It runs after the shims, which therefore see strings
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.chat.contents import IMAGE_MARK
 from lmray.data.chat.template_shims import PREAMBLES
 from lmray.data.chat.turn_weights import Turn
 from lmray.models.vision.processor import get_image_processor
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 IMAGE_DELIMITERS = (("<|vision_start|>", "<|vision_end|>"), ("<|begin_of_image|>", "<|end_of_image|>"))
 """Tokens around an image that the chat template writes, not the processor (Qwen, GLM)."""
@@ -36,7 +39,9 @@ _WORD = "wordasked"
 _CACHE_ATTRIBUTE = "_lmray_content_formats"
 
 
-def make_format_options(tokenizer: Any, template: Any = None, placeholder: str | None = None) -> dict[str, Any]:
+def make_format_options(
+    tokenizer: PreTrainedTokenizerBase, template: str | dict[str, str] | None = None, placeholder: str | None = None
+) -> dict[str, Any]:
     """`apply_chat_template` options with which `template` (default: the tokenizer's) renders string contents, in which
     `placeholder` stands for an image. Empty if it does that by itself."""
     if get_image_processor(tokenizer) is None or not isinstance(template := template or tokenizer.chat_template, str):
@@ -47,7 +52,7 @@ def make_format_options(tokenizer: Any, template: Any = None, placeholder: str |
     return known[template, placeholder]
 
 
-def _probe(tokenizer: Any, template: str, placeholder: str | None) -> dict[str, Any]:
+def _probe(tokenizer: PreTrainedTokenizerBase, template: str, placeholder: str | None) -> dict[str, Any]:
     is_parts_only = _WORD not in _try_render(tokenizer, _WORD, {"chat_template": template})
     start = max((template.index(shim) + len(shim) for shim in PREAMBLES if shim in template), default=0)
     adapted = template[:start] + _TO_PARTS + template[start:]
@@ -60,14 +65,16 @@ def _probe(tokenizer: Any, template: str, placeholder: str | None) -> dict[str, 
     return options if is_parts_only and _WORD in _try_render(tokenizer, _WORD, options) else {}
 
 
-def _try_render(tokenizer: Any, content: str, options: dict[str, Any]) -> str:
+def _try_render(tokenizer: PreTrainedTokenizerBase, content: str, options: dict[str, Any]) -> str:
     try:
         return tokenizer.apply_chat_template([{"role": "user", "content": content}], tokenize=False, **options)
     except Exception:  # a template can raise anything
         return ""
 
 
-def write_placeholders(tokenizer: Any, messages: Sequence[Turn], placeholder: str, *, delimit: bool) -> list[Turn]:
+def write_placeholders(
+    tokenizer: PreTrainedTokenizerBase, messages: Sequence[Turn], placeholder: str, *, delimit: bool
+) -> list[Turn]:
     """`messages` with `placeholder` for each image; with `delimit`, between the model's IMAGE_DELIMITERS."""
     start, end = find_delimiters(tokenizer) if delimit else ("", "")
     return [
@@ -79,7 +86,7 @@ def write_placeholders(tokenizer: Any, messages: Sequence[Turn], placeholder: st
     ]
 
 
-def find_delimiters(tokenizer: Any) -> tuple[str, str]:
+def find_delimiters(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str]:
     """The pair of IMAGE_DELIMITERS that `tokenizer` has; empty strings if none."""
     added = tokenizer.get_added_vocab()
     return next((pair for pair in IMAGE_DELIMITERS if pair[0] in added and pair[1] in added), ("", ""))

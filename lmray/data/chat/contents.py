@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 from lmray.data.values import describe_type
 from lmray.errors import DataError
@@ -30,7 +30,7 @@ def list_images(messages: Sequence[Mapping[str, Any]]) -> tuple[Image, ...]:
     return tuple(image for turn in messages for image in turn.get("images", ()))
 
 
-def get_digest(value: Any) -> str:
+def get_digest(value: object) -> str:
     """A `default` of `json.dumps` that writes an image as its digest."""
     if not isinstance(value, Image):
         raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
@@ -51,7 +51,7 @@ def remove_marks(text: str) -> str:
     return text.replace(IMAGE_MARK, "\ufffd")
 
 
-def read_content_with_images(content: Any, listed: Any, where: str) -> dict[str, Any]:
+def read_content_with_images(content: object, listed: object, where: str) -> dict[str, Any]:
     """A turn's `content` and, if it has any, its `images` as references that `lmray.data.images.reader` loads. `listed`
     is the raw turn's own `images`, which precede the text unless it has their marks. Raises DataError."""
     parts = content if isinstance(content, list) else [content]
@@ -68,11 +68,11 @@ def read_content_with_images(content: Any, listed: Any, where: str) -> dict[str,
     return {"content": IMAGE_MARK * len(images) + "".join(texts), "images": (*images, *references)}
 
 
-def _is_image(part: Any) -> bool:
+def _is_image(part: object) -> TypeGuard[dict[str, Any]]:
     return isinstance(part, dict) and part.get("type") in _IMAGE_TYPES
 
 
-def _get_reference(part: dict[str, Any]) -> Any:
+def _get_reference(part: dict[str, Any]) -> object:
     """The image of a part of OpenAI, Anthropic or `transformers`; None if it is in the row's image column."""
     name = next((name for name in _IMAGE_FIELDS if part.get(name)), None)
     value = None if name is None else part[name]
@@ -87,7 +87,7 @@ def _get_reference(part: dict[str, Any]) -> Any:
     return encoded or value
 
 
-def read_content(content: Any, where: str) -> str:
+def read_content(content: object, where: str) -> str:
     """The text of `content`. Raises DataError for anything else, such as an image."""
     if isinstance(content, str):
         return content
@@ -95,7 +95,7 @@ def read_content(content: Any, where: str) -> str:
     return "".join(_read_part(part, content, where) for part in parts)
 
 
-def _read_part(part: Any, content: Any, where: str) -> str:
+def _read_part(part: object, content: object, where: str) -> str:
     if isinstance(part, dict):
         text = part.get(_TEXT_FIELDS.get(str(part.get("type")), ""))
         if isinstance(text, str):

@@ -12,13 +12,16 @@ from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tokenizers import AddedToken, Regex, Tokenizer, normalizers
 
 from lmray.data.chat.content_format import make_format_options
 from lmray.data.reasoning import MARKER_TOKENS, ReasoningMarkers, find_open_block, find_output_markers
 from lmray.models.chat import PARSES_SPECIAL_TOKENS, TEXT_TOKENS
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 ESCAPE_MARK = "\ufdd0\ufdef"
 """Two Unicode noncharacters, which are reserved for a program's internal use."""
@@ -32,7 +35,7 @@ _CACHE_ATTRIBUTE = "_lmray_control_tokens"
 class ControlTokens:
     """The control tokens of one tokenizer with one chat template."""
 
-    template: Any
+    template: str | dict[str, str] | None
     backend: Tokenizer | None
     texts: frozenset[str]
     """Tokens that are escaped in messages."""
@@ -43,7 +46,7 @@ class ControlTokens:
         """Escapes `messages`, except for the reasoning markers in assistant turns."""
         return [self.escape(turn, keep=MARKER_TOKENS if turn["role"] == "assistant" else ()) for turn in messages]
 
-    def escape(self, value: Any, *, keep: frozenset[str] | tuple[()] = ()) -> Any:
+    def escape(self, value: object, *, keep: frozenset[str] | tuple[()] = ()) -> Any:
         """Inserts ESCAPE_MARK into every control token in the strings of the JSON tree `value`."""
         if isinstance(value, str):
             if not any(start in value for start in self._starts):
@@ -77,7 +80,7 @@ class ControlTokens:
         return copy
 
 
-def get_control_tokens(tokenizer: Any) -> ControlTokens:
+def get_control_tokens(tokenizer: PreTrainedTokenizerBase) -> ControlTokens:
     """Special tokens other than `model.add_tokens`, and added tokens with which the template delimits turns."""
     control: ControlTokens | None = tokenizer.__dict__.get(_CACHE_ATTRIBUTE)
     if control is None or control.template != tokenizer.chat_template:
@@ -85,7 +88,7 @@ def get_control_tokens(tokenizer: Any) -> ControlTokens:
     return control
 
 
-def _find_control_tokens(tokenizer: Any) -> ControlTokens:
+def _find_control_tokens(tokenizer: PreTrainedTokenizerBase) -> ControlTokens:
     text_tokens = set(tokenizer.init_kwargs.get(TEXT_TOKENS) or ())
     added = tokenizer.added_tokens_decoder
     special = {token.content: id for id, token in added.items() if token.special}
@@ -107,7 +110,7 @@ def is_escaped(text: str) -> bool:
     return ESCAPE_MARK in text or _MARK_IN_JSON in text
 
 
-def encode_escaped(tokenizer: Any, text: str) -> list[int]:
+def encode_escaped(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
     control = get_control_tokens(tokenizer)
     if control.backend is not None:
         return control.unescaping_tokenizer.encode(text, add_special_tokens=False).ids
@@ -115,7 +118,7 @@ def encode_escaped(tokenizer: Any, text: str) -> list[int]:
     return [id for part in parts for id in tokenizer(part, add_special_tokens=False)["input_ids"]]
 
 
-def decode_visible(tokenizer: Any, ids: Sequence[int], *, keep: Container[object] = ()) -> str:
+def decode_visible(tokenizer: PreTrainedTokenizerBase, ids: Sequence[int], *, keep: Container[object] = ()) -> str:
     """Decodes generated tokens. Control tokens are dropped, except the ids in `keep`; reasoning markers and
     `model.add_tokens` remain."""
     hidden = get_control_tokens(tokenizer).hidden_ids
@@ -123,6 +126,6 @@ def decode_visible(tokenizer: Any, ids: Sequence[int], *, keep: Container[object
     return str(tokenizer.decode(visible, skip_special_tokens=False, clean_up_tokenization_spaces=False))
 
 
-def find_prompt_block(tokenizer: Any, prompt_ids: Sequence[int]) -> ReasoningMarkers | None:
+def find_prompt_block(tokenizer: PreTrainedTokenizerBase, prompt_ids: Sequence[int]) -> ReasoningMarkers | None:
     """The reasoning block that a prompt leaves open, so that the output begins inside it."""
     return find_open_block(str(tokenizer.decode(list(prompt_ids[-32:]), skip_special_tokens=False)))

@@ -49,7 +49,7 @@ _ARG_WORD = "wordgiven"
 _CALL_IDS = {TOOL_CALLS: "a1b2c3d4e", PARALLEL_CALLS: "f6g7h8i9j"}
 
 
-def fix_date(tokenizer: PreTrainedTokenizerBase, tools: Any = None) -> dict[str, str]:
+def fix_date(tokenizer: PreTrainedTokenizerBase, tools: Tools = None) -> dict[str, str]:
     """`apply_chat_template` options that print `FIXED_DATE` as today, so that tokens do not vary by day."""
     template = tokenizer.get_chat_template(None, tools)
     if "strftime_now" not in template:
@@ -157,7 +157,7 @@ def drops_speaker_names(tokenizer: PreTrainedTokenizerBase, features: Collection
     return NAME in features and not _renders_all(tokenizer, tokenizer.chat_template, {NAME})  # type: ignore[arg-type]
 
 
-def remove_template_shims(template: Any) -> Any:
+def remove_template_shims(template: object) -> Any:
     """The original `template`. Both render a conversation that needs no shim identically."""
     if not isinstance(template, str):
         return template

@@ -25,7 +25,7 @@ def order_results(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return ordered
 
 
-def read_calls(value: Any, where: str) -> list[dict[str, Any]]:
+def read_calls(value: object, where: str) -> list[dict[str, Any]]:
     """Parses one call, a list of calls, or their JSON text. Raises DataError if a call has no function name."""
     calls = parse_list(value, where)
     calls = calls if isinstance(calls, list) else [calls]
@@ -51,7 +51,7 @@ def _read_call(call: Any, where: str) -> dict[str, Any]:
     return {**call_id, "type": "function", "function": {"name": function["name"], "arguments": arguments}}
 
 
-def read_tools(value: Any, where: str) -> tuple[dict[str, Any], ...]:
+def read_tools(value: object, where: str) -> tuple[dict[str, Any], ...]:
     """Parses a list of function schemas, or its JSON text. Raises DataError for an invalid schema."""
     tools = [] if _is_blank(value) else parse_list(value, where)
     if not isinstance(tools, list):
@@ -59,11 +59,11 @@ def read_tools(value: Any, where: str) -> tuple[dict[str, Any], ...]:
     return tuple(_read_tool(tool, f"{where}, tool {index}") for index, tool in enumerate(tools, start=1))
 
 
-def _is_blank(value: Any) -> bool:
+def _is_blank(value: object) -> bool:
     return not value or (isinstance(value, str) and value.strip() in ("", "null", "None"))
 
 
-def _read_tool(tool: Any, where: str) -> dict[str, Any]:
+def _read_tool(tool: object, where: str) -> dict[str, Any]:
     function = tool.get("function", tool) if isinstance(tool, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         found = f"{describe_type(tool)} without a function name" if isinstance(tool, dict) else describe_type(tool)

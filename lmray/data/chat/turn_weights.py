@@ -32,7 +32,7 @@ def read_weight(turn: Turn, where: str) -> dict[str, int]:
     return {} if all(supervised) else {WEIGHT_KEY: 0}
 
 
-def _is_supervised(value: Any, where: str) -> bool:
+def _is_supervised(value: object, where: str) -> bool:
     if value in (0, 1):
         return bool(value)
     flag = {"0": False, "1": True}.get(str(value).strip(), parse_bool(value))

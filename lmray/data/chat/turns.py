@@ -62,7 +62,7 @@ _RESULT = "tool_result"
 _THINKING = "thinking"
 
 
-def detect_dialect(value: Any) -> Dialect:
+def detect_dialect(value: object) -> Dialect:
     """The dialect of a turn or a list of turns; CHAT by default."""
     first = value[0] if isinstance(value, list) and value else value
     return SHAREGPT if isinstance(first, dict) and "from" in first and "role" not in first else CHAT
@@ -103,13 +103,13 @@ def get_tools(row: DataRow, column: str | None) -> tuple[dict[str, Any], ...] | 
     return read_tools(get_field(row.value, column), row.locate(column)) or None
 
 
-def _are_functions(value: Any) -> bool:
+def _are_functions(value: object) -> bool:
     """Unrelated datasets also have a column named `functions`."""
     items = parse_list(value, "") if isinstance(value, str) and value.lstrip()[:2] == "[{" else value
     return isinstance(items, list) and bool(items) and all(isinstance(item, dict) and "name" in item for item in items)
 
 
-def read_turns(value: Any, where: str, dialect: Dialect = CHAT) -> tuple[Turn, ...]:
+def read_turns(value: object, where: str, dialect: Dialect = CHAT) -> tuple[Turn, ...]:
     """Parses a list of turns, or its JSON text. Raises DataError with the number of the invalid turn."""
     turns = parse_list(value, where)
     if not isinstance(turns, list) or not turns:
@@ -166,7 +166,7 @@ def prepend_system(messages: tuple[Turn, ...], system: str) -> tuple[Turn, ...]:
     return ({"role": "system", "content": system}, *messages)
 
 
-def _read_plain(turn: Any, dialect: Dialect) -> tuple[Turn] | None:
+def _read_plain(turn: object, dialect: Dialect) -> tuple[Turn] | None:
     """Fast path for a turn with only a role and a string."""
     if type(turn) is not dict or len(turn) != 2:
         return None
@@ -176,7 +176,7 @@ def _read_plain(turn: Any, dialect: Dialect) -> tuple[Turn] | None:
     return ({"role": role, "content": content},) if role in ROLES and type(content) is str else None
 
 
-def _read_blocks(turn: Any, where: str, dialect: Dialect) -> list[Turn]:
+def _read_blocks(turn: object, where: str, dialect: Dialect) -> list[Turn]:
     messages = expand_content_blocks(turn, dialect.role, dialect.content)
     return [_read_turn(message, where, dialect) for message in messages]
 
@@ -205,7 +205,7 @@ def expand_content_blocks(turn: Any, role: str, content: str) -> list[Any]:
     return [*results, message]
 
 
-def _get_block_type(part: Any) -> str:
+def _get_block_type(part: object) -> str:
     block_type = part.get("type") if isinstance(part, dict) else None
     return block_type if isinstance(block_type, str) else ""
 

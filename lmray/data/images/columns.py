@@ -25,7 +25,7 @@ _SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff", 
 _SIGNATURES = (b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"BM")
 
 
-def list_references(cell: Any) -> list[Any]:
+def list_references(cell: object) -> list[Any]:
     """The images in a cell: none, one, a list, or a list as JSON text."""
     if isinstance(cell, str) and cell.lstrip().startswith("["):
         with suppress(ValueError, RecursionError):  # a file name may start with a bracket
@@ -48,7 +48,7 @@ def get_data_folders(row: DataRow) -> list[Path]:
     return [] if is_url(file) or file.startswith(HUB_PREFIX) else [Path(file).absolute().parent]
 
 
-def is_image_like(reference: Any) -> bool:
+def is_image_like(reference: object) -> bool:
     """True for an embedded image, and for a path with the suffix of an image."""
     source = unwrap_reference(reference)
     if isinstance(source, bytes):
@@ -58,7 +58,7 @@ def is_image_like(reference: Any) -> bool:
     return source.startswith(("data:image/", "data:;")) or source.lower().endswith(_SUFFIXES)
 
 
-def is_description(reference: Any, row: DataRow) -> bool:
+def is_description(reference: object, row: DataRow) -> bool:
     """True for a value that cannot stand for an image, such as a caption or a number."""
     source = unwrap_reference(reference)
     if not isinstance(source, str):

@@ -44,7 +44,7 @@ class ImageFiles:
         self._stats: dict[str, list[int] | None] = {}
         self._images: dict[Path, Image] = {}
 
-    def load(self, reference: Any, folders: Sequence[Path], where: str) -> Image:
+    def load(self, reference: object, folders: Sequence[Path], where: str) -> Image:
         """The image that a cell or part refers to. A relative path is looked up in `folders`. Raises DataError if the
         image is remote, missing, too large or damaged, or if the processor rejects it."""
         image = self._read(reference, folders, where)
@@ -57,7 +57,7 @@ class ImageFiles:
                 raise DataError(where, f"{error.where} {error.found}", hint="pad or crop the image") from None
         return image
 
-    def _read(self, reference: Any, folders: Sequence[Path], where: str) -> Image:
+    def _read(self, reference: object, folders: Sequence[Path], where: str) -> Image:
         source = unwrap_reference(reference)
         if isinstance(source, str) and is_data_url(source):
             source = _decode_data_url(source, where)
@@ -142,7 +142,7 @@ def _stat(path: Path | str) -> list[int] | None:
     return [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
 
 
-def unwrap_reference(reference: Any) -> Any:
+def unwrap_reference(reference: object) -> Any:
     """The bytes, else the path or URL, of an object such as `datasets`' `{bytes, path}`; the path of a `file:` URL;
     any other value as it is."""
     if isinstance(reference, dict):
@@ -168,7 +168,7 @@ def _decode_data_url(url: str, where: str) -> bytes:
     raise DataError(where, "the image's `data:` URL is not valid base64", allowed="data:image/png;base64,...")
 
 
-def _check_path(source: Any, where: str) -> None:
+def _check_path(source: object, where: str) -> None:
     if not isinstance(source, str) or not source:
         raise DataError(where, f"an image is {describe_type(source)}", allowed=ALLOWED)
     if is_url(source):
@@ -198,7 +198,7 @@ def _map_images(messages: Turns, convert: Callable[[Any], Any]) -> list[dict[str
     return [turn | {"images": tuple(map(convert, turn["images"]))} if "images" in turn else turn for turn in messages]
 
 
-def drop_embedded(value: Any) -> Any:
+def drop_embedded(value: object) -> Any:
     """The JSON tree `value` with long bytes and `data:` URLs replaced by their digest."""
     if isinstance(value, dict):
         return {key: drop_embedded(item) for key, item in value.items()}

@@ -233,7 +233,7 @@ class ImageReader:
         )
 
 
-def _is_embedded(reference: Any) -> bool:
+def _is_embedded(reference: object) -> bool:
     source = unwrap_reference(reference)
     return isinstance(source, bytes) or (isinstance(source, str) and is_data_url(source))
 

@@ -80,7 +80,7 @@ def _pick_arguments(accepted: dict[str, list[Any]]) -> dict[str, Any]:
     return {key: _pick_value(values[0]) for key, values in accepted.items() if values and values[0] != ""}
 
 
-def _pick_value(value: Any) -> Any:
+def _pick_value(value: object) -> object:
     if isinstance(value, dict):
         return _pick_arguments(value)
     return [_pick_value(item) for item in value] if isinstance(value, list) else value

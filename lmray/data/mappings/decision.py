@@ -42,7 +42,7 @@ class Decision(Mapping):
 
     @field_validator("choices", mode="before")
     @classmethod
-    def _convert_numbers(cls, value: Any):
+    def _convert_numbers(cls, value: object):
         """A request's choices are strings or booleans, so the label 3 is `"3"`."""
         if not isinstance(value, list | tuple):
             return value

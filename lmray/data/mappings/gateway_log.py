@@ -17,7 +17,7 @@ import re
 from ast import literal_eval
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeGuard
 
 from lmray.data.bad_rows import UnusableRowError
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
@@ -165,7 +165,7 @@ class GatewayLog(ChatMapping):
         present = [column for column in columns if column in row.value] or [self.request]
         return next((column for column in present if not _is_blank(row.value.get(column))), present[0])
 
-    def _read_response(self, row: DataRow) -> Any:
+    def _read_response(self, row: DataRow) -> object:
         """The response's body. Raises UnusableRowError if the request failed."""
         where = row.locate(self.response)
         if _has_failed(row.value):
@@ -180,7 +180,7 @@ class GatewayLog(ChatMapping):
         return body
 
 
-def _parse_cell(cell: Any, where: str) -> Any:
+def _parse_cell(cell: object, where: str) -> object:
     """The value of a cell that may be JSON text; None if it is blank. Raises DataError for malformed JSON."""
     if not isinstance(cell, str):
         return cell
@@ -201,14 +201,14 @@ def _parse_or_keep(cell: Any) -> Any:
     return cell
 
 
-def _unwrap(value: Any) -> Any:
+def _unwrap(value: object) -> object:
     """The `body` of an HTTP request or response that is logged with its status or URL; anything else unchanged."""
     if isinstance(value, dict) and value.get("body") is not None:
         return _parse_or_keep(value["body"])
     return value
 
 
-def _is_blank(value: Any) -> bool:
+def _is_blank(value: object) -> bool:
     """Also true for how tables write a missing value: as a word in CSV, or as a struct of nulls in Parquet."""
     if isinstance(value, str):
         return value.strip().casefold() in _BLANK_TEXTS
@@ -217,7 +217,7 @@ def _is_blank(value: Any) -> bool:
     return not value
 
 
-def _is_request(cell: Any) -> bool:
+def _is_request(cell: object) -> bool:
     request = _unwrap(_parse_or_keep(cell))
     if not isinstance(request, dict):
         return False
@@ -225,11 +225,11 @@ def _is_request(cell: Any) -> bool:
     return isinstance(request.get("messages"), list) or has_other_input
 
 
-def _has_choices(response: Any) -> bool:
+def _has_choices(response: object) -> TypeGuard[dict[str, Any]]:
     return isinstance(response, dict) and isinstance(response.get("choices"), list)
 
 
-def _has_failed(record: Any) -> bool:
+def _has_failed(record: object) -> bool:
     """Whether a row, an HTTP response or its body reports an error."""
     if not isinstance(record, dict):
         return False
@@ -239,12 +239,12 @@ def _has_failed(record: Any) -> bool:
     return any(map(_FAILED_STATUS.fullmatch, statuses))
 
 
-def _check_not_redacted(value: Any, where: str) -> None:
+def _check_not_redacted(value: object, where: str) -> None:
     if _REDACTION.search(json.dumps(value, default=str)):
         raise UnusableRowError(where, REDACTED)
 
 
-def _join_parameters(row: DataRow, messages: Any) -> dict[str, Any]:
+def _join_parameters(row: DataRow, messages: object) -> dict[str, Any]:
     """The request of a row that has its `messages` in a column of their own."""
     where = row.locate("model_parameters")
     parameters = _parse_cell(row.value.get("model_parameters"), where) or {}
@@ -265,7 +265,7 @@ def _read_request(request: dict[str, Any], where: str) -> tuple[tuple[Turn, ...]
     return prepend_system(turns, read_content(request.get("system") or "", where)), tools
 
 
-def _select_choice(response: Any, where: str) -> dict[str, Any]:
+def _select_choice(response: object, where: str) -> dict[str, Any]:
     """The first complete choice, else the first. Raises UnusableRowError if `response` is no chat completion."""
     if _has_choices(response) and not response["choices"]:
         raise UnusableRowError(where, EMPTY)
@@ -303,7 +303,7 @@ def _read_flawed(prompt: tuple[Turn, ...], choice: dict[str, Any]) -> tuple[Turn
         return ()
 
 
-def _read_turns(value: Any, where: str) -> tuple[Turn, ...]:
+def _read_turns(value: object, where: str) -> tuple[Turn, ...]:
     """Like `read_turns`, but a call that the logged model got wrong raises UnusableRowError."""
     try:
         return read_turns(value, where)
@@ -313,7 +313,7 @@ def _read_turns(value: Any, where: str) -> tuple[Turn, ...]:
         raise
 
 
-def _has_malformed_call(turn: Any) -> bool:
+def _has_malformed_call(turn: object) -> bool:
     if isinstance(turn, dict) and (calls := turn.get("tool_calls") or turn.get("function_call")):
         try:
             read_calls(calls, "")

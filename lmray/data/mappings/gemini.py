@@ -42,7 +42,7 @@ class Gemini(ChatMapping):
         return read_turns(turns, where)
 
 
-def _get_parts(value: Any) -> Any:
+def _get_parts(value: object) -> object:
     """The parts of a system message, which may be a bare string."""
     return value.get("parts") if isinstance(value, dict) else [{"text": value}]
 
@@ -68,7 +68,7 @@ def _read_content(content: Any, where: str) -> list[Turn]:
     return turns
 
 
-def _read_part(part: Any, where: str) -> tuple[str, Any]:
+def _read_part(part: object, where: str) -> tuple[str, Any]:
     """The part's type and value."""
     if isinstance(part, str):
         return "text", part
@@ -81,7 +81,7 @@ def _read_part(part: Any, where: str) -> tuple[str, Any]:
     return "thought" if fields.get("thought") is True else "text", fields["text"]
 
 
-def _format_response(response: Any) -> str:
+def _format_response(response: object) -> str:
     return response if isinstance(response, str) else json.dumps(response, ensure_ascii=False)
 
 
@@ -93,6 +93,6 @@ def _read_tools(row: DataRow) -> tuple[dict[str, Any], ...] | None:
     return get_tools(DataRow(row.where, {"tools": tools}), "tools")
 
 
-def _get_declarations(tool: Any) -> list[Any]:
+def _get_declarations(tool: object) -> list[Any]:
     functions = tool.get("functionDeclarations") if isinstance(tool, dict) else None
     return functions if isinstance(functions, list) else [tool]

@@ -96,7 +96,7 @@ class Preference(ChatMapping):
         return prepend_system((*prompt, *completion), get_text(row, self.system))
 
 
-def _is_request(value: Any) -> TypeGuard[dict[str, Any]]:
+def _is_request(value: object) -> TypeGuard[dict[str, Any]]:
     return isinstance(value, dict) and "messages" in value
 
 
@@ -109,7 +109,7 @@ def _read_transcript(text: str, *, is_prompt: bool) -> tuple[Turn, ...]:
     return turns[:-1] if is_prompt and turns[-1] == {"role": "assistant", "content": ""} else turns
 
 
-def _parse_turns(value: Any, where: str, role: str) -> tuple[Turn, ...]:
+def _parse_turns(value: object, where: str, role: str) -> tuple[Turn, ...]:
     """Parses turns in either dialect. A string becomes one turn of `role`, and an object one turn."""
     if isinstance(value, str) and _TRANSCRIPT.match(value):
         return _read_transcript(value, is_prompt=role == "user")

@@ -42,7 +42,7 @@ def _read_schema(file: Path) -> pa.Schema:
         return (pa.ipc.open_stream(content) if is_stream else pa.ipc.open_file(content)).schema
 
 
-def _get_names(feature: Any) -> tuple[str, ...]:
+def _get_names(feature: object) -> tuple[str, ...]:
     """The names of a `ClassLabel`, or of a list of them."""
     if isinstance(feature, list) and feature:
         return _get_names(feature[0])

@@ -183,6 +183,6 @@ def _adapt_labeled(row: DataRow, mapping: Alpaca | Sharegpt, columns: dict[str, 
     return _add_columns(row, columns, prompt=list(messages[:-1]), completion=[messages[-1]], label=label)
 
 
-def _add_columns(row: DataRow, columns: dict[str, str], **values: Any) -> DataRow:
+def _add_columns(row: DataRow, columns: dict[str, str], **values: object) -> DataRow:
     tools = row.value.get(columns["tools"]) if "tools" in columns else None
     return DataRow(row.where, {**row.value, **values, "tools": tools})

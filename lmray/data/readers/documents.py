@@ -10,12 +10,16 @@ from dataclasses import dataclass
 from importlib import import_module
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING
 
 from lmray.config.paths import JOB_FOLDER, glob_files
 from lmray.data.readers.encodings import decode_file, open_utf8
 from lmray.data.readers.files import TEXTS
 from lmray.errors import ConfigError, DataError, LmrayError
+
+if TYPE_CHECKING:
+    from pypdf import PageObject
 
 SEPARATORS = (r"(?<=\n\n)", r"(?<=[.!?]\s)|(?<=[。！？])", r"(?<=\n)", r"(?<=\s)", r"")
 """Where a text that is too long is split, best first: paragraphs, sentences, lines, words, characters."""
@@ -137,7 +141,7 @@ def _clean(text: str) -> str:
     return re.sub(r"\n{3,}", "\n\n", _EMPTY_PICTURE.sub("", text) if num_embedded else text)
 
 
-def _import_parser(name: str, path: Path) -> Any:
+def _import_parser(name: str, path: Path) -> ModuleType:
     try:
         return import_module(name)
     except ImportError as error:
@@ -173,11 +177,11 @@ def _read_pdf(path: Path, encoding: str | None) -> list[str]:
     return texts
 
 
-def _read_page(page: Any) -> tuple[str, float]:
+def _read_page(page: PageObject) -> tuple[str, float]:
     """The text of a PDF's page, and the fraction of its area that pictures cover."""
     areas = list[float]()
 
-    def visit(operator: bytes, operands: Any, matrix: list[float], text_matrix: Any) -> None:
+    def visit(operator: bytes, operands: object, matrix: list[float], text_matrix: list[float]) -> None:
         if operator in (b"Do", b"INLINE IMAGE"):  # a picture is drawn into the unit square
             areas.append(abs(matrix[0] * matrix[3] - matrix[1] * matrix[2]))
 

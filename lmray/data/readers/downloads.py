@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 import fsspec
@@ -28,6 +28,9 @@ from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.store.storage.bucket_store import is_bucket_url, split_bucket_url
 from lmray.store.storage.cache_use import mark_in_use
 from lmray.store.storage.files import make_temporary_path
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
 
 _URL = re.compile(r"[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 _VERSION_KEYS = ("ETag", "etag", "Content-MD5", "md5Hash", "Last-Modified", "LastModified", "mtime", "size")
@@ -77,7 +80,7 @@ def _open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
     return BucketFileSystem(location), url.partition("://")[2].rstrip("/")
 
 
-def _list_files(url: str, filesystem: Any, path: str, split: Split | None) -> Listing:
+def _list_files(url: str, filesystem: AbstractFileSystem, path: str, split: Split | None) -> Listing:
     """The remote files that `path` names. Their `urls` are as `filesystem` spells them, which a Path may not keep."""
     if _is_web(path):  # a web server has no listings
         if _get_suffix(path) not in SUFFIXES:
@@ -113,7 +116,7 @@ def _glob(filesystem: Any, pattern: str) -> tuple[dict[Path, str], list[Path]]:
     return _index_files(files), [Path(folder) for folder in folders]
 
 
-def _list_folder(filesystem: Any, path: str) -> dict[Path, str]:
+def _list_folder(filesystem: AbstractFileSystem, path: str) -> dict[Path, str]:
     """All files below `path`; none if it is a file. Spark's folders often have a file's name, like `out.parquet`."""
     if _get_suffix(path) in SUFFIXES and filesystem.isfile(path):
         return {}
@@ -124,7 +127,7 @@ def _index_files(names: Iterable[str]) -> dict[Path, str]:
     return {Path(name): name for name in names if not name.endswith("/")}  # some tools write an object for a folder
 
 
-def _download_cached(filesystem: Any, path: str, where: str) -> Path:
+def _download_cached(filesystem: AbstractFileSystem, path: str, where: str) -> Path:
     info = filesystem.info(path)
     version = {key: str(info[key]) for key in _VERSION_KEYS if info.get(key) is not None}
     name = filesystem.unstrip_protocol(path)
@@ -138,7 +141,7 @@ def _download_cached(filesystem: Any, path: str, where: str) -> Path:
     return file
 
 
-def _fetch(filesystem: Any, path: str, file: Path, where: str) -> None:
+def _fetch(filesystem: AbstractFileSystem, path: str, file: Path, where: str) -> None:
     temporary = make_temporary_path(file)
     try:
         filesystem.get_file(path, str(temporary))

@@ -93,7 +93,7 @@ class _Transcoder(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: Any) -> int:
+    def readinto(self, buffer: bytearray | memoryview) -> int:
         at_end = False
         while not self._buffer and not at_end:
             chunk = self._file.read(_CHUNK)

@@ -10,7 +10,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import datetime
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.units import human_bytes
 from lmray.data.base import DataRow
@@ -19,6 +19,9 @@ from lmray.data.readers.data_file import DataFile
 from lmray.data.readers.number_formats import format_value
 from lmray.data.readers.tables import Record, convert_records
 from lmray.errors import DataError, LmrayError, did_you_mean
+
+if TYPE_CHECKING:
+    from openpyxl import Workbook
 
 MAX_LISTED = 10
 _LAYOUT_TAG = re.compile(rb"<(?:\w+:)?(mergeCell|(?:row|col)(?=[^>]*\shidden=.(?:1|true)))\s([^>]*)")
@@ -53,7 +56,7 @@ def _check_size(file: DataFile) -> None:
         raise LimitError(file.name, "is too large when decompressed", allowed=allowed, hint="save it as CSV UTF-8")
 
 
-def _choose_sheet(book: Any, file: DataFile) -> Any:
+def _choose_sheet(book: Workbook, file: DataFile) -> Any:
     sheets = {sheet.title: sheet for sheet in book.worksheets}
     if file.sheet is not None:
         if file.sheet not in sheets:

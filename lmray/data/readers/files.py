@@ -258,7 +258,7 @@ def _may_hold_nan(column: pa.Array) -> bool:
     return _MAY_HOLD_NAN.search(str(column.type)) is not None
 
 
-def replace_nans(value: Any) -> Any:
+def replace_nans(value: object) -> Any:
     """`value` with null for NaN and NaT, pandas' missing values, at any depth."""
     if isinstance(value, dict):
         return {key: replace_nans(item) for key, item in value.items()}

@@ -45,7 +45,7 @@ def read_features(source: str) -> dict[str, Any]:
     return _load(match["id"], match["config"], match["split"] or "train", where, match["revision"]).features.to_dict()
 
 
-def _find_commit(dataset: Any) -> str | None:
+def _find_commit(dataset: datasets.Dataset) -> str | None:
     """The commit is part of the library's download URLs and cache paths."""
     paths = [*(dataset.info.download_checksums or ()), *(file["filename"] for file in dataset.cache_files)]
     return next((match[1] for path in paths if (match := re.search(r"[@/]([0-9a-f]{40})/", str(path)))), None)
@@ -94,7 +94,7 @@ def _disable_image_decoding(feature: Any) -> None:
         _disable_image_decoding(feature.feature)
 
 
-def _iter_rows(dataset: Any, name: str) -> Iterator[DataRow]:
+def _iter_rows(dataset: datasets.Dataset, name: str) -> Iterator[DataRow]:
     _disable_image_decoding(dataset.info.features)
     for number, value in enumerate(dataset, start=1):
         yield DataRow(f"{name}:{number}", drop_nested_nulls(replace_nans(value)))

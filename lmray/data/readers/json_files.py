@@ -157,7 +157,7 @@ def _make_malformed_error(where: str, error: Exception) -> DataError:
     return DataError(where, f"malformed JSON: {error}", hint=hint)
 
 
-def _make_row(where: str, value: Any, *, may_be_deep: bool = True) -> DataRow:
+def _make_row(where: str, value: object, *, may_be_deep: bool = True) -> DataRow:
     if not isinstance(value, dict):
         hint = PANDAS_HINT if isinstance(value, list) else None
         raise DataError(where, f"a row is a {type(value).__name__}", allowed="a JSON object with columns", hint=hint)
@@ -207,7 +207,7 @@ def _read_instances(value: dict[str, Any], where: str) -> list[Any]:
     return [{**item, "type": value["type"]} if isinstance(item, dict) else item for item in instances]
 
 
-def _is_list_of(kind: type, values: Any) -> bool:
+def _is_list_of(kind: type, values: object) -> bool:
     return isinstance(values, list) and bool(values) and all(isinstance(item, kind) for item in values)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import mammoth
-from bs4 import BeautifulSoup
+from bs4 import BeautifulSoup, Tag
 from bs4.dammit import EncodingDetector
 from lxml import etree  # pyright: ignore[reportAttributeAccessIssue]
 from markdownify import MarkdownConverter
@@ -58,21 +58,21 @@ def convert_html(html: str) -> str:
 
 
 class _Converter(MarkdownConverter):
-    def convert_sup(self, el: Any, text: str, parent_tags: set[str]) -> str:
+    def convert_sup(self, el: Tag, text: str, parent_tags: set[str]) -> str:
         return f"^({text.strip()})" if text.strip() else text
 
-    def convert_sub(self, el: Any, text: str, parent_tags: set[str]) -> str:
+    def convert_sub(self, el: Tag, text: str, parent_tags: set[str]) -> str:
         return f"_({text.strip()})" if text.strip() else text
 
-    def convert_strike(self, el: Any, text: str, parent_tags: set[str]) -> str:
+    def convert_strike(self, el: Tag, text: str, parent_tags: set[str]) -> str:
         return f"~~{text}~~"
 
-    def convert_input(self, el: Any, text: str, parent_tags: set[str]) -> str:
+    def convert_input(self, el: Tag, text: str, parent_tags: set[str]) -> str:
         if el.get("type") not in ("checkbox", "radio"):
             return ""
         return "[x] " if el.has_attr("checked") else "[ ] "
 
-    def convert_table(self, el: Any, text: str, parent_tags: set[str]) -> str:
+    def convert_table(self, el: Tag, text: str, parent_tags: set[str]) -> str:
         """One line per row and one cell per column; a table within a cell is a part of that line."""
         caption = el.find("caption", recursive=False)
         title = self._convert_cell(caption) if caption else ""
@@ -87,7 +87,7 @@ class _Converter(MarkdownConverter):
         lines = (f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *filter(any, grid[depth:])))
         return f"\n\n{title}\n\n" + "\n".join(lines) + "\n\n"
 
-    def _fill_grid(self, rows: list[Any]) -> list[list[str]]:
+    def _fill_grid(self, rows: list[Tag]) -> list[list[str]]:
         """The cells' texts; a merged cell is in each of its places."""
         grid = [dict[int, str]() for _ in rows]
         for number, row in enumerate(rows):
@@ -102,21 +102,21 @@ class _Converter(MarkdownConverter):
         width = max((column + 1 for row in grid for column in row), default=0)
         return [[row.get(column, "") for column in range(width)] for row in grid]
 
-    def _convert_cell(self, cell: Any) -> str:
+    def _convert_cell(self, cell: Tag) -> str:
         process = self.process_element  # pyright: ignore[reportAttributeAccessIssue]  # its stub omits it
         text = "".join(process(child, parent_tags={"td", "_inline"}) for child in cell.children)
         return re.sub(r"(?<!\\)\|", r"\\|", " ".join(text.split()))
 
 
-def _list_rows(table: Any) -> list[Any]:
+def _list_rows(table: Tag) -> list[Tag]:
     return [row for row in table("tr") if row.find_parent("table") is table]
 
 
-def _list_cells(row: Any) -> list[Any]:
+def _list_cells(row: Tag) -> list[Tag]:
     return [cell for cell in row(("td", "th")) if cell.find_parent("tr") is row]
 
 
-def _read_span(cell: Any, name: str) -> int:
+def _read_span(cell: Tag, name: str) -> int:
     value = str(cell.get(name, "")).strip()
     return min(max(int(value), 1), MAX_SPAN) if value.isdecimal() else 1
 
@@ -127,7 +127,7 @@ def _count_header_rows(rows: list[Any]) -> int:
     return max(1, next((number for number, is_header in enumerate(is_marked) if not is_header), 1))
 
 
-def _unwrap_layout(table: Any) -> None:
+def _unwrap_layout(table: Tag) -> None:
     """Turns a table that only arranges the page into blocks: one of a single column, or a single row of blocks."""
     rows = _list_rows(table)
     cells = [cell for row in rows for cell in _list_cells(row)]

@@ -25,7 +25,7 @@ _DATE_FIELDS = {"yy": "%y", "yyyy": "%Y", "mm": "%m", "mmm": "%b", "mmmm": "%B",
 _EXACT = Context(prec=400, rounding=ROUND_HALF_UP)
 
 
-def format_value(value: Any, code: str) -> str:
+def format_value(value: str | float | date | time | timedelta, code: str) -> str:
     """The text of `value` in the number format `code`, without the padding that only aligns a column."""
     if isinstance(value, bool):
         return str(value).upper()

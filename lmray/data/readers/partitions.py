@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
-from typing import Any
 from urllib.parse import unquote
 
 from lmray.config.paths import is_partition, leave_partitions
@@ -83,7 +82,7 @@ def _find_nans(partitions: Iterable[Partition]) -> set[Partition]:
     return found
 
 
-def _parse_value(text: str) -> Any:
+def _parse_value(text: str) -> int | float | datetime | str:
     """The number or time that `text` spells, else the text in one letter case."""
     for parse in (int, float, datetime.fromisoformat):
         with suppress(ValueError):
@@ -91,7 +90,7 @@ def _parse_value(text: str) -> Any:
     return text.casefold()
 
 
-def _agrees(cell: Any, text: str) -> bool:
+def _agrees(cell: object, text: str) -> bool:
     """Whether `text` can be how a writer spelled `cell` in a folder's name."""
     if cell == text or not isinstance(cell, str | int | float):  # each writer spells other types in its own way
         return True
@@ -142,7 +141,7 @@ class PartitionColumns:
                 self._check_cell(row, cell, partition)
         return DataRow(row.where, cells)
 
-    def _check_cell(self, row: DataRow, cell: Any, partition: Partition) -> None:
+    def _check_cell(self, row: DataRow, cell: object, partition: Partition) -> None:
         if partition.value is None or _agrees(cell, partition.value):
             return
         if partition.column.casefold() in {name.casefold() for name in (*self.expected, *LIKELY_INPUT)}:

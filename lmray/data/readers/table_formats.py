@@ -12,12 +12,15 @@ import shlex
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from fsspec.implementations.local import LocalFileSystem
 
 from lmray.config.paths import is_reserved, leave_partitions
 from lmray.errors import CapacityError, DataError
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
 
 DELTA_LOG = "_delta_log"
 ICEBERG_LOG = "metadata"
@@ -46,7 +49,7 @@ def check_before_upload(source: str, files: Sequence[Path]) -> None:
     check_local_files(source, root, visible)
 
 
-def check_not_in_table(source: str, filesystem: Any, root: Path, files: Sequence[Path]) -> None:
+def check_not_in_table(source: str, filesystem: AbstractFileSystem, root: Path, files: Sequence[Path]) -> None:
     """Raises DataError if one of `files`, which are below the folder `root` of an fsspec `filesystem`, belongs to a
     table. The table may begin above `root`."""
     files = [file for file in files if _may_be_in_table(file)]
@@ -75,14 +78,14 @@ def _may_be_in_table(file: Path) -> bool:
     return is_data or is_log
 
 
-def _list_names(filesystem: Any, folder: Path) -> set[str]:
+def _list_names(filesystem: AbstractFileSystem, folder: Path) -> set[str]:
     try:
         return {Path(path).name for path in filesystem.ls(str(folder), detail=False)}
     except (OSError, CapacityError):  # a user may be allowed to read a file, and not to list its folder
         return set()
 
 
-def _find_logs(filesystem: Any, folder: Path) -> set[str]:
+def _find_logs(filesystem: AbstractFileSystem, folder: Path) -> set[str]:
     """Asks for each log, since a folder above the source may be too large to list."""
     names = set()
     for name in LOGS:
@@ -92,7 +95,9 @@ def _find_logs(filesystem: Any, folder: Path) -> set[str]:
     return names
 
 
-def _identify_table(filesystem: Any, folder: Path, names: Collection[str], sample: Path) -> tuple[str, str] | None:
+def _identify_table(
+    filesystem: AbstractFileSystem, folder: Path, names: Collection[str], sample: Path
+) -> tuple[str, str] | None:
     """The kind of table that begins at `folder`, which holds `names`, and a hint that exports its rows."""
     if DELTA_LOG in names:
         scan = f"scan_delta({_quote(filesystem, folder)})"
@@ -112,7 +117,7 @@ def _identify_table(filesystem: Any, folder: Path, names: Collection[str], sampl
     return None
 
 
-def _find_uncommitted(filesystem: Any, files: Sequence[Path], names: Collection[str]) -> list[Path]:
+def _find_uncommitted(filesystem: AbstractFileSystem, files: Sequence[Path], names: Collection[str]) -> list[Path]:
     """Those of one folder's `files` that Databricks does not read. It writes `_started_ID` when a transaction begins,
     and at its end `_committed_ID`, with the files that it added and removed."""
     transactions = {file: match["id"] for file in files if (match := _TRANSACTION.match(file.name))}
@@ -136,11 +141,11 @@ def _find_uncommitted(filesystem: Any, files: Sequence[Path], names: Collection[
     return stale
 
 
-def _locate(filesystem: Any, path: Path) -> str:
+def _locate(filesystem: AbstractFileSystem, path: Path) -> str:
     return str(path) if isinstance(filesystem, LocalFileSystem) else filesystem.unstrip_protocol(str(path))
 
 
-def _quote(filesystem: Any, path: Path) -> str:
+def _quote(filesystem: AbstractFileSystem, path: Path) -> str:
     return json.dumps(_locate(filesystem, path), ensure_ascii=False)
 
 
@@ -150,7 +155,7 @@ def _suggest_polars(package: str, scan: str, folder: Path) -> str:
     return f"export its rows with `pip install polars {package} && python -c {shlex.quote(code)}`, and name {output}"
 
 
-def _suggest_spark(filesystem: Any, folder: Path, spark_format: str) -> str:
+def _suggest_spark(filesystem: AbstractFileSystem, folder: Path, spark_format: str) -> str:
     output = folder.parent / f"{folder.name}-rows"
     options = ", header=True" if spark_format == "csv" else ""
     read = f'spark.read.load({_quote(filesystem, folder)}, format="{spark_format}"{options})'

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import Any
 
 from lmray.data.column_kinds import GUESS_ROWS, MIN_PROSE_WIDTH, MIN_SHARE, Column, sort_by_name
 from lmray.data.column_names import (
@@ -461,5 +460,5 @@ def _are_siblings(first: Column, second: Column) -> bool:
     return first.meaning == second.meaning and not set(first.words).isdisjoint(second.words)
 
 
-def _is_sql(cell: Any) -> bool:
+def _is_sql(cell: object) -> bool:
     return isinstance(cell, str) and _SQL.match(cell) is not None and not cell.rstrip().endswith((".", "?"))

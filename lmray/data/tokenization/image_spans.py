@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -19,6 +19,9 @@ from lmray.models.chat import PARSES_SPECIAL_TOKENS
 from lmray.models.vision.image import Image
 from lmray.models.vision.processor import get_image_processor, require_image_processor
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 
 @dataclass(frozen=True, slots=True)
 class ImageSpan:
@@ -30,7 +33,11 @@ class ImageSpan:
 
 
 def mask_images(
-    tokenizer: Any, examples: Sequence[Example], encoded: EncodedDocuments, *, max_length: int | None
+    tokenizer: PreTrainedTokenizerBase,
+    examples: Sequence[Example],
+    encoded: EncodedDocuments,
+    *,
+    max_length: int | None,
 ) -> dict[int, list[ImageSpan]]:
     """Removes the labels of all images in `encoded`, and returns their spans by document. `examples` has the example of
     each document. A document starts with its conversation, so its images are the first ones of its example."""
@@ -45,14 +52,14 @@ def mask_images(
     return spans
 
 
-def find_image_spans(tokenizer: Any, example: TokenizedExample) -> list[ImageSpan]:
+def find_image_spans(tokenizer: PreTrainedTokenizerBase, example: TokenizedExample) -> list[ImageSpan]:
     if not example.images:
         return []
     return _SpanFinder(tokenizer, example.input_ids, example.where, None).find(example, 0, len(example))
 
 
 class _SpanFinder:
-    def __init__(self, tokenizer: Any, ids_N: np.ndarray, where: str, max_length: int | None):
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, ids_N: np.ndarray, where: str, max_length: int | None):
         self.tokenizer = tokenizer
         self.ids_N = ids_N
         self.max_length = max_length
@@ -96,7 +103,7 @@ class PlaceholderCheck:
     """Rejects a dataset that has both images and text in which the image placeholder is encoded as a token: in one
     batch, the model could not tell them apart."""
 
-    def __init__(self, tokenizer: Any):
+    def __init__(self, tokenizer: PreTrainedTokenizerBase):
         self.tokenizer = tokenizer
         self.has_images = False
         self._error: DataError | None = None

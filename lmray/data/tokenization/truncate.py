@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 
@@ -34,7 +33,7 @@ class EncodedChunk:
     """The token ranges of the images, by the index of their document."""
 
 
-def apply_max_length(chunk: EncodedChunk, options: TokenizeOptions, *, bos: Any) -> TokenShard:
+def apply_max_length(chunk: EncodedChunk, options: TokenizeOptions, *, bos: int | None) -> TokenShard:
     """Applies `max_length` to `chunk`. Plain text is cut into examples that overlap by one token, so that every token
     but the first is predicted once. A cut that would fall inside an image moves before it. Raises DataError for the
     first invalid document."""
@@ -140,7 +139,7 @@ def _concat_ranges(starts: np.ndarray, stops: np.ndarray) -> tuple[np.ndarray, n
     return np.arange(offsets[-1]) + np.repeat(starts - offsets[:-1], lengths), offsets
 
 
-def _validate(chunk: EncodedChunk, options: TokenizeOptions, bos: Any, *, is_rejected: np.ndarray) -> None:
+def _validate(chunk: EncodedChunk, options: TokenizeOptions, bos: int | None, *, is_rejected: np.ndarray) -> None:
     """Raises DataError for the first document that has a token across the completion boundary, two BOS tokens or an id
     outside the vocabulary, or that is rejected for its length."""
     encoded = chunk.encoded
@@ -164,7 +163,7 @@ def _validate(chunk: EncodedChunk, options: TokenizeOptions, bos: Any, *, is_rej
 
 
 def _make_error(
-    encoded: EncodedDocuments, index: int, example: Example, options: TokenizeOptions, bos: Any
+    encoded: EncodedDocuments, index: int, example: Example, options: TokenizeOptions, bos: int | None
 ) -> DataError:
     """The error for the document `index`, which `_validate` found invalid."""
     if encoded.straddles_D[index]:
