@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from peft import PeftConfig
 
     from lmray.components.adapters._targets import TargetResolver
+    from lmray.models.types import HFModel
 
 CONFIG = "adapter_config.json"
 WEIGHTS = "adapter_model.safetensors"
@@ -44,7 +45,7 @@ class PeftAdapter(Adapter):
         self._resolve_targets(config, TargetResolver(model, self._trained_parts, self._target_rule))
         return config
 
-    def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:
+    def _resolve_targets(self, config: PeftConfig, resolver: TargetResolver) -> None:
         if matrices := resolver.list_bare_matrices(config):
             part = resolver.parts.find_part(min(matrices))
             found = f"the {part} has no linear layer, which `{self.name}` needs"
@@ -94,12 +95,12 @@ class PeftAdapter(Adapter):
         check_same_shapes(path, saved, self.to_saved_state(model, self._state(model)))
         self._set_state(model, self.from_saved_state(model, saved))
 
-    def _read_weights(self, model: Any, path: Path) -> dict[str, torch.Tensor]:
+    def _read_weights(self, model: torch.nn.Module, path: Path) -> dict[str, torch.Tensor]:
         from safetensors.torch import load_file
 
         return load_file(path)
 
-    def config_json(self, model: Any = None) -> dict[str, Any]:
+    def config_json(self, model: HFModel | None = None) -> dict[str, Any]:
         """`config`, or the config for `model`, as written to `adapter_config.json`."""
         chosen = self.config() if model is None else self.config_for(model)
         config: Any = _to_json(chosen.to_dict() | {"inference_mode": True})
@@ -109,20 +110,22 @@ class PeftAdapter(Adapter):
         """The content of `adapter_config.json`."""
         return get_attached_config(model).to_dict() | {"inference_mode": True}
 
-    def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def to_saved_state(self, model: torch.nn.Module, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """The weights to save, under PEFT's names, relative to the base weights from before `attach`."""
         return state
 
-    def from_saved_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
+    def from_saved_state(self, model: torch.nn.Module, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
         """The inverse of `to_saved_state`."""
         return state
 
-    def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
+    def _state(
+        self, model: torch.nn.Module, state: Mapping[str, torch.Tensor] | None = None
+    ) -> dict[str, torch.Tensor]:
         from peft import get_peft_model_state_dict
 
         return get_peft_model_state_dict(model, None if state is None else dict(state), save_embedding_layers=False)
 
-    def _set_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> None:
+    def _set_state(self, model: torch.nn.Module, state: Mapping[str, torch.Tensor]) -> None:
         from peft import set_peft_model_state_dict
 
         set_peft_model_state_dict(model, dict(state))

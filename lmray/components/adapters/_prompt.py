@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
@@ -14,6 +14,8 @@ from lmray.errors import ConfigError
 if TYPE_CHECKING:
     import torch
     from peft import PeftConfig
+
+    from lmray.models.types import HFModel
 
 SAVED_TENSOR_NAME = "prompt_embeddings"
 """PEFT's tensor name on disk."""
@@ -37,7 +39,7 @@ class PromptAdapter(PeftAdapter):
             )
         return self
 
-    def config_for(self, model: Any) -> PeftConfig:
+    def config_for(self, model: HFModel) -> PeftConfig:
         """Raises ConfigError if `model` cannot take the virtual tokens."""
         from peft import PeftType
 
@@ -59,6 +61,8 @@ class PromptAdapter(PeftAdapter):
         warnings.filterwarnings("ignore", message="Position ids are not supported")
         return super().attach(model, seed=seed)
 
-    def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
+    def _state(
+        self, model: torch.nn.Module, state: Mapping[str, torch.Tensor] | None = None
+    ) -> dict[str, torch.Tensor]:
         given = model.state_dict() if state is None else state
         return {SAVED_TENSOR_NAME: given[f"prompt_encoder.{ADAPTER_NAME}.embedding.weight"]}

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from copy import copy
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import Conv1D
@@ -20,6 +20,9 @@ from lmray.errors import ConfigError, did_you_mean
 from lmray.models.experts import ExpertLayer, find_expert_layers
 from lmray.models.kinds import ModelParts, find_parts
 from lmray.models.peft_internals import check_mamba_target, check_target_module_exists
+
+if TYPE_CHECKING:
+    from peft import LoraConfig, PeftConfig
 
 
 @dataclass(frozen=True)
@@ -87,7 +90,7 @@ class TargetResolver:
         if getattr(config, "layers_to_transform", None) is not None:
             config.layers_to_transform = None
 
-    def match_parameters(self, config: Any, targets: Collection[str]) -> set[str]:
+    def match_parameters(self, config: LoraConfig, targets: Collection[str]) -> set[str]:
         """The full names of the parameters that end with one of `targets`, within `layers_to_transform`. Raises
         ConfigError for a target that matches no matrix."""
         names = [name for name, weight in self.model.named_parameters() if weight.dim() in (2, 3)]
@@ -105,14 +108,14 @@ class TargetResolver:
             selected.update(matched)
         return selected
 
-    def list_bare_matrices(self, config: Any) -> set[str]:
+    def list_bare_matrices(self, config: PeftConfig) -> set[str]:
         """The matrices of trained parts that have no linear layer, such as Gemma 3's projector."""
         linears = [name for name, module in self.model.named_modules() if isinstance(module, torch.nn.Linear)]
         bare = set(self.trained_parts) - set(map(self.parts.find_part, linears))
         matrices = (name for part in bare for name, weight in self.list_weights(part).items() if weight.dim() == 2)
         return {name for name in matrices if not _is_saved(config, name)}
 
-    def _match(self, config: Any, targets: str | Collection[str]) -> set[str]:
+    def _match(self, config: PeftConfig, targets: str | Collection[str]) -> set[str]:
         if targets == ALL_LINEAR:
             return set(filter(self.is_allowed, self._list_linears(config)))
         modules = dict(self.model.named_modules())
@@ -132,7 +135,7 @@ class TargetResolver:
         find_part = self.parts.find_part
         return lambda name: check_target_module_exists(narrowed if find_part(name) == "language" else outside, name)
 
-    def _list_linears(self, config: Any) -> list[str]:
+    def _list_linears(self, config: PeftConfig) -> list[str]:
         """All linear layers but the output head, routers, `modules_to_save`, and those that PEFT forbids."""
         head = self.model.get_output_embeddings()
         routers = tuple(f"{layer.router}." for layer in self.experts)
@@ -144,7 +147,7 @@ class TargetResolver:
             and not self._is_forbidden(config, name)
         ]
 
-    def _is_forbidden(self, config: Any, name: str) -> bool:
+    def _is_forbidden(self, config: PeftConfig, name: str) -> bool:
         """Mamba's kernels read the weight of `out_proj` without calling the layer, so they would skip an adapter."""
         try:
             check_mamba_target(config, self.model, name.rpartition(".")[2])

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.components.adapters._targets import TargetResolver
 from lmray.errors import did_you_mean
 from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer, ParamWrapper, get_pattern_key
 
+if TYPE_CHECKING:
+    from lmray.components.adapters.base import Adapter
+
 STACKED_NAMES = {"gate_up_proj": ("gate_proj", "up_proj", "w1", "w3"), "down_proj": ("w2",)}
 """The names of single experts' layers that PEFT takes for each stacked matrix."""
 
 
-def describe_unmatched(adapter: Any, adapted: Any) -> Iterator[str]:
+def describe_unmatched(adapter: Adapter, adapted: Any) -> Iterator[str]:
     """A warning for each field of `adapter` with names that had no effect on the model `adapted`."""
     model = adapted.get_base_model()
     modules = [(name.replace(".base_layer", ""), module) for name, module in model.named_modules()]

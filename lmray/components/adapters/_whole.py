@@ -17,6 +17,8 @@ from lmray.models.pooling.spec import get_pooling_task
 if TYPE_CHECKING:
     import torch
 
+    from lmray.models.types import HFModel
+
 
 class FullModelAdapter(Adapter):
     """An adapter that trains the model's own weights."""
@@ -45,7 +47,7 @@ class FullModelAdapter(Adapter):
             parameter.requires_grad_(True)
         return model
 
-    def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
+    def save(self, model: HFModel, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
         from lmray.models.loading.weight_files import ModelWriter
         from lmray.models.precision import get_compute_dtype
 
@@ -53,7 +55,7 @@ class FullModelAdapter(Adapter):
         folder.mkdir(parents=True, exist_ok=True)
         ModelWriter(model, get_compute_dtype(model)).write(folder, lambda name, _: tensors[name])
 
-    def load(self, model: torch.nn.Module, folder: Path) -> None:
+    def load(self, model: HFModel, folder: Path) -> None:
         from lmray.models.loading.load import load_model
         from lmray.models.tensors import check_same_shapes
 

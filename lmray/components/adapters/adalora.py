@@ -22,7 +22,7 @@ from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     import torch
-    from peft import AdaLoraConfig
+    from peft import AdaLoraConfig, PeftModel
 
 EmaCoefficient = Annotated[float, Field(gt=0.0, lt=1.0)]
 ALLOCATOR_STATE = ("ipt", "exp_avg_ipt", "exp_avg_unc")
@@ -131,7 +131,7 @@ class Adalora(PeftAdapter):
         if config.rank_pattern:
             model.base_model.rankallocator.mask_using_rank_pattern(model.get_base_model(), config.rank_pattern)
 
-    def resume_state(self, model: Any) -> dict[str, torch.Tensor]:
+    def resume_state(self, model: PeftModel) -> dict[str, torch.Tensor]:
         import torch
 
         allocator = model.base_model.rankallocator
@@ -141,7 +141,7 @@ class Adalora(PeftAdapter):
         pattern = get_attached_config(model).rank_pattern or {}  # type: ignore[attr-defined]
         return history | {f"rank_pattern/{name}": torch.tensor(mask) for name, mask in pattern.items()}
 
-    def resume(self, model: Any, state: Mapping[str, torch.Tensor], *, step: int) -> None:
+    def resume(self, model: PeftModel, state: Mapping[str, torch.Tensor], *, step: int) -> None:
         pattern = {}
         for key, tensor in state.items():
             part, _, name = key.partition("/")
@@ -154,11 +154,11 @@ class Adalora(PeftAdapter):
     def saved_config(self, model: torch.nn.Module) -> dict[str, Any]:
         return super().saved_config(model) | {"rank_pattern": _get_rank_pattern(model) or None}
 
-    def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def to_saved_state(self, model: torch.nn.Module, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """The `state` with only the unpruned ranks, as `peft` saves them."""
         return _drop_pruned_ranks(state, _get_rank_pattern(model))
 
-    def load(self, model: Any, folder: Path) -> None:
+    def load(self, model: torch.nn.Module, folder: Path) -> None:
         """Pruned ranks are restored as zeros."""
         import torch
         from safetensors.torch import load_file
@@ -178,17 +178,19 @@ class Adalora(PeftAdapter):
         self._set_state(model, saved)
         get_attached_config(model).rank_pattern = pattern or None  # type: ignore[attr-defined]
 
-    def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
+    def _state(
+        self, model: torch.nn.Module, state: Mapping[str, torch.Tensor] | None = None
+    ) -> dict[str, torch.Tensor]:
         with _keep_all_ranks(model):
             return super()._state(model, state)
 
-    def _set_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> None:
+    def _set_state(self, model: torch.nn.Module, state: Mapping[str, torch.Tensor]) -> None:
         with _keep_all_ranks(model):
             super()._set_state(model, state)
 
 
 @contextmanager
-def _keep_all_ranks(model: Any) -> Iterator[None]:
+def _keep_all_ranks(model: torch.nn.Module) -> Iterator[None]:
     """Stops PEFT from dropping pruned ranks within the block."""
     config: Any = get_attached_config(model)
     pattern = config.rank_pattern
@@ -209,7 +211,7 @@ def _get_mask(name: str, pattern: Mapping[str, list[bool]]) -> list[bool] | None
     return pattern.get(f"{name.removeprefix('base_model.model.').rpartition('.')[0]}.lora_E")
 
 
-def _index_ranks(name: str, mask: torch.Tensor) -> Any:
+def _index_ranks(name: str, mask: torch.Tensor) -> tuple[slice, torch.Tensor] | torch.Tensor:
     """Index that selects the ranks in `mask`: columns of B, rows of A and E."""
     return (slice(None), mask) if name.endswith("lora_B") else mask
 

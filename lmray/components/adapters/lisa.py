@@ -61,7 +61,7 @@ class Lisa(FullModelAdapter):
     def resume(self, model: torch.nn.Module, state: Mapping[str, torch.Tensor], *, step: int) -> None:
         self._sample_layers(model, step)
 
-    def _sample_layers(self, model: Any, step: int) -> None:
+    def _sample_layers(self, model: torch.nn.Module, step: int) -> None:
         """Unfreezes the layers to train after `step`. The choice depends only on the seed and the interval."""
         layers = find_decoder_layer_list(model)
         rng = random.Random(f"{model.lisa_seed} {step // self.lisa_interval_steps}")

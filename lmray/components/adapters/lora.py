@@ -27,9 +27,10 @@ from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     import torch
-    from peft import LoraConfig
+    from peft import LoraConfig, PeftModel
 
     from lmray.components.adapters._targets import TargetResolver
+    from lmray.models.types import HFModel
 
 Positive = Annotated[float, Field(gt=0.0)]
 Rank = Annotated[int, Field(ge=1)]
@@ -189,13 +190,13 @@ class Lora(PeftAdapter):
             task_type="CAUSAL_LM",
         )
 
-    def config_for(self, model: Any) -> LoraConfig:
+    def config_for(self, model: HFModel) -> LoraConfig:
         config: Any = super().config_for(model)
         if self._token_ids:
             config.trainable_token_indices = _find_trainable_token_indices(model, config, self._token_ids)
         return config
 
-    def _resolve_targets(self, config: Any, resolver: TargetResolver) -> None:
+    def _resolve_targets(self, config: LoraConfig, resolver: TargetResolver) -> None:
         if self.bias == "all" and resolver.parts.non_language and resolver.rule != "peft":
             found = "`all` would also train the biases outside the language model"
             raise ConfigError("adapter.bias", found, allowed="none, lora_only")
@@ -232,7 +233,9 @@ class Lora(PeftAdapter):
         adapted.initial_factors = {name: tensor.detach().cpu().clone() for name, tensor in self._state(adapted).items()}
         return adapted
 
-    def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
+    def _state(
+        self, model: torch.nn.Module, state: Mapping[str, torch.Tensor] | None = None
+    ) -> dict[str, torch.Tensor]:
         """Fast path for pure LoRA: `peft` scans all of the model's weights and their names repeatedly."""
         others = (name for name, param in model.named_parameters() if param.requires_grad and ".lora_" not in name)
         if state is not None or not self.is_pure_lora or any(others):
@@ -254,7 +257,7 @@ class Lora(PeftAdapter):
         slow = [param for name, param in trained.items() if not ("lora_B" in name or "lora_embedding_B" in name)]
         return [{"params": slow}, {"params": fast, "lr_scale": self.lora_plus_ratio}]
 
-    def resume_state(self, model: Any) -> dict[str, torch.Tensor]:
+    def resume_state(self, model: PeftModel) -> dict[str, torch.Tensor]:
         """LoftQ's initial factors: quantization may round differently on another machine and yield other factors."""
         return dict(model.initial_factors) if self.init_reads_quantization_error else {}
 
@@ -271,7 +274,7 @@ class Lora(PeftAdapter):
             config["alpha_pattern"] = {name: factor * alpha for name, alpha in config["alpha_pattern"].items()}
         return config
 
-    def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def to_saved_state(self, model: PeftModel, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         import torch
 
         if not self._has_nonzero_init:
@@ -283,7 +286,7 @@ class Lora(PeftAdapter):
         }
         return _pad_narrow_factors(model, doubled)
 
-    def _read_weights(self, model: Any, path: Path) -> dict[str, torch.Tensor]:
+    def _read_weights(self, model: torch.nn.Module, path: Path) -> dict[str, torch.Tensor]:
         saved = super()._read_weights(model, path)
         if self._has_nonzero_init:  # the checkpoints of earlier releases are not padded
             return _pad_narrow_factors(model, saved)
@@ -359,7 +362,9 @@ def _int_if_integral(alpha: float) -> int | float:
     return int(alpha) if float(alpha).is_integer() else alpha
 
 
-def _find_trainable_token_indices(model: Any, config: LoraConfig, ids: Sequence[int]) -> dict[str, list[int]] | None:
+def _find_trainable_token_indices(
+    model: HFModel, config: LoraConfig, ids: Sequence[int]
+) -> dict[str, list[int]] | None:
     """PEFT's `trainable_token_indices` for `ids` in the input and output embeddings, except those in `modules_to_save`.
     A tied head shares the input embedding's rows. Raises ConfigError if `peft` cannot train single rows."""
     from lmray.models.peft_internals import check_target_module_exists

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     import torch
+    from transformers import PreTrainedModel
 
 
 @dataclass(frozen=True)
@@ -18,7 +19,7 @@ class MergingFinalizer:
 
     as_classifier: bool = False
 
-    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
+    def finalize(self, adapted: Any, dtype: torch.dtype) -> PreTrainedModel:
         from lmray.models.loading.classifier import to_classifier
         from lmray.models.merge_in_memory import merge_and_round
         from lmray.models.precision import cast_weights
@@ -27,5 +28,5 @@ class MergingFinalizer:
         merged = merge_and_round(adapted, dtype) if hasattr(adapted, "get_base_model") else cast_weights(adapted, dtype)
         return to_classifier(merged) if self.as_classifier else cast_weights(merged, compute_dtype)
 
-    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
+    def write_metadata(self, folder: Path, model: PreTrainedModel, parent: Mapping[str, Any]) -> None:
         """Writes nothing: the model's config is sufficient."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -24,6 +24,9 @@ from lmray.data.batching.batch import Batch
 from lmray.errors import ConfigError
 from lmray.models.experts import find_expert_layers, get_top_k
 from lmray.models.kinds import unwrap_peft
+
+if TYPE_CHECKING:
+    pass
 
 
 def compute_load_balancing_loss(logits: Sequence[torch.Tensor], mask_N: torch.Tensor, top_k: int) -> torch.Tensor:
@@ -59,7 +62,9 @@ class LoadBalancing:
         for router in routers:  # Gemma 4's returns probabilities, so its projection is read
             getattr(router, "proj", router).register_forward_hook(torch.compiler.disable(self._record))
 
-    def _record(self, _router: Any, _args: Any, output: Any) -> None:
+    def _record(
+        self, _router: torch.nn.Module, _args: tuple[object, ...], output: torch.Tensor | tuple[torch.Tensor, ...]
+    ) -> None:
         """Computes nothing: gradient checkpointing must see the same operations when it recomputes the layer."""
         if self._logits is not None and torch.is_grad_enabled():
             self._logits.append(output if isinstance(output, torch.Tensor) else output[self._index])

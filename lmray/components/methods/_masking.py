@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 
@@ -29,6 +29,9 @@ from lmray.models.kernels.fused import FusedKernels
 from lmray.models.merge_in_memory import merge_and_round
 from lmray.models.precision import cast_weights
 from lmray.store.storage.files import sha256_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 LOGGED_METRICS = {name: f"prune.{name}" for name in ("remaining", "budget_loss", "removed_norm")}
 """Step metrics that the mask log repeats: the remaining fraction, and the paper's R and G."""
@@ -146,7 +149,7 @@ class PruningFinalizer:
     num_parameters_before: int = 0
     """Parameter count before pruning; set by `finalize`."""
 
-    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
+    def finalize(self, adapted: Any, dtype: torch.dtype) -> PreTrainedModel:
         """The pruned model on the CPU, rounded once to `dtype`."""
         compute_dtype = adapted.get_base_model().dtype
         merged = merge_and_round(adapted, dtype)
@@ -155,7 +158,7 @@ class PruningFinalizer:
         pruned = build_pruned_model(merged, self.structure, self.units, budget.shape, multiple_of=budget.multiple_of)
         return cast_weights(pruned, compute_dtype)
 
-    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
+    def write_metadata(self, folder: Path, model: PreTrainedModel, parent: Mapping[str, Any]) -> None:
         """Writes `pruning.json`: the remaining units, the parent model, and the requested and actual size."""
         counts = WeightCounts(before=self.num_parameters_before, after=num_parameters(model))
         requested = self.budget.remaining

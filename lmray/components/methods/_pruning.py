@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
@@ -154,7 +154,7 @@ class PruningMethod(Method):
         """The number of the `total` decoder layers that remain; None: all."""
         return self.layers
 
-    def make_budget(self, model: Any, structure: PrunableStructure) -> PruningBudget:
+    def make_budget(self, model: torch.nn.Module, structure: PrunableStructure) -> PruningBudget:
         """The pruning budget for `model`, which `structure` describes."""
         from lmray.components.pruning.masks import PruningBudget
         from lmray.components.pruning.shrink import group_counts
@@ -166,7 +166,7 @@ class PruningMethod(Method):
         layers = self.count_layers(structure.sizes.layers)
         return PruningBudget(structure.sizes, self.remaining, self.shape, counts, self.multiple_of, layers)
 
-    def check(self, model: Any, *, steps: int) -> None:
+    def check(self, model: torch.nn.Module, *, steps: int) -> None:
         from lmray.components.pruning.gates import check_adapted
         from lmray.components.pruning.shrink import check_exportable
         from lmray.components.pruning.structure import find_structure
@@ -210,7 +210,7 @@ class PruningMethod(Method):
             allowed = f"{fewest:.3f} to 1: {budget.min_groups} key-value head(s) and {width} MLP channel(s)"
             raise ConfigError("method.remaining", problem, allowed=allowed, hint=hint)
 
-    def _check_layers(self, model: Any, structure: PrunableStructure, layers: int) -> None:
+    def _check_layers(self, model: torch.nn.Module, structure: PrunableStructure, layers: int) -> None:
         from lmray.components.pruning.structure import LAYOUTS, find_output_bias
 
         total = structure.sizes.layers

@@ -13,7 +13,7 @@ rows come from the training set, never from evaluation data.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field, model_validator
 
@@ -23,6 +23,8 @@ from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
+    import torch
+
     from lmray.components.pruning.masks import PruningBudget
     from lmray.components.pruning.search import MaskScheduler
 
@@ -105,7 +107,7 @@ class Atp(PruningMethod):
         is_ignored = not self.trains_under_masks and self.proximal != type(self).model_fields["proximal"].default
         return *super().warnings(), *(["method.proximal: only `search: joint` uses it"] if is_ignored else [])
 
-    def check(self, model: Any, *, steps: int) -> None:
+    def check(self, model: torch.nn.Module, *, steps: int) -> None:
         super().check(model, steps=steps)
         if not self.num_search_steps(steps):
             problem = f"{self.freeze_after:g} of {steps} step(s) leaves no step for the mask search"

@@ -27,6 +27,7 @@ from lmray.store.metrics.names import get_metric
 
 if TYPE_CHECKING:
     import torch
+    from transformers import PreTrainedModel
 
     from lmray.data.base import Example
     from lmray.data.batching.batch import Batch
@@ -185,7 +186,7 @@ class Collectives(Protocol):
 class ModelFinalizer(Protocol):
     """Converts the trained model into the model that is saved."""
 
-    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
+    def finalize(self, adapted: torch.nn.Module, dtype: torch.dtype) -> PreTrainedModel:
         """Returns the model to save.
 
         Args:
@@ -194,7 +195,7 @@ class ModelFinalizer(Protocol):
         """
         ...
 
-    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
+    def write_metadata(self, folder: Path, model: PreTrainedModel, parent: Mapping[str, Any]) -> None:
         """Writes metadata into `folder` on how the saved `model` was derived from `parent`."""
         ...
 
@@ -385,7 +386,7 @@ class Method(ComponentConfig):
             return {"name": self.name}
         return dump(self)
 
-    def check(self, model: Any, *, steps: int) -> None:
+    def check(self, model: torch.nn.Module, *, steps: int) -> None:
         """Raises ConfigError if `model` (with its adapter, on the meta device) cannot be trained for `steps` steps."""
 
     def get_train_defaults(self, *, is_full: bool) -> Mapping[str, Any]:
@@ -410,7 +411,7 @@ class Method(ComponentConfig):
         """The compute of a run of `steps` steps, in units of one plain forward and backward step."""
         return steps
 
-    def with_head(self, model: Any) -> Any:
+    def with_head(self, model: torch.nn.Module) -> torch.nn.Module:
         """Returns `model` with the output head to train. By default, the model keeps its own head.
 
         `model` may be on the meta device. A new head is trained whichever adapter the job uses.

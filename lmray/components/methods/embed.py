@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
@@ -21,6 +21,8 @@ from lmray.models.pooling.spec import PoolingTask
 
 if TYPE_CHECKING:
     import torch
+
+    from lmray.models.types import HFModel
 
 
 class Embed(PoolingMethod):
@@ -36,7 +38,7 @@ class Embed(PoolingMethod):
     """Lengths of prefixes of the embedding that are trained as well, for the `dimensions` of a request. The loss is the
     sum of theirs and of the whole embedding's."""
 
-    def check(self, model: Any, *, steps: int) -> None:
+    def check(self, model: HFModel, *, steps: int) -> None:
         if max(self.matryoshka_dims, default=0) > (width := model.config.hidden_size):
             raise ConfigError("method.matryoshka_dims", f"has {max(self.matryoshka_dims)}", allowed=f"up to {width}")
 

@@ -9,7 +9,7 @@ Shapes: P pairs; a dimension of size 2 holds the chosen completion first, then t
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from pydantic import Field
 
@@ -19,6 +19,7 @@ from lmray.components.methods.base import DataKind, Method, ModelFinalizer, Obje
 
 if TYPE_CHECKING:
     import torch
+    from transformers import PreTrainedModel
 
     from lmray.data.batching.batch import Batch
 
@@ -44,7 +45,7 @@ class Reward(Method):
     def saves_classifier(self) -> bool:
         return not self.has_own_conversion
 
-    def with_head(self, model: Any) -> Any:
+    def with_head(self, model: PreTrainedModel) -> PreTrainedModel:
         from lmray.models.loading.classifier import add_score_head
 
         return add_score_head(model)

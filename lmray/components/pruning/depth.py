@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import AutoModelForCausalLM
@@ -19,23 +19,31 @@ from lmray.components.pruning.importance.base import temporary_hooks
 from lmray.errors import ConfigError
 from lmray.models.layers import find_decoder_layers
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
 PER_LAYER_FIELDS = ("layer_types", "no_rope_layers", "mlp_layer_types", "block_configs")
 """Config fields that have one entry per layer."""
 
 
-def zero_influence(model: Any) -> torch.Tensor:
+def zero_influence(model: torch.nn.Module) -> torch.Tensor:
     """An empty accumulator for `accumulate_influence`: [L] float64."""
     return torch.zeros(len(find_decoder_layers(model)), dtype=torch.float64)
 
 
 @contextmanager
 def accumulate_influence(
-    model: Any, sums_L: torch.Tensor, token_mask: Callable[[], torch.Tensor | None] | None = None
+    model: torch.nn.Module, sums_L: torch.Tensor, token_mask: Callable[[], torch.Tensor | None] | None = None
 ) -> Iterator[None]:
     """Adds each layer's influence to `sums_L` in forward passes. `token_mask`: see `wanda_sp.accumulate_inputs`."""
 
     def make_hook(index: int) -> Callable[..., None]:
-        def hook(module: Any, inputs: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
+        def hook(
+            module: torch.nn.Module,
+            inputs: tuple[Any, ...],
+            kwargs: dict[str, Any],
+            output: torch.Tensor | tuple[torch.Tensor, ...],
+        ) -> None:
             before_BTE = (inputs[0] if inputs else kwargs["hidden_states"]).detach()
             after_BTE = (output[0] if isinstance(output, tuple) else output).detach()
             mask_BT = token_mask() if token_mask else torch.ones(before_BTE.shape[:2], dtype=torch.bool)
@@ -66,7 +74,7 @@ def most_influential(influence: Sequence[float], count: int) -> list[int]:
     return sorted(sorted(range(len(influence)), key=lambda layer: -influence[layer])[:count])
 
 
-def drop_layers(model: Any, kept: Sequence[int]) -> Any:
+def drop_layers(model: PreTrainedModel, kept: Sequence[int]) -> PreTrainedModel:
     """A new model with only the layers `kept` of `model`, which is not modified."""
     layers = find_decoder_layers(model)
     names = {id(module): name for name, module in model.named_modules()}
@@ -95,8 +103,8 @@ def drop_layers(model: Any, kept: Sequence[int]) -> Any:
     return pruned.eval()
 
 
-def keep_layers_in_config(config: Any, kept: Sequence[int]) -> Any:
-    fields = config.to_dict() | {"num_hidden_layers": len(kept)}
+def keep_layers_in_config(config: PreTrainedConfig, kept: Sequence[int]) -> PreTrainedConfig:
+    fields: dict[str, Any] = config.to_dict() | {"num_hidden_layers": len(kept)}
     for name in PER_LAYER_FIELDS:
         if fields.get(name):
             fields[name] = [fields[name][layer] for layer in kept]

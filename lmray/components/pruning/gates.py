@@ -28,7 +28,7 @@ ADAPTER_NAME = "default"
 class MaskGates:
     """Forward hooks that apply masks to the gated layers of `model`."""
 
-    def __init__(self, model: Any, structure: PrunableStructure):
+    def __init__(self, model: torch.nn.Module, structure: PrunableStructure):
         """Raises ConfigError unless every linear layer of a prunable unit has LoRA."""
         self.model = model
         self.structure = structure
@@ -61,18 +61,22 @@ class MaskGates:
             self._register_hooks(adapted)
 
     def _register_hooks(self, adapted: Any) -> None:
-        def mask_base_output(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
+        def mask_base_output(
+            module: torch.nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor
+        ) -> torch.Tensor | None:
             is_tuning = adapted.training and not self.is_frozen
             return self._apply_mask(output, adapted) if self.is_enabled and is_tuning else None
 
-        def mask_full_output(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
+        def mask_full_output(
+            module: torch.nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor
+        ) -> torch.Tensor | None:
             masks_all = self.is_frozen or not module.training
             return self._apply_mask(output, adapted) if self.is_enabled and masks_all else None
 
         adapted.base_layer.register_forward_hook(mask_base_output)
         adapted.register_forward_hook(mask_full_output)
 
-    def _apply_mask(self, output: torch.Tensor, adapted: Any) -> torch.Tensor:
+    def _apply_mask(self, output: torch.Tensor, adapted: torch.nn.Module) -> torch.Tensor:
         return output * self.get_output_mask(adapted, output.device).to(output.dtype)
 
     def get_output_mask(self, linear: Any, device: torch.device | str = "cpu") -> torch.Tensor:
@@ -174,7 +178,7 @@ def apply_group_lasso(gates: MaskGates, strength: float) -> float:
 class _LoraSlices:
     """The LoRA weights of one linear layer that belong to prunable units: rows of B, or columns of A."""
 
-    def __init__(self, layer: Any, part: LinearSlice, gates: MaskGates):
+    def __init__(self, layer: torch.nn.Module, part: LinearSlice, gates: MaskGates):
         linear = get_linear(layer, part.linear)
         self.by_row = part.side == "rows"
         self.weight: torch.Tensor = (linear.lora_B if self.by_row else linear.lora_A)[ADAPTER_NAME].weight

@@ -34,7 +34,7 @@ class MaskedKernels(FusedKernels):
         with mixed_precision(self.gates.model) if self.gates.is_calibrating else super().reactivate():
             yield
 
-    def _make_linear(self, *layers: Any) -> Callable[[Tensor], Tensor]:
+    def _make_linear(self, *layers: torch.nn.Module) -> Callable[[Tensor], Tensor]:
         unmasked = super()._make_linear(*layers)
         gates = self.gates
         if not any(layer in gates.gated for layer in layers):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -21,6 +21,9 @@ from lmray.models.loading.load import make_model
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 
 def write_pruned_model(
     dense: LazyModel,
@@ -33,7 +36,7 @@ def write_pruned_model(
     sequences: Sequence[torch.Tensor] = (),
     device: str = "cpu",
     progress: ProgressCallback = ignore_progress,
-) -> Any:
+) -> PreTrainedModel:
     """Writes the units `kept` of `dense` into the existing folder `target`, in `dtype`, and returns that model on the
     meta device. With calibration `sequences`, the layers are reconstructed on `device`."""
     layers = kept_layers(kept)
@@ -65,7 +68,7 @@ def write_pruned_model(
 
 def _prune_layers(
     dense: LazyModel,
-    pruned: Any,
+    pruned: PreTrainedModel,
     structure: PrunableStructure,
     kept: KeptUnits,
     sizes: PrunedSizes,
@@ -90,7 +93,7 @@ def _prune_layers(
             yield position, small.state_dict()
 
 
-def _copy_with(layer: Any, state: dict[str, torch.Tensor]) -> Any:
+def _copy_with(layer: torch.nn.Module, state: dict[str, torch.Tensor]) -> torch.nn.Module:
     """A copy of `layer` with the weights of `state`."""
     weights = {id(weight): state[key] for key, weight in layer.state_dict(keep_vars=True).items()}
     return deepcopy(layer, weights)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -22,6 +22,9 @@ from lmray.components.pruning.structure import UNIT_KINDS, PrunableStructure, ge
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.lazy_model import LazyModel
 from lmray.torch_internals import tree_map_only
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 MIN_RIDGE = 0.01
 """The least penalty, relative to an input's own energy. It is inputs / tokens if that is more."""
@@ -56,7 +59,7 @@ class Reconstructor:
         self._index = -1
 
     @torch.no_grad()
-    def advance(self, dense: Any, pruned: Any | None) -> None:
+    def advance(self, dense: torch.nn.Module, pruned: torch.nn.Module | None) -> None:
         """Refits `pruned`, the sliced copy of the next layer `dense`; None if that is dropped."""
         self._index += 1
         errors = [batch.dense_BTE.float() - batch.pruned_BTE.float() for batch in self._batches]
@@ -78,12 +81,12 @@ class Reconstructor:
             else:
                 batch.pruned_BTE = self._forward(pruned, batch.pruned_BTE, batch)
 
-    def _forward(self, layer: Any, hidden_BTE: torch.Tensor, batch: _Batch) -> torch.Tensor:
+    def _forward(self, layer: torch.nn.Module, hidden_BTE: torch.Tensor, batch: _Batch) -> torch.Tensor:
         args, kwargs = tree_map_only(torch.Tensor, lambda item: item.to(self._device), batch.arguments[self._index])
         output = layer(hidden_BTE.to(self._device), *args, **kwargs)
         return (output[0] if isinstance(output, tuple) else output).cpu()
 
-    def _run_dense(self, layer: Any, batch: _Batch) -> tuple[Mapping[str, torch.Tensor], bool]:
+    def _run_dense(self, layer: torch.nn.Module, batch: _Batch) -> tuple[Mapping[str, torch.Tensor], bool]:
         """Advances the dense hidden state. Returns the projections' outputs, and whether they were just added."""
         outputs: dict[str, torch.Tensor] = {}
 
@@ -98,10 +101,10 @@ class Reconstructor:
         added = (summed_BTE - before_BTE).norm()
         return outputs, bool((batch.dense_BTE - summed_BTE).norm() <= ADDITIVE_TOLERANCE * added)
 
-    def _capture_input(self, layer: Any, linear: Any, batch: _Batch) -> torch.Tensor:
+    def _capture_input(self, layer: torch.nn.Module, linear: torch.nn.Linear, batch: _Batch) -> torch.Tensor:
         captured = []
 
-        def capture(module: Any, inputs: tuple[torch.Tensor, ...]) -> None:
+        def capture(module: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
             captured.append(inputs[0].cpu())
             raise _EarlyExitError
 
@@ -109,7 +112,9 @@ class Reconstructor:
             self._forward(layer, batch.pruned_BTE, batch)
         return captured[0]
 
-    def _refit(self, linear: Any, name: str, inputs: Sequence[torch.Tensor], targets: Sequence[torch.Tensor]) -> None:
+    def _refit(
+        self, linear: torch.nn.Linear, name: str, inputs: Sequence[torch.Tensor], targets: Sequence[torch.Tensor]
+    ) -> None:
         weight_EI = linear.weight.float()
         gram_II = weight_EI.new_zeros(linear.in_features, linear.in_features)
         cross_IE = weight_EI.new_zeros(linear.in_features, linear.out_features)
@@ -158,11 +163,13 @@ def _embed(lazy: LazyModel, sequences: Sequence[torch.Tensor]) -> list[_Batch]:
     return batches
 
 
-def _record_layer_calls(model: Any, embedded_BTE: torch.Tensor) -> tuple[torch.Tensor, list[tuple[Any, ...]]]:
+def _record_layer_calls(
+    model: PreTrainedModel, embedded_BTE: torch.Tensor
+) -> tuple[torch.Tensor, list[tuple[Any, ...]]]:
     """The first layer's input, and each layer's other arguments, such as masks and rotary embeddings. No layer runs."""
     calls = []
 
-    def record(hidden_BTE: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+    def record(hidden_BTE: torch.Tensor, *args: object, **kwargs: object) -> torch.Tensor:
         calls.append((hidden_BTE, (args, kwargs)))
         return hidden_BTE
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from huggingface_hub.errors import StrictDataclassError
@@ -26,6 +26,9 @@ from lmray.errors import ConfigError
 from lmray.models.architectures import get_architecture
 from lmray.models.hetero import MODEL_TYPE, HeteroConfig, make_block_configs
 from lmray.models.tensors import copy_buffers
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 LLAMA_ONLY_FIELDS = ("model_type", "architectures", "attention_bias", "mlp_bias", "pretraining_tp")
 """Fields of Llama's config that Mistral's lacks."""
@@ -55,14 +58,14 @@ def compute_pruned_sizes(
     return PrunedSizes(max(map(len, kept["groups"])), tuple(widths), shape)
 
 
-def num_parameters(model: Any) -> int:
+def num_parameters(model: torch.nn.Module) -> int:
     """The number of parameters, counting tied weights once."""
     return sum(parameter.numel() for parameter in model.parameters())
 
 
 def build_pruned_model(
-    model: Any, structure: PrunableStructure, kept: KeptUnits, shape: Shape, *, multiple_of: int = 1
-) -> Any:
+    model: PreTrainedModel, structure: PrunableStructure, kept: KeptUnits, shape: Shape, *, multiple_of: int = 1
+) -> PreTrainedModel:
     """The pruned copy of `model`, on the CPU. Adapters must be merged; unpruned tensors are shared with `model`, and
     layers without retained units are dropped.
 
@@ -87,7 +90,7 @@ def build_pruned_model(
 
 
 def _prune_state_dict(
-    model: Any, structure: PrunableStructure, kept: KeptUnits, sizes: PrunedSizes
+    model: torch.nn.Module, structure: PrunableStructure, kept: KeptUnits, sizes: PrunedSizes
 ) -> dict[str, torch.Tensor]:
     """The state dict of `model` on the CPU, without the pruned units and padded with zeros to `sizes`."""
     state = model.state_dict()
@@ -143,7 +146,7 @@ class _Slicer:
         return sliced.contiguous()
 
 
-def make_pruned_config(config: Any, structure: PrunableStructure, sizes: PrunedSizes) -> Any:
+def make_pruned_config(config: PreTrainedConfig, structure: PrunableStructure, sizes: PrunedSizes) -> PreTrainedConfig:
     heads = sizes.groups * structure.sizes.heads_per_group
     changes = {
         "num_key_value_heads": sizes.groups,
@@ -166,7 +169,7 @@ def make_pruned_config(config: Any, structure: PrunableStructure, sizes: PrunedS
     return MistralConfig(**common, sliding_window=None, architectures=["MistralForCausalLM"])
 
 
-def _check_hetero(config: Any) -> None:
+def _check_hetero(config: PreTrainedConfig) -> None:
     plain = get_architecture(config.model_type).hetero_pruning and getattr(config, "sliding_window", None) is None
     if not plain or getattr(config, "attention_bias", False) or getattr(config, "mlp_bias", False):
         problem = f"this `{config.model_type}` cannot have layers of different widths: no model class supports it"
@@ -174,7 +177,7 @@ def _check_hetero(config: Any) -> None:
         raise ConfigError("method.shape", problem, allowed=allowed, hint="`shape: padded` or `uniform`")
 
 
-def group_counts(model: Any, structure: PrunableStructure, shape: Shape) -> tuple[int, ...]:
+def group_counts(model: torch.nn.Module, structure: PrunableStructure, shape: Shape) -> tuple[int, ...]:
     """The numbers of key-value heads per layer for which a valid config exists, ascending. `model` may have an adapter.
     Raises ConfigError if the architecture does not support `shape`."""
     config = _base_model(model).config
@@ -183,7 +186,7 @@ def group_counts(model: Any, structure: PrunableStructure, shape: Shape) -> tupl
     return tuple(count for count in range(1, structure.sizes.groups + 1) if _has_config(config, structure, count))
 
 
-def check_exportable(model: Any, structure: PrunableStructure, groups: int) -> None:
+def check_exportable(model: torch.nn.Module, structure: PrunableStructure, groups: int) -> None:
     """Raises ConfigError if pruning `model` to `groups` key-value heads and the narrowest MLP gives tensor shapes that
     do not match the pruned config. `model` may have an adapter and needs no weights."""
     base = _base_model(model)
@@ -210,7 +213,7 @@ def check_exportable(model: Any, structure: PrunableStructure, groups: int) -> N
             )
 
 
-def _base_model(model: Any) -> Any:
+def _base_model(model: torch.nn.Module) -> Any:
     return model.get_base_model() if isinstance(model, PeftModel) else model
 
 
@@ -218,7 +221,7 @@ def _uniform_sizes(structure: PrunableStructure, groups: int, channels: int) -> 
     return PrunedSizes(groups, (channels,) * structure.sizes.layers, "uniform")
 
 
-def _has_config(config: Any, structure: PrunableStructure, groups: int) -> bool:
+def _has_config(config: PreTrainedConfig, structure: PrunableStructure, groups: int) -> bool:
     try:
         make_pruned_config(config, structure, _uniform_sizes(structure, groups, structure.sizes.channels))
     except (ConfigError, StrictDataclassError, ValueError):  # the last two: transformers' own checks

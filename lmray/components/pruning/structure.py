@@ -135,12 +135,12 @@ class PrunableStructure:
     layout: Mapping[UnitKind, UnitLayout]
     model_type: str
 
-    def layers(self, model: Any) -> list[Any]:
+    def layers(self, model: torch.nn.Module) -> list[Any]:
         """The decoder layers of `model`, plain or with a PEFT adapter."""
         return find_decoder_layers(model)
 
 
-def find_structure(model: Any, *, block: int) -> PrunableStructure:
+def find_structure(model: torch.nn.Module, *, block: int) -> PrunableStructure:
     """The prunable structure of `model`, with `block` MLP channels per unit; needs no weights. Raises ConfigError for
     an unsupported architecture, and for layers of different sizes."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
@@ -170,7 +170,7 @@ def find_structure(model: Any, *, block: int) -> PrunableStructure:
     return PrunableStructure(sizes, layout, config.model_type)
 
 
-def find_output_bias(model: Any, structure: PrunableStructure) -> str | None:
+def find_output_bias(model: torch.nn.Module, structure: PrunableStructure) -> str | None:
     """The first output projection with a bias, which affects the residual stream even if fully pruned; or None."""
     parts = [part for layout in structure.layout.values() for part in layout.parts if part.side == "columns"]
     for layer in structure.layers(model):
@@ -180,7 +180,7 @@ def find_output_bias(model: Any, structure: PrunableStructure) -> str | None:
     return None
 
 
-def get_linear(layer: Any, path: str) -> Any:
+def get_linear(layer: torch.nn.Module, path: str) -> Any:
     """The module at `path` of a decoder layer, or None."""
     module: Any = layer
     for name in path.split("."):
@@ -188,12 +188,12 @@ def get_linear(layer: Any, path: str) -> Any:
     return module
 
 
-def _missing_linears(layer: Any, layout: Mapping[UnitKind, UnitLayout]) -> str:
+def _missing_linears(layer: torch.nn.Module, layout: Mapping[UnitKind, UnitLayout]) -> str:
     names = [part.linear for kind in layout.values() for part in kind.parts]
     return ", ".join(name for name in names if getattr(get_linear(layer, name), "in_features", None) is None)
 
 
-def _widths(layer: Any, layout: Mapping[UnitKind, UnitLayout]) -> tuple[int, int, int] | None:
+def _widths(layer: torch.nn.Module, layout: Mapping[UnitKind, UnitLayout]) -> tuple[int, int, int] | None:
     """Widths of queries, keys and MLP; None if a linear layer is missing."""
     if _missing_linears(layer, layout):
         return None

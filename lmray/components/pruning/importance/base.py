@@ -63,7 +63,7 @@ def accumulate_on_device(sums: ColumnSums) -> Iterator[Callable[[UnitKind, int, 
 
 
 def hook_output_projections(
-    model: Any, structure: PrunableStructure, make_hook: Callable[[UnitKind, int], Callable[..., None]]
+    model: torch.nn.Module, structure: PrunableStructure, make_hook: Callable[[UnitKind, int], Callable[..., None]]
 ) -> AbstractContextManager[None]:
     """Gives each output projection the forward pre-hook `make_hook(kind, layer index)`, until the context exits."""
     handles = [
@@ -81,7 +81,9 @@ def gather_base_weight(linear: Any) -> torch.Tensor:
 
 
 def unit_scores(
-    model: Any, structure: PrunableStructure, importance: Callable[[Any, LinearSlice], torch.Tensor | None]
+    model: torch.nn.Module,
+    structure: PrunableStructure,
+    importance: Callable[[torch.nn.Module, LinearSlice], torch.Tensor | None],
 ) -> Scores:
     """Scores of all units, from the per-weight `importance` [O, I] of each part's linear layer (None: ignored)."""
     scores = {}

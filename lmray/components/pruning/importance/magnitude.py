@@ -6,7 +6,7 @@ weights as in Ma et al., "LLM-Pruner", arXiv 2305.11627, section 3.2.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lmray.components.pruning.importance.base import (
     CalibrationRows,
@@ -17,8 +17,11 @@ from lmray.components.pruning.importance.base import (
 )
 from lmray.components.pruning.structure import PrunableStructure
 
+if TYPE_CHECKING:
+    import torch
 
-def magnitude(model: Any, structure: PrunableStructure, rows: CalibrationRows = ()) -> Scores:
+
+def magnitude(model: torch.nn.Module, structure: PrunableStructure, rows: CalibrationRows = ()) -> Scores:
     """Scores of all units of `model`, normalized per layer and kind."""
     scores = unit_scores(model, structure, lambda linear, part: gather_base_weight(linear) ** 2)
     return normalize_per_layer(scores, structure)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 
@@ -25,11 +24,11 @@ from lmray.components.pruning.structure import UNIT_KINDS, PrunableStructure, Un
 
 
 @contextmanager
-def accumulate_saliency(model: Any, structure: PrunableStructure, saliency: ColumnSums) -> Iterator[None]:
+def accumulate_saliency(model: torch.nn.Module, structure: PrunableStructure, saliency: ColumnSums) -> Iterator[None]:
     """Adds each sequence's |sum of x dL/dx| to `saliency` in backward passes. Padding has no gradient, and adds 0."""
 
     def make_hook(kind: UnitKind, index: int) -> Callable[..., None]:
-        def hook(module: Any, inputs: tuple[torch.Tensor, ...]) -> None:
+        def hook(module: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
             x_BTI = inputs[0].detach()
 
             def add_saliency(gradient_BTI: torch.Tensor) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 
@@ -31,7 +30,7 @@ SquaredInputs = ColumnSums
 
 @contextmanager
 def accumulate_inputs(
-    model: Any,
+    model: torch.nn.Module,
     structure: PrunableStructure,
     squares: SquaredInputs,
     token_mask: Callable[[], torch.Tensor | None] | None = None,
@@ -40,7 +39,7 @@ def accumulate_inputs(
     [B, T] bool, or None to skip the pass, as for recomputation under gradient checkpointing."""
 
     def make_hook(kind: UnitKind, index: int) -> Callable[..., None]:
-        def hook(module: Any, inputs: tuple[torch.Tensor, ...]) -> None:
+        def hook(module: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
             inputs_BTI = inputs[0].detach()
             mask_BT = token_mask() if token_mask else torch.ones(inputs_BTI.shape[:2], dtype=torch.bool)
             if mask_BT is not None:
@@ -54,7 +53,7 @@ def accumulate_inputs(
 
 
 @torch.no_grad()
-def compute_scores(model: Any, structure: PrunableStructure, squares: SquaredInputs) -> Scores:
+def compute_scores(model: torch.nn.Module, structure: PrunableStructure, squares: SquaredInputs) -> Scores:
     """Scores of all units of `model` from accumulated activations; an adapter's weights are ignored."""
     norms = {
         get_linear(layer, find_output_part(structure, kind).linear): squares[kind][index].sqrt()
@@ -62,7 +61,7 @@ def compute_scores(model: Any, structure: PrunableStructure, squares: SquaredInp
         for kind in UNIT_KINDS
     }
 
-    def importance(linear: Any, part: LinearSlice) -> torch.Tensor | None:
+    def importance(linear: torch.nn.Module, part: LinearSlice) -> torch.Tensor | None:
         if linear not in norms:
             return None
         weight = gather_base_weight(linear)
