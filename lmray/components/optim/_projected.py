@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from pydantic import Field
 
-from lmray.components.optim.base import OptimizerConfig, Shapes, split_weight_decay
+from lmray.components.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class ProjectedOptimizer(OptimizerConfig):
             raise ConfigError("train.optim", found, hint="train the full model, or use `adamw_torch`")
         super().check(shapes, device=device)
 
-    def split_groups(self, groups: Any, weight_decay: float) -> list[dict[str, Any]]:
+    def split_groups(self, groups: ParamGroups, weight_decay: float) -> list[dict[str, Any]]:
         """Splits `groups` into projected and unprojected parameters."""
         projection = {"rank": self.rank, "update_proj_gap": self.update_proj_gap, "scale": self.scale, **self.options}
         split = [
@@ -67,7 +67,7 @@ def register_projector_hooks(
     an uninterrupted one. The copy also frees the rest of the matrix.
     """
 
-    def serialize_projectors(_: Any, state_dict: dict[str, Any]) -> dict[str, Any]:
+    def serialize_projectors(_: torch.optim.Optimizer, state_dict: dict[str, Any]) -> dict[str, Any]:
         state = {
             index: {
                 key: {name: getattr(value, name) for name in names} if key == "projector" else value
@@ -86,7 +86,7 @@ def register_projector_hooks(
                     param_state["projector"] = make(group["rank"], **settings)
                     vars(param_state["projector"]).update(values)
 
-    def compact_projectors(stepped: torch.optim.Optimizer, *_: Any) -> None:
+    def compact_projectors(stepped: torch.optim.Optimizer, *_: object) -> None:
         for projector in (state["projector"] for state in stepped.state.values() if "projector" in state):
             for name in names:
                 setattr(projector, name, _compact(getattr(projector, name)))
@@ -97,7 +97,7 @@ def register_projector_hooks(
     return optimizer
 
 
-def _compact(value: Any) -> Any:
+def _compact(value: object) -> object:
     """A contiguous tensor that owns exactly its storage."""
     import torch
 

@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Annotated, Any
+from typing import Annotated
 
 from lmray.components.recipes.base import Candidate, Recipe, Turns
 from lmray.config.annotations import OmitDefaultFromRunKey
@@ -131,7 +131,7 @@ def _parse_json(text: str) -> list[Pair]:
     return pairs
 
 
-def _find_pairs(value: Any) -> Iterator[Pair]:
+def _find_pairs(value: object) -> Iterator[Pair]:
     fields = {key.casefold(): item for key, item in value.items()} if isinstance(value, dict) else {}
     if "question" in fields or "answer" in fields:
         yield _read_text(fields.get("question")), _read_text(fields.get("answer"))
@@ -141,5 +141,5 @@ def _find_pairs(value: Any) -> Iterator[Pair]:
             yield from _find_pairs(item)
 
 
-def _read_text(value: Any) -> str:
+def _read_text(value: object) -> str:
     return value.strip().encode("utf-8", "replace").decode() if isinstance(value, str) else ""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from lmray.components.rewards.base import Reward, RewardFn, RewardInput
 from lmray.data.base import Example
@@ -65,5 +65,7 @@ def to_reward_input(example: Example, episode: Episode) -> RewardInput:
     return RewardInput(observed, text, len(ids), ids, messages=tuple(episode.messages))
 
 
-def _score_with_environment(reward: Reward, example: Example, episode: Episode, environment: Any) -> Any:
+def _score_with_environment(
+    reward: Reward, example: Example, episode: Episode, environment: object
+) -> float | Awaitable[float | None] | None:
     return reward.score_episode(to_reward_input(example, episode), environment)

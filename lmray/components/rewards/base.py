@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, ClassVar
@@ -125,7 +125,7 @@ class Reward(ComponentConfig):
         environment is still open."""
         return False
 
-    def score_episode(self, completion: RewardInput, environment: Any) -> Any:
+    def score_episode(self, completion: RewardInput, environment: object) -> float | Awaitable[float | None] | None:
         """Returns the reward of one episode, or None if the reward does not apply. The method may be `async`."""
         raise NotImplementedError(f"{self.name} does not read environments")
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, ClassVar
 
 import httpx
 from pydantic import Field, field_validator
@@ -79,7 +79,7 @@ class Endpoint(Reward):
         return rewards
 
 
-def _send_with_retry(send: Callable[[], httpx.Response], url: str) -> Any:
+def _send_with_retry(send: Callable[[], httpx.Response], url: str) -> httpx.Response:
     """Sends a request, retrying while the server is busy or unreachable. Raises RemoteError if it stays unreachable."""
     for attempt in range(MAX_ATTEMPTS):
         try:

@@ -40,7 +40,7 @@ class JsonSchema(Reward):
         return float(validator_for(self.json_schema)(self.json_schema).is_valid(parsed))
 
 
-def _objects(value: Any) -> list[dict[str, Any]]:
+def _objects(value: object) -> list[dict[str, Any]]:
     """All objects in a JSON value, recursively."""
     if isinstance(value, dict):
         return [value] + [node for child in value.values() for node in _objects(child)]

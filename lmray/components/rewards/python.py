@@ -58,7 +58,7 @@ class Python(Reward):
         except (OSError, TypeError):
             return False
 
-    def score_episode(self, completion: RewardInput, environment: Any) -> Any:
+    def score_episode(self, completion: RewardInput, environment: object) -> float | Awaitable[float | None] | None:
         function = self._import_function()
         arguments = _select_arguments(function, [completion], None if self.conversational is False else list)
         result = function(**arguments | {"environments": [environment]})
@@ -186,7 +186,7 @@ def _make_watched_list(uses: set[str]) -> type[list]:
     """A list type that records in `uses` whether it is read as `messages`, or in a way that also suits a `text`."""
 
     def watch(name: str, use: str) -> Callable[..., Any]:
-        def method(self: list, *arguments: Any) -> Any:
+        def method(self: list, *arguments: object) -> Any:
             uses.add(use)
             return getattr(list, name)(self, *arguments)
 

@@ -28,7 +28,7 @@ ATTENTION = ("sdpa", "varlen", "flex_attention", "flash_attention_2")
 """The implementations that `transformers` looks up by name; its `eager` is private to each architecture."""
 
 
-def enable_context_parallel(model: Any, group: Any) -> None:
+def enable_context_parallel(model: torch.nn.Module, group: dist.ProcessGroup) -> None:
     """Splits every forward pass of `model` over the ranks of `group`, which must all pass it the same inputs."""
     for name in ATTENTION:
         if not isinstance(stock := AttentionInterface()[name], _Attention):
@@ -44,20 +44,22 @@ def enable_context_parallel(model: Any, group: Any) -> None:
 class _Split:
     """The parts of a sequence. If the ranks do not divide its length, the last are padded."""
 
-    def __init__(self, group: Any):
+    def __init__(self, group: dist.ProcessGroup):
         self.group = group
         self.rank = group.rank()
         self.size = group.size()
         self._length = 0
 
-    def enter_layer(self, _layer: Any, args: Any, kwargs: dict[str, Any], *, is_first: bool) -> Any:
+    def enter_layer(
+        self, _layer: torch.nn.Module, args: tuple[torch.Tensor, ...], kwargs: dict[str, Any], *, is_first: bool
+    ) -> tuple[tuple[torch.Tensor, ...], dict[str, Any]]:
         cos_BTD, sin_BTD = kwargs["position_embeddings"]
         self._length = cos_BTD.shape[1]
         own = {"position_embeddings": (self._take(cos_BTD), self._take(sin_BTD))}
         own |= {"context_parallel": partial(self.attend, self._length)}  # passed on to the attention function
         return (self._take(args[0]), *args[1:]) if is_first else args, kwargs | own
 
-    def run_decoder(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def run_decoder(self, forward: Callable[..., Any], *args: object, **kwargs: object) -> Any:
         output = forward(*args, **kwargs)
         parts_BTD = output.last_hidden_state.repeat(1, self.size, 1)
         output.last_hidden_state = self._exchange(parts_BTD, split=1, join=1)[:, : self._length]
@@ -96,7 +98,7 @@ class _AllToAll(torch.autograd.Function):
     """An all-to-all along the first dimension, which is its own transpose."""
 
     @staticmethod
-    def forward(ctx: Any, sent: torch.Tensor, group: Any) -> torch.Tensor:
+    def forward(ctx: Any, sent: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
         ctx.group = group
         received = torch.empty_like(sent, memory_format=torch.contiguous_format)
         dist.all_to_all_single(received, sent.contiguous(), group=group)
@@ -113,7 +115,13 @@ class _Attention:
 
     stock: Callable[..., Any]
 
-    def __call__(self, module: Any, *args: Any, context_parallel: Any = None, **kwargs: Any) -> Any:
+    def __call__(
+        self,
+        module: torch.nn.Module,
+        *args: object,
+        context_parallel: Callable[..., torch.Tensor] | None = None,
+        **kwargs: object,
+    ) -> Any:
         if context_parallel is None:
             return self.stock(module, *args, **kwargs)
         query, key, value, *others = args

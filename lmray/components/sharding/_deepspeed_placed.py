@@ -123,7 +123,7 @@ class DeepspeedModel(DistributedCollectives):
         with self._gathered(weight):
             check_gathered(name, weight.detach().flatten(), shard, own=own, group=torch.distributed.group.WORLD)
 
-    def _gathered(self, tensor: torch.Tensor, **changes: Any):
+    def _gathered(self, tensor: torch.Tensor, **changes: int):
         """A context in which `tensor` is all-gathered, if it is a sharded weight."""
         is_sharded = hasattr(tensor, "ds_id")
         return self._deepspeed.zero.GatheredParameters([tensor], **changes) if is_sharded else nullcontext()

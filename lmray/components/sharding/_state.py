@@ -82,7 +82,9 @@ def stage_unsharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: 
     return write
 
 
-def stage_sharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path, group: Any) -> Callable[[], object]:
+def stage_sharded(
+    weights: Weights, optimizer: torch.optim.Optimizer, folder: Path, group: dist.ProcessGroup
+) -> Callable[[], object]:
     """Copies this rank's shard to host memory, and starts to write it as `save_sharded` does. Returns the function that
     waits for that. Collective. `group`: a gloo group of all ranks that nothing else uses."""
     # To copy ahead, the writing thread would use its current GPU, which is GPU 0 on every rank.
@@ -124,7 +126,7 @@ def _load_unsharded(weights: Weights, optimizer: torch.optim.Optimizer, folder: 
         to_local(parameter).copy_(to_local(_shard_like(loaded[name], parameter)))
     parameters = _parameters(optimizer)
 
-    def shard(index: int, value: Any) -> Any:
+    def shard(index: int, value: object) -> object:
         return _shard_like(value, _owner(index, value.shape, parameters)) if isinstance(value, torch.Tensor) else value
 
     load_optimizer(optimizer, folder, shard)

@@ -13,8 +13,9 @@ from lmray.components.tasks.base import Task
 from lmray.inference.engines.native import generate
 
 if TYPE_CHECKING:
-    import torch
     from transformers import PreTrainedTokenizerBase
+
+    from lmray.models.types import HFModel
 
 PROMPT_TOKENS = 32
 REPEATS = 3
@@ -30,7 +31,7 @@ class DecodeSpeed(Task):
     metrics = ("decode_tokens_per_s",)
     needs_idle_machine = True
 
-    def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
+    def run(self, model: HFModel, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
         """The median of three completions, excluding prefill."""
         import torch
 

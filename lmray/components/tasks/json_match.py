@@ -50,7 +50,7 @@ def _parse_json(completion: str) -> Any:
         return None
 
 
-def _accepts(accepted: dict[str, list[Any]], actual: Any) -> bool:
+def _accepts(accepted: dict[str, list[Any]], actual: object) -> bool:
     if not isinstance(actual, dict) or not actual.keys() <= accepted.keys():
         return False
     return all(
@@ -59,7 +59,7 @@ def _accepts(accepted: dict[str, list[Any]], actual: Any) -> bool:
     )
 
 
-def _value_accepted(value: Any, actual: Any) -> bool:
+def _value_accepted(value: object, actual: Any) -> bool:
     """Objects nested in an accepted value also map their keys to lists of accepted values."""
     if isinstance(value, dict):
         return _accepts(value, actual)
@@ -71,7 +71,7 @@ def _value_accepted(value: Any, actual: Any) -> bool:
     return _equal(value, actual)
 
 
-def _equal(first: Any, second: Any) -> bool:
+def _equal(first: object, second: object) -> bool:
     if isinstance(first, str) and isinstance(second, str):
         return normalize_text(first).lower() == normalize_text(second).lower()
     if isinstance(first, bool) or isinstance(second, bool):

@@ -8,7 +8,7 @@ normalized in UTF-8 bytes, which mean the same in every script.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeGuard
+from typing import TypeGuard
 
 from lmray.components.tasks.base import Task
 from lmray.data.base import Example
@@ -58,5 +58,5 @@ def argmax(values: Sequence[float]) -> int:
     return max(range(len(values)), key=lambda index: values[index])
 
 
-def _are_texts(value: Any) -> TypeGuard[Sequence[str]]:
+def _are_texts(value: object) -> TypeGuard[Sequence[str]]:
     return isinstance(value, list | tuple) and all(isinstance(item, str) and item for item in value)

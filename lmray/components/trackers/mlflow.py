@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import nullcontext
-from typing import Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
 from filelock import FileLock
 from pydantic import AfterValidator
 
 from lmray.components.trackers.base import TrackedRun, Tracker, TrackerSession
+
+if TYPE_CHECKING:
+    from mlflow import MlflowClient
 
 STATUS = {"succeeded": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 MAX_PARAMS = 100
@@ -52,7 +55,7 @@ class Mlflow(Tracker):
         return _MlflowSession(client, run_id)
 
 
-def _ensure_experiment(client: Any, name: str) -> str:
+def _ensure_experiment(client: MlflowClient, name: str) -> str:
     from mlflow.exceptions import MlflowException
 
     if (experiment := client.get_experiment_by_name(name)) is None:
@@ -64,7 +67,7 @@ def _ensure_experiment(client: Any, name: str) -> str:
     return experiment.experiment_id
 
 
-def _log_params(client: Any, run_id: str, fields: Mapping[str, Any]) -> None:
+def _log_params(client: MlflowClient, run_id: str, fields: Mapping[str, Any]) -> None:
     from mlflow.entities import Param
 
     params = [Param(key, str(value)[:MAX_PARAM_LENGTH]) for key, value in fields.items()]
@@ -75,7 +78,7 @@ def _log_params(client: Any, run_id: str, fields: Mapping[str, Any]) -> None:
 class _MlflowSession:
     """Every call has reached the server when it returns."""
 
-    def __init__(self, client: Any, run_id: str):
+    def __init__(self, client: MlflowClient, run_id: str):
         self.id = run_id
         self._client = client
         history = client.get_metric_history(run_id, "train.loss")

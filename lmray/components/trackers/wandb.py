@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from typing import Any, ClassVar, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 from lmray.common.redaction import redact_urls
 from lmray.components.trackers.base import TrackedRun, Tracker, TrackerSession
+
+if TYPE_CHECKING:
+    from wandb import Run
 
 
 class Wandb(Tracker):
@@ -48,7 +51,7 @@ class Wandb(Tracker):
 class _WandbSession:
     """Metrics are on disk when `log` returns; the library uploads them from there."""
 
-    def __init__(self, run: Any):
+    def __init__(self, run: Run):
         self.id = run.id
         self._run = run
         self.last_step = max(0, run.step - 1)  # `run.step` is the next step
