@@ -16,6 +16,7 @@ import json
 import os
 import sys
 import warnings
+from collections.abc import Sequence
 from functools import cache, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -37,7 +38,9 @@ def _warn(old: str, new: str) -> None:
 class Finder:
     """The entry of `sys.meta_path`. It leaves modules without old names to the ordinary import machinery."""
 
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         if not name.startswith("lmray."):
             return None
         table = read_table()
@@ -150,17 +153,17 @@ class _OldMember:
         self.label = label
         self.new = new
 
-    def __get__(self, instance: Any, owner: type) -> Any:
+    def __get__(self, instance: object, owner: type) -> Any:
         _warn(self.label, self.new)
         return getattr(owner if instance is None else instance, self.new)
 
-    def __set__(self, instance: Any, value: Any) -> None:
+    def __set__(self, instance: object, value: object) -> None:
         _warn(self.label, self.new)
         setattr(instance, self.new, value)
 
 
 def _add_old_members(cls: Any, members: dict[str, str]) -> None:
-    def forward_overrides(subclass: type, **options: Any) -> None:
+    def forward_overrides(subclass: type, **options: object) -> None:
         """Makes a subclass's override of an old name count for the new name. Otherwise it would be ignored."""
         super(cls, subclass).__init_subclass__(**options)
         if subclass.__module__.startswith("lmray."):
@@ -180,7 +183,7 @@ def _add_old_keywords(cls: Any, keywords: dict[str, str]) -> None:
     original_init = cls.__init__
 
     @wraps(original_init)
-    def init(self: Any, *args: Any, **given: Any) -> None:
+    def init(self: object, *args: object, **given: object) -> None:
         for old in keywords.keys() & given.keys():
             _warn(f"{cls.__name__}({old}=)", keywords[old])
             # The old name wins, because `dataclasses.replace` passes the previous value under the new one.

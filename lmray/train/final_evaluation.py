@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -50,6 +50,10 @@ from lmray.train.result_validation import as_saved, drops_quantization, validate
 from lmray.train.stop_probability import report_stop_probability
 from lmray.train.trained import TrainedModel, must_reload_base
 from lmray.train.trainer import Trainer
+
+if TYPE_CHECKING:
+    pass
+
 
 MAX_WEIGHTS_FRACTION = 0.75
 """The share of a device's memory that weights may take in an evaluation that the plan has not counted."""

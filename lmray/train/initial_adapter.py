@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import Any, cast
+from typing import TYPE_CHECKING, cast
 
 from safetensors import safe_open
 
@@ -14,6 +14,10 @@ from lmray.job import TrainJob
 from lmray.models.saved import SavedModel
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.storage.store import open_store
+
+if TYPE_CHECKING:
+    import torch
+
 
 FIELD = "adapter.init_from"
 SCALE_FIELDS = ("r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")
@@ -51,7 +55,7 @@ def check_initial_adapter(job: TrainJob, model_digest: str) -> None:
             raise ConfigError(f"adapter.{name}", found, hint=f"`adapter.{name}={json.dumps(theirs)}`")
 
 
-def check_initial_weights(job: TrainJob, adapted: Any) -> None:
+def check_initial_weights(job: TrainJob, adapted: torch.nn.Module) -> None:
     """Raises ConfigError unless each of its weights has a place in `adapted`, which may be on the meta device. The job
     may train more, such as other layers or a reward head: those start as they would without it."""
     if (artifact := find_initial_adapter(job)) is None:
@@ -74,7 +78,7 @@ def check_initial_weights(job: TrainJob, adapted: Any) -> None:
         raise ConfigError(FIELD, found, allowed="an adapter on the job's layers, or on some of them", hint=hint)
 
 
-def load_initial_adapter(job: TrainJob, adapted: Any) -> None:
+def load_initial_adapter(job: TrainJob, adapted: torch.nn.Module) -> None:
     """Sets the adapter's weights in `adapted`, before it is sharded."""
     if (artifact := find_initial_adapter(job)) is not None:
         assert not any(parameter.is_meta for parameter in adapted.parameters() if parameter.requires_grad)

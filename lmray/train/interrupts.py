@@ -146,7 +146,7 @@ def layer_abort_points(layers: Sequence[Any], check: Callable[[], None] | None) 
 
 
 def _with_check(call: Callable[..., Any], check: Callable[[], None]) -> Callable[..., Any]:
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
+    def wrapper(*args: object, **kwargs: object) -> Any:
         check()
         hidden = args[0] if args else kwargs.get("hidden_states")
         if isinstance(hidden, torch.Tensor) and hidden.requires_grad:

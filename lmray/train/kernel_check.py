@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -32,6 +32,12 @@ from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.recurrent import FALLBACK
 from lmray.train.planning.shape import compute_shape
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+    from lmray.models.types import HFModel
+
 
 NUM_TOKENS = 2 * PACKED_MULTIPLE
 """Padded length of the batch: more than one block of any kernel."""
@@ -109,11 +115,11 @@ def _check_attention(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
     if plan.prefix_sharing is not None:
         batches.append(PrefixSharing().attach_tree(packed, lambda _: NUM_TOKENS))
 
-    def compute_plain(model: Any) -> torch.Tensor:
+    def compute_plain(model: HFModel) -> torch.Tensor:
         separate = collate([(example,) for example in _make_examples()], pad_token_id=0)
         return _compute_losses(separate, model).repeat(len(batches))
 
-    def compute_fast(model: Any) -> torch.Tensor:
+    def compute_fast(model: HFModel) -> torch.Tensor:
         set_packed_attention(model, plan.attention)
         return torch.cat([_compute_losses(batch, model) for batch in batches])
 
@@ -141,7 +147,7 @@ def _check_recurrent(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
     return None
 
 
-def _check_recurrent_layer(config: Any, dtype: str, device: str) -> str | None:
+def _check_recurrent_layer(config: PreTrainedConfig, dtype: str, device: str) -> str | None:
     recurrence = get_architecture(config.model_type).recurrence
     assert recurrence is not None
     if not is_installed(SCAN_PACKAGES[recurrence]) and not is_installed(CONVOLUTION):
@@ -149,11 +155,11 @@ def _check_recurrent_layer(config: Any, dtype: str, device: str) -> str | None:
     separate = collate([(example,) for example in _make_examples()], pad_token_id=0)
     packed = collate([_make_examples()], pad_token_id=0, pad_length=lambda _: NUM_TOKENS, return_cu_seqlens=True)
 
-    def compute_plain(model: Any) -> torch.Tensor:
+    def compute_plain(model: HFModel) -> torch.Tensor:
         set_recurrent_kernels(RecurrentKernels(uses_packages=False))
         return _compute_losses(separate, model).repeat(2)
 
-    def compute_fast(model: Any) -> torch.Tensor:
+    def compute_fast(model: HFModel) -> torch.Tensor:
         set_recurrent_kernels(_find_recurrent_kernels(device))
         model.train()  # a layer may choose its kernel by its mode
         return torch.cat([_compute_losses(batch, model) for batch in (packed, separate)])
@@ -170,7 +176,7 @@ def _make_examples() -> PackedSequence:
     return tuple(TokenizedExample(ids, ids) for ids in texts)
 
 
-def _compute_losses(batch: Batch, model: Any) -> torch.Tensor:
+def _compute_losses(batch: Batch, model: HFModel) -> torch.Tensor:
     batch = batch.to(str(model.device))
     with share_prefixes(model, batch.prefix_tree):
         return -supervised_logprobs(model, batch.inputs, batch.targets)

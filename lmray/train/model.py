@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import nullcontext
 from gc import collect
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -40,6 +40,10 @@ from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import adapt_model, make_config_options
 from lmray.train.policy import LossContext, Policy
 from lmray.train.teacher import Teacher
+
+if TYPE_CHECKING:
+    from lmray.components.sharding.base import Sharding
+
 
 NO_DELTAS: LoraDeltas = {}
 
@@ -113,7 +117,7 @@ def _build_deferred_model(
 
 
 def _load_full_model(
-    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, sharding: Any, device: str, base_deltas: LoraDeltas
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, sharding: Sharding, device: str, base_deltas: LoraDeltas
 ) -> torch.nn.Module:
     """Loads all weights of the base model, adds `base_deltas` to them, and attaches the adapter."""
     if "weights" in sharding.sharded_state:  # only this rank's shard will go to its GPU
@@ -148,7 +152,7 @@ def _parallelize(
 
 
 def _make_tower_sync(
-    job: TrainJob, sharding: Any, parallel: ParallelModel, ctx: RunContext
+    job: TrainJob, sharding: Sharding, parallel: ParallelModel, ctx: RunContext
 ) -> Callable[[int], int] | None:
     """A function that returns the maximum of a count over all ranks, so that all run the vision tower equally often.
     None if a pass through the tower is not collective: ranks without images then need not wait for it."""

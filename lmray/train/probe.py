@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -25,6 +25,10 @@ from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.result_validation import drops_quantization
 from lmray.train.trainer import Trainer
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
 
 NUM_ROWS = 3
 NUM_SCORED_ROWS = 8
@@ -127,7 +131,7 @@ def _count_bits(job: TrainJob, dtype: str, device: str) -> int:
     return 32 if dtype == "float32" and device == "cpu" and not job.model.quantization else 16
 
 
-def _select_rows(prepared: PreparedTraining, config: Any, count: int) -> list[ProbeRow]:
+def _select_rows(prepared: PreparedTraining, config: PreTrainedConfig, count: int) -> list[ProbeRow]:
     """Rows from all over the training data; or one with images, which cannot be cut as short."""
     sequences = prepared.sequences
     num_candidates = min(NUM_CANDIDATES if prepared.has_images else count, len(sequences))

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 from safetensors import SafetensorError
@@ -119,5 +118,5 @@ def _reporting_failure() -> Iterator[None]:
         raise CheckpointError("sharding", problem, hint=hint) from error
 
 
-def _get_shape(weight: Any) -> torch.Size:
+def _get_shape(weight: torch.Tensor) -> torch.Size:
     return getattr(weight, "ds_shape", weight.shape)  # ZeRO-3 empties its weights

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import transformers
@@ -33,6 +33,10 @@ from lmray.models.tensor_cache import TensorCache
 from lmray.store.storage.files import sha256_file, sha256_json
 from lmray.train.planning.teacher import PreparedTeacher
 
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
+
+
 VERSION = "top-k-1"
 """Cache subfolder; bump the number when the content of entries changes."""
 
@@ -46,7 +50,7 @@ class TopKCache(TensorCache):
 class Teacher:
     """`model` as a teacher of the first `num_tokens` token ids; further rows of its head are padding."""
 
-    def __init__(self, model: Any, config: TeacherConfig, *, num_tokens: int, cache: TopKCache | None = None):
+    def __init__(self, model: HFModel, config: TeacherConfig, *, num_tokens: int, cache: TopKCache | None = None):
         self.model = model
         self.config = config
         self.num_tokens = num_tokens

@@ -54,7 +54,7 @@ class TrainerControl:
 
 
 class TrainerCallback:
-    """Optional hooks around training, declared in the order in which they run. Override the ones you need:
+    """Optional hooks around training, declared in the order in which they run. Override the hooks that you need:
 
         class StopAtLoss(TrainerCallback):
             def on_step_end(self, state, metrics, control):
@@ -62,8 +62,9 @@ class TrainerCallback:
 
     Every rank has its own instances and calls the same hooks in the same order, callback by callback, so a hook may
     use collectives. In return all ranks must set the same `control` flags. Decide from step numbers, losses and
-    evaluation metrics, which are equal on all ranks, and not from times, throughput or memory, which are not. Only
-    rank 0's metrics and `state_dict` are stored. Steps count from 1, and a resumed run repeats those after its
+    evaluation metrics, which are equal on all ranks. Times, throughput and memory differ between ranks.
+
+    Only rank 0's metrics and `state_dict` are stored. Steps count from 1, and a resumed run repeats the steps after its
     checkpoint.
     """
 
@@ -97,7 +98,7 @@ class TrainerCallback:
         return nullcontext()
 
     def on_evaluate(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
-        """Called after an evaluation, with its metrics and the step's. Entries added to `metrics` are logged."""
+        """Called after an evaluation, with its metrics and the step's metrics. Entries that you add are logged."""
 
     def on_log(self, state: TrainerState, metrics: Mapping[str, float]) -> None:
         """Called for every step with its final metrics, just before they are logged."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import groupby
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -30,6 +30,10 @@ from lmray.models.loading.load import read_stop_token_ids
 from lmray.train.planning.facts import DataFacts
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.unknown_tokens import describe_unknown_tokens
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 
 PERCENTILES = {"tokens_median": 50, "tokens_p90": 90, "tokens_p95": 95, "tokens_p99": 99, "tokens_max": 100}
 MAX_DROPPED_FRACTION = 0.05
@@ -175,7 +179,7 @@ def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
     table = prepared.train.examples
     sources = prepared.examples.mixture
     if prepared.replay is not None:
-        sources = (*sources, (prepared.replay.facts.source, len(prepared.replay.table)))
+        sources = (*sources, (prepared.replay.facts["source"], len(prepared.replay.table)))
     if len(sources) < 2:
         return {}
     ends = np.cumsum([count for _, count in sources])
@@ -194,7 +198,7 @@ def _count_eos(prepared: PreparedTraining, examples: TokenTable) -> dict[str, An
         matches = examples.column(lambda part: np.isin(part.borders_M4[:, 2:], ids).sum(axis=1))
         return int(np.count_nonzero(matches))
 
-    tokenizer: Any = prepared.tokenizer
+    tokenizer = prepared.tokenizer
     stops = [tokenizer.eos_token_id, *read_stop_token_ids(prepared.model.folder)]
     stop = max(stops, key=lambda token_id: count([token_id]))
     token = None if stop is None else tokenizer.convert_ids_to_tokens(stop)
@@ -202,7 +206,7 @@ def _count_eos(prepared: PreparedTraining, examples: TokenTable) -> dict[str, An
     return {"token": token, "id": stop, "examples": ending, "share": round(ending / len(examples), 4)}
 
 
-def _count_bos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
+def _count_bos(tokenizer: PreTrainedTokenizerBase, examples: TokenTable) -> dict[str, Any]:
     """The BOS token, and the number of examples that start with one or two of them."""
     bos = tokenizer.bos_token_id
     counts = (0, 0)
@@ -320,7 +324,7 @@ def preview(prepared: PreparedTraining, count: int = 2, *, max_chars: int = 400)
     return [_split_spans(prepared.tokenizer, examples[index], max_chars) for index in chosen]
 
 
-def _split_spans(tokenizer: Any, example: TokenizedExample, max_chars: int) -> list[PreviewSpan]:
+def _split_spans(tokenizer: PreTrainedTokenizerBase, example: TokenizedExample, max_chars: int) -> list[PreviewSpan]:
     images = find_image_spans(tokenizer, example)
     spans = []
     for supervised, run in groupby(range(len(example)), key=lambda position: example.labels[position] != IGNORED):
@@ -330,7 +334,9 @@ def _split_spans(tokenizer: Any, example: TokenizedExample, max_chars: int) -> l
     return spans
 
 
-def _decode(tokenizer: Any, example: TokenizedExample, start: int, stop: int, images: Sequence[ImageSpan]) -> str:
+def _decode(
+    tokenizer: PreTrainedTokenizerBase, example: TokenizedExample, start: int, stop: int, images: Sequence[ImageSpan]
+) -> str:
     """The text of the tokens from `start` to `stop`, with a short note for each image."""
     decode = partial(tokenizer.decode, skip_special_tokens=False, clean_up_tokenization_spaces=False)
     text = ""

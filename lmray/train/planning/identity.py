@@ -86,7 +86,7 @@ def resume_recovery(job: TrainJob, model_facts: Mapping[str, Any]) -> TrainJob:
     return resume_calibration(job, model_facts)
 
 
-def _flatten(tree: Any, prefix: str = "") -> dict[str, Any]:
+def _flatten(tree: object, prefix: str = "") -> dict[str, Any]:
     if isinstance(tree, dict):
         return {name: value for key, item in tree.items() for name, value in _flatten(item, f"{prefix}{key}.").items()}
     return {prefix[:-1]: tree}

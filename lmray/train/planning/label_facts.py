@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from lmray.components.tasks._labels import LabelTask
 from lmray.data.examples import DatasetSplits
@@ -65,7 +65,7 @@ def find_label_warnings(job: TrainJob, data: DataFacts) -> Iterator[str]:
         yield f"a decision has one label, so cells with several labels are separate choices: {quote_labels(combined)}"
 
 
-def _find_gaps(job: TrainJob, counts: list[LabelFacts]) -> Iterator[str]:
+def _find_gaps(job: TrainJob, counts: Sequence[LabelFacts]) -> Iterator[str]:
     split = job.data.eval
     can_stratify = split is not None and split.split is not None and not split.stratify
     hint = "add rows, or split by label with `data.eval.stratify: true`" if can_stratify else "add rows"

@@ -279,7 +279,7 @@ def _describe_oom_risk(job: TrainJob, plan: TrainPlan, memory: int, max_batch: i
 
 def check_sections(job: TrainJob, machines: Sequence[Machine] | None) -> None:
     """Checks model, data, sharding and (if `machines` are known) resources, and reports all problems together."""
-    checks: tuple[Callable[[], Any], ...] = (
+    checks: tuple[Callable[[], object], ...] = (
         lambda: find_job_model(job),
         lambda: read_job_examples(job, takes_images=_may_take_images(job)),
         lambda: job.sharding.resolve(workers=job.resources.workers.max),
@@ -295,7 +295,7 @@ def _may_take_images(job: TrainJob) -> TakesImages:
         return True
 
 
-def run_checks(checks: Sequence[Callable[[], Any]]) -> None:
+def run_checks(checks: Sequence[Callable[[], object]]) -> None:
     """Runs every check. Raises a single error as it is, and several as one ConfigError."""
     errors: list[LmrayError] = []
     for check in checks:

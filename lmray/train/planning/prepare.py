@@ -63,7 +63,7 @@ from lmray.train.planning.row_counts import count_rows
 from lmray.train.planning.teacher import PreparedTeacher, prepare_teacher
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
 
 UNKNOWN = "unknown"
 """Stands for the data's digest and for the run key when only a sample of the data was read."""
@@ -123,7 +123,7 @@ class PreparedTraining:
             return None
         return Pooler(self.model.folder, self.encoder)
 
-    def load_config(self, job: TrainJob) -> Any:
+    def load_config(self, job: TrainJob) -> PreTrainedConfig:
         return load_config(self.model.folder, trust_remote_code=job.model.trust_remote_code, pooling=job.method.pooling)
 
     @cached_property
@@ -298,7 +298,7 @@ def _prepare_examples(
     )
 
 
-def _check_model(job: TrainJob, model: ResolvedModel, config: Any) -> None:
+def _check_model(job: TrainJob, model: ResolvedModel, config: PreTrainedConfig) -> None:
     """Runs the checks that need the model's config and no data, so that they fail before a large dataset is read."""
     check_not_prequantized(config, model.folder, quantization=job.model.quantization)
     _check_merge_base(job, model)

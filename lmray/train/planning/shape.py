@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -24,6 +24,10 @@ from lmray.models.vision.spec import VisionSpec
 from lmray.store.storage.files import sha256_json
 from lmray.train.initial_adapter import check_initial_weights
 from lmray.train.planning.prepare import PreparedTraining
+
+if TYPE_CHECKING:
+    pass
+
 
 _SHAPES: dict[str, ModelShape] = {}
 """Per-process cache, keyed by a digest of the inputs: building a model takes a second."""
@@ -65,7 +69,7 @@ def read_job_shape(
 ) -> ModelShape:
     """Builds the job's model on the meta device, and calls `check` with it. Raises the errors of `read_shape`."""
 
-    def attach(base: Any) -> torch.nn.Module:
+    def attach(base: torch.nn.Module) -> torch.nn.Module:
         if job.model.vision != VisionSpec() and not get_model_kind(base.config).takes_images:
             found = f"is set, but `{job.model.source}` has no vision tower"
             raise ConfigError("model.vision", found, hint="remove it")

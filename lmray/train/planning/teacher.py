@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.units import human_bytes, human_count
 from lmray.components.methods.base import TeacherConfig
@@ -18,6 +18,10 @@ from lmray.models.saved import CONFIG, GGUF_CONFIGS
 from lmray.models.shape import ModelShape, read_shape
 from lmray.store.storage.files import read_json, sha256_json
 from lmray.train.planning.facts import DataFacts
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
+
 
 FIELD = "method.teacher.source"
 OTHER_VOCABULARY_HINT = "use a teacher of the student's family, or train `method: sft` on text that this teacher wrote"
@@ -71,7 +75,9 @@ class PreparedTeacher:
             yield "the teacher has another chat template or none, but reads the examples in the student's"
 
 
-def prepare_teacher(job: TrainJob, tokenizer: Any, student: Any, *, has_images: bool) -> PreparedTeacher | None:
+def prepare_teacher(
+    job: TrainJob, tokenizer: PreTrainedTokenizerBase, student: PreTrainedConfig, *, has_images: bool
+) -> PreparedTeacher | None:
     """The job's teacher, if it has one. `tokenizer` and `student`, a model config, are the student's. Raises
     ArtifactError for an unusable model, ConfigError if it does not fit the student, and DataError for images."""
     if (config := job.method.teacher_config) is None:
@@ -138,7 +144,7 @@ def _check_vocabulary(job: TrainJob, source: str, teacher: Mapping[str, int], st
     raise ConfigError(FIELD, found, allowed="a model whose tokens have the student's ids", hint=hint)
 
 
-def _check_sizes(job: TrainJob, config: TeacherConfig, model_config: Any, num_tokens: int) -> None:
+def _check_sizes(job: TrainJob, config: TeacherConfig, model_config: PreTrainedConfig, num_tokens: int) -> None:
     if (rows := model_config.get_text_config().vocab_size) < num_tokens:
         found = f"`{config.spec.source}` has embeddings for only {rows} of the student's {num_tokens} tokens"
         raise ConfigError(FIELD, found, hint=OTHER_VOCABULARY_HINT)

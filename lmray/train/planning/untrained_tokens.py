@@ -14,7 +14,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.chat.template import REASONING, TOOL_CALLS, add_template_shims, render
@@ -29,6 +29,10 @@ from lmray.models.templates.chatml import Chatml
 from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.models.token_separation import measure_separations
 from lmray.train.planning.prepare import PreparedTraining
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 
 MIN_SEPARATION = 0.1
 """A token with less is untrained. `<|im_end|>` has 0.02 in SmolLM2-135M and 0.05 in SmolLM2-360M; an EOS has 0.6+."""
@@ -46,7 +50,7 @@ class TokenCheck:
     """The tokens of one chat format, held against the base model's weights."""
 
     model: ResolvedModel
-    tokenizer: Any
+    tokenizer: PreTrainedTokenizerBase
     """The tokenizer of `model`, with the shims that `examples` need."""
     examples: DatasetSplits
     trust_remote_code: bool = False
@@ -100,7 +104,7 @@ class TokenCheck:
         return self.model.without_chat()
 
     @cached_property
-    def _base_tokenizer(self) -> Any:
+    def _base_tokenizer(self) -> PreTrainedTokenizerBase:
         if self.model.origin is None:
             return self.tokenizer
         return load_tokenizer(self.model.origin, chat=False, trust_remote_code=self.trust_remote_code)
@@ -178,13 +182,13 @@ def _format_hint(chat: ChatSettings, remedy: ChatSettings) -> str:
     return hint if remedy.kwargs == chat.kwargs else f"remove `model.chat_template_kwargs`, and {hint}"
 
 
-def _find_end_of_turn(tokenizer: Any) -> str | None:
+def _find_end_of_turn(tokenizer: PreTrainedTokenizerBase) -> str | None:
     """The first added token after an answer; None for a template that ends a turn only by opening the next."""
     ending = _render_answer(tokenizer, {}).partition(_ANSWER)[2]
     return next(iter(_list_added_tokens(tokenizer, ending)), None)
 
 
-def _list_markers(tokenizer: Any, examples: DatasetSplits) -> list[str]:
+def _list_markers(tokenizer: PreTrainedTokenizerBase, examples: DatasetSplits) -> list[str]:
     """The added tokens that enclose the reasoning and the tool calls in the answers of `examples`."""
     text = _render_answer(tokenizer, {})
     if REASONING in examples.features:
@@ -204,7 +208,7 @@ def _list_markers(tokenizer: Any, examples: DatasetSplits) -> list[str]:
     return [token for token in tokens if tokenizer.convert_tokens_to_ids(token) not in hidden]
 
 
-def _render_answer(tokenizer: Any, fields: dict[str, Any]) -> str:
+def _render_answer(tokenizer: PreTrainedTokenizerBase, fields: dict[str, Any]) -> str:
     """What the model must write for an assistant message with `fields`."""
     messages = [{"role": "user", "content": "wordasked"}, {"role": "assistant", "content": _ANSWER, **fields}]
     try:
@@ -217,6 +221,6 @@ def _render_answer(tokenizer: Any, fields: dict[str, Any]) -> str:
     return "".join(completed.partition(_ANSWER)[1:])
 
 
-def _list_added_tokens(tokenizer: Any, text: str) -> list[str]:
+def _list_added_tokens(tokenizer: PreTrainedTokenizerBase, text: str) -> list[str]:
     tokens = (token for token in tokenizer.get_added_vocab() if token in text and _BRACKETED.fullmatch(token))
     return sorted(tokens, key=text.index)

@@ -183,7 +183,7 @@ def _format_cell(name: str, value: float | None) -> str:
     return "-" if value is None else format_with_unit(name, value)
 
 
-def _format_setting(value: Any) -> str:
+def _format_setting(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
@@ -194,7 +194,7 @@ def _settings(run: RunRecord) -> dict[str, Any]:
     return _flatten(tree) | digests
 
 
-def _flatten(tree: Any, prefix: str = "") -> dict[str, Any]:
+def _flatten(tree: object, prefix: str = "") -> dict[str, Any]:
     """Leaves of nested mappings and lists by dotted key, as overrides name them."""
     if isinstance(tree, dict | list) and tree:
         items = tree.items() if isinstance(tree, dict) else enumerate(tree)

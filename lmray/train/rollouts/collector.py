@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -40,6 +40,10 @@ from lmray.train.interrupts import StepAbortedError, throttle
 from lmray.train.policy import Policy
 from lmray.train.rollouts.dispatcher import RolloutDispatcher
 from lmray.train.rollouts.worker import RemoteEpisodeRequest, make_episode_runner
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 
 SUPPRESS = -100.0
 """The logit bias of a token that must not be sampled."""
@@ -79,7 +83,7 @@ class Rollouts:
 class RolloutCollector:
     """Samples completions from `policy`, and scores them."""
 
-    def __init__(self, job: TrainJob, tokenizer: Any, policy: Policy, ctx: RunContext):
+    def __init__(self, job: TrainJob, tokenizer: PreTrainedTokenizerBase, policy: Policy, ctx: RunContext):
         config = job.method.rollout_config
         assert config is not None
         self.job = job

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.components.rewards._episodes import list_environment_scorers
 from lmray.inference.engines._gather import CompleteFn, complete_on, gather_or_cancel
@@ -23,6 +23,9 @@ from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.source import find_job_model
 from lmray.scheduling.resources.hardware import limit_onednn_cache
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 
 @dataclass(frozen=True)
 class RemoteEpisodeRequest(EpisodeRequest):
@@ -30,7 +33,7 @@ class RemoteEpisodeRequest(EpisodeRequest):
     """That of the run, which depends on data that a rollout worker does not read."""
 
 
-def make_episode_runner(job: TrainJob, tokenizer: Any) -> EpisodeRunner:
+def make_episode_runner(job: TrainJob, tokenizer: PreTrainedTokenizerBase) -> EpisodeRunner:
     config = job.method.rollout_config
     assert config is not None and config.episodes is not None
     scorers = list_environment_scorers(config.rewards)
