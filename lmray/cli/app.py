@@ -113,8 +113,8 @@ def bench(
         typer.Argument(
             metavar="NAME",
             help="train, align, federate, serve, speculation, endpoint, autoscaling, soak, prune, prune-speed, "
-            "prune-accuracy, sweep, sweep-grids, preparing, memory, rope, vision, little-data, convert, convert-parity, "
-            "contention, console, calibration, embed, decide, submit, sharing",
+            "prune-accuracy, sweep, sweep-grids, preparing, memory, rope, vision, little-data, convert, "
+            "convert-parity, contention, console, calibration, embed, decide, submit, sharing",
         ),
     ],
 ) -> None:
