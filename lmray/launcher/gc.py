@@ -10,7 +10,7 @@ from pathlib import PurePosixPath
 
 from lmray.launcher import job_files, records
 from lmray.launcher.records import get_record_key, get_record_name, read_records
-from lmray.launcher.resumption import SUBMITTED_ID, find_successor, get_work
+from lmray.launcher.resumption import SUBMITTED_ID, ResumeKey, find_successor, get_work
 from lmray.launcher.state import JobRecord
 from lmray.store.storage.store import Store, read_all
 
@@ -58,7 +58,7 @@ def _awaits_resumption(record: JobRecord, namesakes: Sequence[JobRecord]) -> boo
         return True
 
     # A new job of the same name has not taken over the lost job's work if the new job has only failed.
-    return not successor.resumes and find_successor(record, namesakes, passes_failed=True) is None
+    return not successor.resumes and find_successor(record, namesakes, skip_failed=True) is None
 
 
 def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collection[str]) -> list[JobRecord]:
@@ -75,7 +75,7 @@ def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collec
     spared |= {record.resumes for record in needed}
 
     chosen = []
-    kept_work = set[tuple[bool, str]]()
+    kept_work = set[ResumeKey]()
     for record in stored:
         is_old = max(record.updated_at, record.resumed_at) < before
         is_spared = get_record_name(record) in spared or record.id in in_use or record.name in in_use

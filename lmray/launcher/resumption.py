@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from lmray.launcher.records import FOLDER, get_record_name, list_record_keys, mark_lost, read_records, replace_record
 from lmray.launcher.state import JobRecord
@@ -16,15 +17,33 @@ SUBMITTED_ID = re.compile(r"(?P<stem>.*-[0-9a-f]{10})(-(?P<number>\d+))?")
 NUMBERED_ID = re.compile(r"(?P<stem>.*)-(?P<number>\d+)")
 
 
-def get_work(kind: str, name: str) -> tuple[bool, str]:
-    """What two jobs share if one continues the other: their run, or their endpoint, which may have a run's name."""
-    return kind == "serve", name
+class ResumeKey(NamedTuple):
+    """Names the run or the endpoint that a job works on. A run and an endpoint may have the same name."""
+
+    is_endpoint: bool
+    name: str
 
 
-def find_successor(record: JobRecord, others: Iterable[JobRecord], *, passes_failed: bool = False) -> JobRecord | None:
-    """The job that has taken over the work of `record`: one that resumed it, or one of its name that was started after
-    it had ended, or is active. A job of its name that waited behind it is none. `passes_failed`: neither is one that
-    has failed, though what resumed that may be."""
+def get_work(kind: str, name: str) -> ResumeKey:
+    """Returns the key that two jobs share if one job continues the work of the other."""
+    return ResumeKey(is_endpoint=kind == "serve", name=name)
+
+
+def find_successor(
+    record: JobRecord, others: Iterable[JobRecord], *, skip_failed: bool = False, passes_failed: bool = False
+) -> JobRecord | None:
+    """Returns the job that has taken over the work of `record`, or None.
+
+    A successor either resumed the job, or is a new job of the same name that is active or was started after the job had
+    ended. A finished job that had only waited behind it in the queue is not a successor.
+
+    Args:
+        record: The job whose successor is wanted.
+        others: The records to search.
+        skip_failed: Ignore failed successors, but follow the jobs that resumed them.
+        passes_failed: The former name of `skip_failed`.
+    """
+    skip_failed = skip_failed or passes_failed
     name = get_record_name(record)
     work = get_work(record.kind, record.name)
     lineage = {name}
@@ -35,38 +54,44 @@ def find_successor(record: JobRecord, others: Iterable[JobRecord], *, passes_fai
         if not (is_started_anew or other.resumes in lineage):
             continue
 
-        # If it broke before it had stored its files, `record` is all that is left of the job.
+        # If the successor broke before it had stored its files, only `record` can still be resumed.
         has_left_nothing = other.state in ("lost", "failed") and not other.has_job_file
-        if not (has_left_nothing or (passes_failed and other.state == "failed")):
+        if not (has_left_nothing or (skip_failed and other.state == "failed")):
             return other
         lineage.add(get_record_name(other))
     return None
 
 
 def select_lost(records: Sequence[JobRecord]) -> list[JobRecord]:
-    """The jobs that `lmray jobs resume --lost` brings back, in order. `records`: all of a store."""
+    """Returns the jobs that `lmray jobs resume --lost` resumes, in order.
+
+    `records` must hold all records of the store.
+    """
     orphans = [record for record, successor in _pair_lost(records) if record.has_job_file and successor is None]
     return sorted(orphans, key=_get_queue_position)
 
 
 def select_displaced(records: Sequence[JobRecord]) -> list[JobRecord]:
-    """The lost jobs that only a failed job of their name keeps from `--lost`. `lmray jobs resume ID` resumes them."""
+    """Returns the lost jobs that `--lost` skips only because a new job of the same name was started and failed.
+
+    `lmray jobs resume ID` still resumes them.
+    """
     displaced = []
     for record, successor in _pair_lost(records):
         if successor is None or successor.state != "failed" or successor.resumes or not record.has_job_file:
             continue
-        if find_successor(record, records, passes_failed=True) is None:
+        if find_successor(record, records, skip_failed=True) is None:
             displaced.append(record)
     return displaced
 
 
 def explain_skips(records: Sequence[JobRecord]) -> Iterator[str]:
-    """A sentence for each lost submission that `--lost` leaves, except those that were resumed with success."""
+    """Yields a sentence for each lost submission that `--lost` skips, unless it was already resumed with success."""
     for record, successor in _pair_lost(records):
         if successor is None:
             if not record.has_job_file and not record.resumes:
                 yield f"job `{record.id}` is not resumed: it has no job file in the store; submit that again"
-        elif successor.state == "failed" and find_successor(record, records, passes_failed=True) is None:
+        elif successor.state == "failed" and find_successor(record, records, skip_failed=True) is None:
             hint = f"`lmray jobs resume {record.id}` resumes it all the same"
             yield f"job `{record.id}` is not resumed: it was started again, as {successor.id}, which failed; {hint}"
         elif not successor.resumes:
@@ -74,7 +99,7 @@ def explain_skips(records: Sequence[JobRecord]) -> Iterator[str]:
 
 
 def _pair_lost(records: Sequence[JobRecord]) -> Iterator[tuple[JobRecord, JobRecord | None]]:
-    """Each lost submission with its successor."""
+    """Yields each lost submission with its successor, or with None if no job has taken over its work."""
     by_name = defaultdict(list)
     for record in records:
         by_name[record.name].append(record)
@@ -85,21 +110,27 @@ def _pair_lost(records: Sequence[JobRecord]) -> Iterator[tuple[JobRecord, JobRec
 
 
 def keeps_its_turn(record: JobRecord) -> bool:
-    """Whether the job goes ahead of the waiting ones when it is resumed. One that failed or was stopped does not."""
+    """Whether the job goes ahead of the waiting jobs when it is resumed.
+
+    Only a lost job that had left the queue does, and not a job that failed or was stopped.
+    """
     has_left_queue = bool(record.attempts or record.had_turn or record.preempted_by)
     return record.state == "lost" and record.origin == "submission" and has_left_queue
 
 
 def _get_queue_position(record: JobRecord) -> tuple[bool, bool, bool, float]:
-    """The jobs that had left the queue come first, since they may have passed earlier ones. Their endpoints lead, or
-    another job could start before those are submitted. A preempted job follows those that ran in its place."""
+    """Returns a sort key for the order in which lost jobs are submitted again.
+
+    The jobs that had left the queue come first, since they may have overtaken older jobs. Endpoints lead among them, or
+    another job could start before the endpoints are submitted. A preempted job follows the jobs that ran in its place.
+    """
     had_turn = keeps_its_turn(record)
     was_serving = had_turn and record.kind == "serve"
     return not was_serving, not had_turn, bool(record.preempted_by), record.submitted_at or record.created_at
 
 
 def explain_refusal(record: JobRecord) -> tuple[str, str] | None:
-    """Why the job cannot be resumed whatever other jobs there are, and a hint; None if it can."""
+    """Returns a reason and a hint if the job's own record rules out resuming it, and otherwise None."""
     if record.origin == "pipeline":
         pipeline = record.name.rpartition(".")[0]
         return "is a step of a pipeline", f"`lmray jobs resume {pipeline}` resumes the pipeline, and with it the step"
@@ -115,8 +146,11 @@ def explain_refusal(record: JobRecord) -> tuple[str, str] | None:
 
 
 def split_id(record: JobRecord) -> tuple[str, int]:
-    """The stem and the number of the job's id. Its successor has the next number, as after `lmray submit`, which
-    therefore finds it running."""
+    """Splits the job's id into its stem and its number.
+
+    The job's successor gets the next number, as it would from `lmray submit`. A later `lmray submit` of the same job
+    therefore finds the successor running.
+    """
     match = SUBMITTED_ID.fullmatch(record.id)
     if match is None and record.resumes:
         match = NUMBERED_ID.fullmatch(record.id)
@@ -131,7 +165,10 @@ def give_up(store: Store, record: JobRecord) -> bool:
 
 
 def give_up_resumed(store: Store, record_name: str) -> None:
-    """Records a lost job as stopped because the submission that resumed it was, unless a record of that says so."""
+    """Records the lost job `record_name` as stopped, because the submission that resumed it was stopped.
+
+    Does nothing if a successor has a record of its own.
+    """
     key = f"{FOLDER}/{record_name}.json"
     since = read_records(store, [one for one in list_record_keys(store) if one >= key])
     for record in since:
