@@ -174,7 +174,7 @@ class Result:
     def with_run_folder(self, folder: Path) -> Result:
         """Returns a copy whose paths lie in the run folder `folder`, for a result that another machine wrote."""
 
-        def relocate(value: Any) -> Any:
+        def relocate(value: object) -> object:
             if isinstance(value, str) and value.startswith(f"{self.run}/"):
                 return str(folder) + value.removeprefix(self.run)
             return value

@@ -39,7 +39,7 @@ def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
     return program(job, ctx, **options)
 
 
-def run_on_one_rank(job: Any) -> Result:
+def run_on_one_rank(job: Job) -> Result:
     """Runs or resumes `job`, with the cores and the GPU that it asks for."""
     from lmray.scheduling.resources.hardware import get_local_machine
 
@@ -51,7 +51,7 @@ def run_on_one_rank(job: Any) -> Result:
 
 @contextmanager
 def open_local_context(
-    job: Any,
+    job: Job,
     place: str | None = None,
     *,
     cpus: int = 1,

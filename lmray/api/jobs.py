@@ -156,7 +156,7 @@ def run(
 ) -> JobResult:
     """Runs a job to its end, on the cluster at `RAY_ADDRESS` or else on this machine.
 
-    It never uses the cluster that `lmray connect` saved; `lmray.submit` does.
+    It never uses the cluster that `lmray connect` saved. To run a job there, call `lmray.submit`.
 
     Args:
         job: A job, a dict, or the path of a job file.

@@ -34,6 +34,7 @@ class Plan:
     """What a job will do. It prints as `lmray check` does, and a notebook shows it as a table."""
 
     lines: tuple[str, ...]
+    """The lines that `lmray check` prints."""
     details: Mapping[str, Any]
     """What `lmray check --json` prints, such as the `steps` and `warnings` of a training."""
 

@@ -169,7 +169,7 @@ def _print_rows(name: str, head: Sequence[str], rows: list[dict[str, Any]], *, a
     emit({name: rows}, table if rows else f"no {name}", as_json=as_json)
 
 
-def _to_cell(value: Any) -> Any:
+def _to_cell(value: object) -> object:
     if not isinstance(value, dict):
         return value
     return json.dumps(value, ensure_ascii=False) if value else ""

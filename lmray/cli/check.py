@@ -17,6 +17,8 @@ from lmray.cli.run import ConfigArgument
 from lmray.config.components import COMPONENT_TYPES, PLUGIN_TYPES
 
 if TYPE_CHECKING:
+    from pydantic import BaseModel
+
     from lmray.train.planning.data_facts import PreviewSpan
 
 TYPES = COMPONENT_TYPES | PLUGIN_TYPES
@@ -162,7 +164,7 @@ def _allow_file(step: dict[str, Any]) -> None:
     step["changes"] = {"type": "object", "description": text}
 
 
-def _describe(cls: Any, *, with_old_names: bool) -> dict[str, Any]:
+def _describe(cls: type[BaseModel], *, with_old_names: bool) -> dict[str, Any]:
     """Summary and fields of a component. `with_old_names` also lists renamed fields under their former key."""
     from lmray.config.field_docs import read_field_docs
 
@@ -177,7 +179,7 @@ def _describe(cls: Any, *, with_old_names: bool) -> dict[str, Any]:
     return {"help": (cls.__doc__ or "").strip().split("\n")[0], "fields": fields}
 
 
-def _format_type(annotation: Any) -> str:
+def _format_type(annotation: object) -> str:
     """A type as the author of a job file sees it: values and alternatives, without validation metadata."""
     origin = get_origin(annotation)
     parts = get_args(annotation)

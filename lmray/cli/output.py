@@ -144,7 +144,7 @@ def format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join("  ".join(line).rstrip() for line in padded)
 
 
-def format_yaml(value: Any) -> str:
+def format_yaml(value: object) -> str:
     """`value`, made of JSON types, as YAML in the style of a job file."""
     import yaml
 

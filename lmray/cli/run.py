@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from lmray.context import Result
+    from lmray.job import Job
     from lmray.launcher.command_line import CommandLine
     from lmray.launcher.supervisor import ExitInfo
     from lmray.launcher.tracker import JobTracker
@@ -221,7 +222,7 @@ def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool
     print_result_and_exit(Result(**outcome), as_json=as_json)
 
 
-def run_to_completion(job: Any, *, reload_job: Callable[[], Any] | None = None, restart: bool = False) -> Result:
+def run_to_completion(job: Job, *, reload_job: Callable[[], Job] | None = None, restart: bool = False) -> Result:
     """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result."""
     from lmray.api.runner.run import run as launch
 
@@ -236,7 +237,7 @@ def run_to_completion(job: Any, *, reload_job: Callable[[], Any] | None = None, 
         raise
 
 
-def make_stopped_result(job: Any) -> Result:
+def make_stopped_result(job: Job) -> Result:
     from lmray.context import Result
     from lmray.launcher.state import Returned
     from lmray.launcher.tracker import get_reporter
@@ -314,5 +315,5 @@ def _format_delta(delta: Mapping[str, float]) -> str:
     return f"  ({format_delta(delta)} vs. base, 95% CI)"
 
 
-def _format_number(value: Any) -> str:
+def _format_number(value: object) -> str:
     return f"{value:.6g}" if isinstance(value, float) else str(value)

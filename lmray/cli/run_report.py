@@ -160,7 +160,7 @@ def _tabulate_trials(sweep: Mapping[str, Any]) -> tuple[list[str], list[list[str
     return ["trial", "state", "step", *sweep["metrics"], *sweep["space"]], rows
 
 
-def _format_cell(value: Any) -> str:
+def _format_cell(value: object) -> str:
     if isinstance(value, float):
         return f"{value:.0f}" if value.is_integer() else f"{value:.4g}"
     return "-" if value is None else str(value)

@@ -18,17 +18,18 @@ class OmitDefaultFromRunKey:
 
 @dataclass(frozen=True)
 class OmitFromRunKey(OmitDefaultFromRunKey):
-    """The field does not affect the result, so it is left out of the run key at any value."""
+    """Marks a field, in `Annotated`, that does not affect the result. A run resumes even if the field has changed."""
 
 
 @dataclass(frozen=True)
 class HoldsPath:
-    """The field holds a path, possibly relative, or is empty."""
+    """Marks a field, in `Annotated`, that holds a path. The path may be relative, and the field may be empty."""
 
     or_name: bool = False
     """The value may also be the name of a model or an artifact."""
     names: Collection[str] | None = None
-    """Values that are names, whatever lies beside the job file. None: every value without a `/`."""
+    """The values that count as names even if such a file lies beside the job file. None means every value
+    without a `/`."""
     is_output: bool = False
     """The path is an output and need not exist yet."""
 
@@ -37,7 +38,7 @@ Mark = TypeVar("Mark", OmitDefaultFromRunKey, HoldsPath)
 Place = tuple[str | int, ...]
 
 
-def find_annotated(value: Any, kind: type[Mark], place: Place = ()) -> Iterator[tuple[Place, Any, Mark]]:
+def find_annotated(value: object, kind: type[Mark], place: Place = ()) -> Iterator[tuple[Place, Any, Mark]]:
     """Key path, value and annotation of every field annotated with `kind`, recursively."""
     if isinstance(value, Config):
         for name, field in type(value).model_fields.items():

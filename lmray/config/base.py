@@ -6,7 +6,7 @@ import re
 import typing
 import unicodedata
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, SupportsIndex
 
 from pydantic import (
     AfterValidator,
@@ -14,12 +14,13 @@ from pydantic import (
     BaseModel,
     BeforeValidator,
     ConfigDict,
+    GetJsonSchemaHandler,
     ValidationInfo,
     field_validator,
     model_serializer,
     model_validator,
 )
-from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
+from pydantic_core import CoreSchema, PydanticCustomError, PydanticKnownError, core_schema
 
 from lmray.config.components import ComponentType
 from lmray.config.field_docs import read_field_docs
@@ -38,12 +39,15 @@ from lmray.errors import ConfigError
 
 
 class Config(BaseModel):
-    """Frozen, and refuses unknown keys. A field's docstring is its help text and its JSON schema description."""
+    """The base class of a job's sections: a frozen pydantic model that refuses unknown keys.
+
+    A field's docstring is its help text and its JSON schema description.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, protected_namespaces=())
 
     @classmethod
-    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
+    def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         result = handler(schema)
         annotate_schema(handler.resolve_ref_schema(result), cls)
         return result
@@ -54,7 +58,7 @@ class Config(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _refuse_bool(cls, value: Any, info: ValidationInfo) -> Any:
+    def _refuse_bool(cls, value: object, info: ValidationInfo) -> object:
         """Python treats `true` as 1; a job file must not."""
         types = set(_list_types(cls.model_fields[info.field_name or ""].annotation))
         if {int, float} & types and not {bool, Any} & types and _has_bool(value):
@@ -84,7 +88,7 @@ class RenamedFields(Config, metaclass=_RenamingMetaclass):
 
     @model_validator(mode="before")
     @classmethod
-    def _rename_keys(cls, value: Any) -> Any:
+    def _rename_keys(cls, value: object) -> object:
         if not isinstance(value, Mapping):
             return value
         for key, name in YAML_NAMES.items():
@@ -109,7 +113,7 @@ def annotate_schema(schema: dict[str, Any], cls: type) -> None:
             properties[key] = {**properties[name], "deprecated": True}
 
 
-def _list_types(annotation: Any) -> Iterator[Any]:
+def _list_types(annotation: object) -> Iterator[Any]:
     """The types that `annotation` is composed of; for literals, their types."""
     inner = typing.get_args(annotation)
     if typing.get_origin(annotation) is Literal:
@@ -121,7 +125,7 @@ def _list_types(annotation: Any) -> Iterator[Any]:
         yield annotation
 
 
-def _has_bool(value: Any) -> bool:
+def _has_bool(value: object) -> bool:
     return any(map(_has_bool, value)) if isinstance(value, (list, tuple)) else isinstance(value, bool)
 
 
@@ -138,7 +142,7 @@ class ComponentConfig(Config):
         plugin = get_plugin(type(self))
         return {"name": self.name, **handler(self), **({DIGEST_KEY: plugin.digest} if plugin else {})}
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         """A plug-in is pickled with where to find its source, and with the digest that it must have there."""
         plugin = get_plugin(type(self))
         return (restore_plugin, (plugin,), self.__getstate__()) if plugin else super().__reduce_ex__(protocol)
@@ -147,7 +151,7 @@ class ComponentConfig(Config):
 class ClassSelector:
     """Base of the annotations of fields whose value selects its own class."""
 
-    def select_class(self, value: Any) -> type[BaseModel] | None:
+    def select_class(self, value: object) -> type[BaseModel] | None:
         """The class that `value` names, or None when it names none."""
         raise NotImplementedError
 
@@ -185,7 +189,7 @@ class Component(ClassSelector):
             options += [{"type": "object", "properties": {"name": reference}, "required": ["name"]}, reference]
         return {"oneOf": [*options, *([{"enum": list(classes)}] if classes else [])]}
 
-    def select_class(self, value: Any) -> type[ComponentConfig] | None:
+    def select_class(self, value: object) -> type[ComponentConfig] | None:
         name = None
         if isinstance(value, str):
             name = value
@@ -193,7 +197,7 @@ class Component(ClassSelector):
             name = value.get("name", self.default)
         return find_component(self.component_type, name)
 
-    def decode(self, value: Any, base: type = ComponentConfig) -> ComponentConfig:
+    def decode(self, value: object, base: type = ComponentConfig) -> ComponentConfig:
         """The implementation that `value` describes. One built in Python is accepted if it is a `base`."""
         kind = self.component_type
         if isinstance(value, ComponentConfig) and (
@@ -237,7 +241,7 @@ def is_name(value: str) -> bool:
     return unicodedata.is_normalized("NFC", value) and _NAME.fullmatch(value) is not None
 
 
-def _number_to_name(value: Any) -> Any:
+def _number_to_name(value: object) -> object:
     """YAML reads `name: 2024` as a number; the user means a name."""
     if type(value) is float:
         quoted = f'write it in quotes: "{value}"'

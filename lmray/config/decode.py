@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
+from pydantic_core import ErrorDetails
 
 from lmray.common.redaction import redact_urls
 from lmray.config.base import ClassSelector, ComponentConfig, Config
@@ -65,13 +66,13 @@ def with_overrides(document: Document, overrides: Sequence[str]) -> Document:
     return document
 
 
-def _is_secondary(error: Any) -> bool:
+def _is_secondary(error: ErrorDetails) -> bool:
     """Pydantic counts valid items only, so it calls a list too short when one of its items is wrong."""
     context = error.get("ctx") or {}
     return error["type"] == "too_short" and len(error["input"]) >= context["min_length"]
 
 
-def _to_problem(cls: type[BaseModel], document: Document, error: Any) -> Problem:
+def _to_problem(cls: type[BaseModel], document: Document, error: ErrorDetails) -> Problem:
     path = _spell_as_written(document, tuple(error["loc"]))
     where = f"{document.where(path)}: {'.'.join(map(str, path))}" if path else document.source
     context = error.get("ctx") or {}
@@ -118,7 +119,7 @@ def _describe_bounds(parts: Sequence[Any]) -> list[str]:
     return found
 
 
-def _format_value(value: Any) -> str:
+def _format_value(value: object) -> str:
     text = redact_urls(repr(value))  # before the cut, after which a URL is not recognized
     return f"{text if len(text) <= 60 else text[:57] + '...'} ({type(value).__name__})"
 
@@ -128,7 +129,7 @@ def _list_keys(cls: type[BaseModel]) -> tuple[str, ...]:
     return ("name", *fields) if issubclass(cls, ComponentConfig) else fields
 
 
-def _find_class_at(cls: type[BaseModel] | None, tree: Any, path: Path_) -> type[BaseModel] | None:
+def _find_class_at(cls: type[BaseModel] | None, tree: object, path: Path_) -> type[BaseModel] | None:
     """The config class that decodes the mapping at `path` of `tree`."""
     is_key = False
     for depth, key in enumerate(path):
@@ -146,7 +147,7 @@ def _find_class_at(cls: type[BaseModel] | None, tree: Any, path: Path_) -> type[
     return cls
 
 
-def _find_field_class(parts: Sequence[Any], value: Any) -> type[BaseModel] | None:
+def _find_field_class(parts: Sequence[Any], value: object) -> type[BaseModel] | None:
     for part in parts:
         if isinstance(part, ClassSelector):
             return part.select_class(value)

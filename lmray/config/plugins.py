@@ -93,7 +93,7 @@ def list_names(kind: ComponentType) -> tuple[str, ...]:
     return tuple(dict.fromkeys([*kind.names(), *sorted(_list_entries(kind).names)]))
 
 
-def load_component(kind: ComponentType, name: str, *, digest: Any = None) -> type:
+def load_component(kind: ComponentType, name: str, *, digest: object = None) -> type:
     """The class that a job means by `name`. `digest`: that which a plug-in's source must have. Raises ConfigError."""
     if not kind.group or name in kind.names():
         for entry in _list_entries(kind).select(name=name):
@@ -115,7 +115,7 @@ def load_component(kind: ComponentType, name: str, *, digest: Any = None) -> typ
     return cls
 
 
-def find_component(kind: ComponentType, name: Any) -> type | None:
+def find_component(kind: ComponentType, name: object) -> type | None:
     """Like `load_component`, but None for a name that is wrong in any way."""
     try:
         return load_component(kind, name) if isinstance(name, str) else None
@@ -152,7 +152,7 @@ def get_plugin(cls: type) -> Plugin | None:
     return _PLUGINS.get(cls)
 
 
-def find_plugins(tree: Any) -> list[Plugin]:
+def find_plugins(tree: object) -> list[Plugin]:
     """The loaded plug-ins that a dumped job names, also among the choices of a sweep."""
     if isinstance(tree, str):
         return [_PLUGINS[cls] for (_, name), cls in [*_CLASSES.items()] if name == tree]
@@ -202,7 +202,7 @@ def _import_plugin(kind: ComponentType, name: str, entry: EntryPoint | None) -> 
     return cls
 
 
-def _find_type(cls: Any) -> ComponentType | None:
+def _find_type(cls: object) -> ComponentType | None:
     return next((kind for kind in PLUGIN_TYPES.values() if kind.is_base_of(cls)), None)
 
 

@@ -6,7 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, GetJsonSchemaHandler, field_validator, model_validator
+from pydantic_core import CoreSchema
 
 from lmray.config.annotations import OmitDefaultFromRunKey
 from lmray.config.base import Config, Name
@@ -135,12 +136,12 @@ class _Named(Config):
     """A section that can be written as its name alone: `scheduler: median`."""
 
     @classmethod
-    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
+    def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         return {"anyOf": [{"type": "string"}, super().__get_pydantic_json_schema__(schema, handler)]}
 
     @model_validator(mode="before")
     @classmethod
-    def _expand_name(cls, value: Any):
+    def _expand_name(cls, value: object):
         return {"name": value} if isinstance(value, str) else value
 
 
@@ -216,12 +217,12 @@ class Pick(Config):
     such as accuracy, and 2 % of the best value of a loss or any other metric."""
 
     @classmethod
-    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
+    def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         return {"anyOf": [{"enum": ["knee", "tied"]}, super().__get_pydantic_json_schema__(schema, handler)]}
 
     @model_validator(mode="before")
     @classmethod
-    def _expand_knee(cls, value: Any):
+    def _expand_knee(cls, value: object):
         if value == "knee":
             return {}
         if value == "tied":

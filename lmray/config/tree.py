@@ -47,7 +47,7 @@ class Document:
         return next((file.parent for file in files if file.is_file()), None)
 
 
-def merge(base: Any, over: Any) -> Any:
+def merge(base: object, over: object) -> Any:
     """`over` merged over `base`. A mapping with another `name` selects another implementation, so it replaces the old
     one."""
     if not (isinstance(base, dict) and isinstance(over, dict)):
@@ -62,7 +62,7 @@ def _update(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in base.items() if _SYNONYMS.get(key) not in changes} | changes
 
 
-def to_yaml_names(tree: Any) -> Any:
+def to_yaml_names(tree: object) -> Any:
     """`tree` with field names in place of stored keys, for display."""
     if isinstance(tree, dict):
         return {YAML_NAMES.get(key, key): to_yaml_names(value) for key, value in tree.items()}
@@ -73,7 +73,7 @@ def _is_job(tree: dict[str, Any]) -> bool:
     return "kind" in tree
 
 
-def set_value(document: Document, path: Sequence[str], value: Any, origin: str) -> Document:
+def set_value(document: Document, path: Sequence[str], value: object, origin: str) -> Document:
     """A copy of `document` in which dotted `path` holds `value`; messages name `origin` in place of a line."""
     leaf: Any = value
     for depth in range(len(path) - 1, -1, -1):
@@ -89,7 +89,7 @@ def set_value(document: Document, path: Sequence[str], value: Any, origin: str) 
     return Document(document.source, leaf, {**lines, tuple(path): origin})
 
 
-def _merge_at(parent: Any, key: str, value: Any) -> Any:
+def _merge_at(parent: object, key: str, value: object) -> Any:
     if not isinstance(parent, dict) or key not in parent:
         return value
     if key in _COMPONENTS_WITH_DEFAULT and isinstance(parent[key], str) and isinstance(value, dict):
@@ -97,7 +97,7 @@ def _merge_at(parent: Any, key: str, value: Any) -> Any:
     return merge(parent[key], value)
 
 
-def get_value(tree: Any, path: Sequence[str]) -> Any:
+def get_value(tree: object, path: Sequence[str]) -> Any:
     """The value of `tree` at `path`, or None."""
     for key in path:
         if isinstance(tree, list):
@@ -107,7 +107,7 @@ def get_value(tree: Any, path: Sequence[str]) -> Any:
     return tree
 
 
-def _replace_item(items: list, key: str, value: Any, origin: str) -> list:
+def _replace_item(items: list, key: str, value: object, origin: str) -> list:
     if not key.isdigit() or int(key) >= len(items):
         raise ConfigError(
             origin, f"`{key}` is not an index of a list of {len(items)}", allowed=f"0 to {len(items) - 1}"

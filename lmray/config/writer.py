@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from string import Template
-from typing import Any
 
 import yaml
 
@@ -38,12 +37,12 @@ def _is_plain(value: str) -> bool:
 _Dumper.add_representer(str, _represent_str)
 
 
-def to_inline_yaml(value: Any) -> str:
+def to_inline_yaml(value: object) -> str:
     """`value` (JSON types) as one line of YAML that is valid anywhere in a file."""
     listed = yaml.dump([value], Dumper=_Dumper, default_flow_style=True, allow_unicode=True, sort_keys=False, width=1e9)
     return listed.rstrip()[1:-1]
 
 
-def fill_template(template: str, **values: Any) -> str:
+def fill_template(template: str, **values: object) -> str:
     """`template` with each `$name` replaced by its value as inline YAML."""
     return Template(template).substitute({name: to_inline_yaml(value) for name, value in values.items()})

@@ -164,7 +164,7 @@ class FederateJob(Job):
 
     @model_validator(mode="before")
     @classmethod
-    def _default_train_data(cls, value: Any):
+    def _default_train_data(cls, value: object):
         """If the sites have their own data, `job.data.train` is optional."""
         if not isinstance(value, Mapping) or not isinstance(value.get("job"), Mapping):
             return value

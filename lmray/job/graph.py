@@ -69,7 +69,7 @@ def kind_of(step: Tree) -> str:
     return next((one for one in ACTIONS if step.get(one) is not None), "")
 
 
-def find_references(tree: Any, place: Place = ()) -> Iterator[tuple[Place, str]]:
+def find_references(tree: object, place: Place = ()) -> Iterator[tuple[Place, str]]:
     """Key path and content of every `${...}` in the strings of `tree`."""
     if isinstance(tree, str):
         yield from ((place, found) for found in REFERENCE.findall(tree))
@@ -189,7 +189,7 @@ def _list_validation_metrics(job: Tree) -> tuple[str, ...]:
     return tuple(dict.fromkeys(("eval.loss", *_list_method_metrics(job))))
 
 
-def _list_method_metrics(job: Any) -> tuple[str, ...]:
+def _list_method_metrics(job: object) -> tuple[str, ...]:
     """The validation metrics of a training job's method. If that is invalid, which decoding reports, any may be."""
     tree = job.get("method", {}) if isinstance(job, Mapping) else None
     try:

@@ -5,8 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, cast
 
-from pydantic import Field, StringConstraints, ValidationError, field_validator, model_validator
-from pydantic_core import InitErrorDetails, PydanticCustomError, core_schema
+from pydantic import (
+    Field,
+    GetCoreSchemaHandler,
+    GetJsonSchemaHandler,
+    SerializationInfo,
+    StringConstraints,
+    ValidationError,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_validator,
+)
+from pydantic_core import CoreSchema, ErrorDetails, InitErrorDetails, PydanticCustomError, core_schema
 
 from lmray.config import Config, HoldsPath, OmitDefaultFromRunKey, dump
 from lmray.config.base import ClassSelector, annotate_schema
@@ -37,14 +47,14 @@ StepName = Annotated[str, StringConstraints(pattern=r"^\w[\w\-]{0,31}$")]
 class JobByKind(ClassSelector):
     """Annotation: the field holds a job, whose `kind` selects its type."""
 
-    def __get_pydantic_core_schema__(self, source: type, handler: Any):
-        def serialize(job: Job, info: Any) -> dict[str, Any]:
+    def __get_pydantic_core_schema__(self, source: type, handler: GetCoreSchemaHandler):
+        def serialize(job: Job, info: SerializationInfo) -> dict[str, Any]:
             return job.model_dump(mode="json", context=info.context)  # `dump_for_hash` must reach the steps
 
         serialization = core_schema.plain_serializer_function_ser_schema(serialize, info_arg=True, when_used="always")
         return core_schema.no_info_plain_validator_function(self.decode, serialization=serialization)
 
-    def __get_pydantic_json_schema__(self, schema: Any, handler: Any) -> dict[str, Any]:
+    def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         options = []
         for cls in STEP_KINDS.values():
             body = dict(handler.resolve_ref_schema(handler(cls.__pydantic_core_schema__)))
@@ -53,10 +63,10 @@ class JobByKind(ClassSelector):
             options.append(body)
         return {"anyOf": options}
 
-    def select_class(self, value: Any) -> type[Job] | None:
+    def select_class(self, value: object) -> type[Job] | None:
         return STEP_KINDS.get(str(value.get("kind"))) if isinstance(value, Mapping) else None
 
-    def decode(self, value: Any) -> Job:
+    def decode(self, value: object) -> Job:
         """The job that `value` describes; one built in Python is accepted."""
         if isinstance(value, tuple(STEP_KINDS.values())):
             return value
@@ -158,7 +168,7 @@ class PipelineJob(Job):
 
     @model_validator(mode="wrap")
     @classmethod
-    def _check_graph(cls, value: Any, handler: Any):
+    def _check_graph(cls, value: object, handler: ValidatorFunctionWrapHandler):
         """Reports problems of the graph together with those within steps."""
         if isinstance(value, cls):
             return handler(value)
@@ -190,7 +200,7 @@ class PipelineJob(Job):
         return self
 
 
-def _name_jobs(value: Any) -> Any:
+def _name_jobs(value: object) -> object:
     """`value` with each step's job named `PIPELINE.STEP`."""
     if not isinstance(value, Mapping) or not isinstance(value.get("steps"), Mapping):
         return value
@@ -209,7 +219,7 @@ def _name_jobs(value: Any) -> Any:
     return {**value, "steps": steps}
 
 
-def _to_tree(value: Any) -> Any:
+def _to_tree(value: object) -> object:
     """`value` as a plain tree, including the parts built in Python."""
     if isinstance(value, Config):
         return dump(value)
@@ -231,7 +241,7 @@ def _to_validation_error(cls: type, problems: list[GraphProblem]) -> ValidationE
     return ValidationError.from_exception_data(cls.__name__, [_to_details(one) for one in problems])
 
 
-def _restore_details(error: Any) -> InitErrorDetails:
+def _restore_details(error: ErrorDetails) -> InitErrorDetails:
     """Converts a reported error back, to raise it together with others."""
     kind = error["type"]
     if kind in ("member", "name"):

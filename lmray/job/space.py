@@ -59,7 +59,7 @@ def counts_calibration_tokens(job: TrainJob) -> bool:
     return getattr(job.method, "counts_calibration_tokens", False)
 
 
-def _to_tree(value: Any) -> Any:
+def _to_tree(value: object) -> Any:
     """`value` as a job file would give it."""
     if isinstance(value, tuple):
         return [_to_tree(one) for one in value]

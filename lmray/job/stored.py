@@ -64,7 +64,7 @@ def list_differences(stored: Job, job: Job, *, ignore: Collection[str]) -> list[
     return sorted(_find_differences(dump_for_run_key(stored), dump_for_run_key(job), "", ignore))
 
 
-def _find_differences(before: Any, now: Any, key: str, but: Collection[str]) -> Iterator[str]:
+def _find_differences(before: object, now: object, key: str, but: Collection[str]) -> Iterator[str]:
     if key in but:
         return
     if isinstance(before, dict) and isinstance(now, dict):

@@ -33,7 +33,7 @@ QUANTIZATION_FIELDS = {"quantize", "calibration_rows", "merge_base"}
 SHARED_EPISODE_FIELDS = {*EpisodeArgs.model_fields, "rewards", "max_completion_length"}
 
 
-def _name_switch(value: Any) -> Any:
+def _name_switch(value: object) -> object:
     """YAML reads `on` and `off` as booleans."""
     if not isinstance(value, bool):
         return value

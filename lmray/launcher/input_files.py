@@ -11,7 +11,6 @@ from contextlib import suppress
 from fnmatch import fnmatch
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
-from typing import Any
 
 import yaml
 
@@ -201,7 +200,7 @@ def list_uploaded_inputs(job: Job, root: Path) -> dict[str, Path]:
     return {file.relative_to(root).as_posix(): file for file in sorted(resolved) if file.is_relative_to(root)}
 
 
-def _list_strings(tree: Any) -> Iterator[str]:
+def _list_strings(tree: object) -> Iterator[str]:
     if isinstance(tree, str):
         yield tree
     elif isinstance(tree, dict):

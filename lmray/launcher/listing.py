@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from lmray.errors import ConfigError
 from lmray.launcher.records import list_record_keys, mark_lost, read_records, select_record_keys
@@ -27,6 +27,34 @@ MAX_NAMED = 20
 """How many ids an error lists."""
 STATUSES = {"waiting": "running", "stopping": "running", "lost": "failed"}
 """Ray's status for each state of a record that Ray calls by another name."""
+
+
+class SubmissionStatus(Protocol):
+    """The members of Ray's `JobStatus` that a list of jobs reads."""
+
+    @property
+    def value(self) -> str: ...
+
+    def is_terminal(self) -> bool: ...
+
+
+class SubmissionInfo(Protocol):
+    """Ray's entry for a submission, a `JobDetails`. Its times are milliseconds since the epoch."""
+
+    @property
+    def submission_id(self) -> str | None: ...
+
+    @property
+    def status(self) -> SubmissionStatus: ...
+
+    @property
+    def metadata(self) -> Mapping[str, str] | None: ...
+
+    @property
+    def start_time(self) -> int | None: ...
+
+    @property
+    def end_time(self) -> int | None: ...
 
 
 def read_stored_jobs(store: Store, *, limit: int | None) -> tuple[list[JobRecord], int]:
@@ -105,7 +133,7 @@ def make_ambiguity_error(prefix: str, ids: Sequence[str]) -> ConfigError:
     return ConfigError(f"job `{prefix}`", f"matches {len(ids)} jobs", allowed=", ".join(ids[-MAX_NAMED:]))
 
 
-def is_same_job(record: JobRecord, info: Any) -> bool:
+def is_same_job(record: JobRecord, info: SubmissionInfo) -> bool:
     """Whether Ray's entry `info` and `record` describe the same job.
 
     An earlier cluster may have had a job with the same id.
@@ -113,7 +141,7 @@ def is_same_job(record: JobRecord, info: Any) -> bool:
     return info.submission_id == record.id and record.created_at >= (info.start_time or 0) / 1000 - CLOCK_SKEW_S
 
 
-def is_control_job(info: Any) -> bool:
+def is_control_job(info: SubmissionInfo) -> bool:
     """Whether Ray's entry is a short job that carries a command, such as `lmray endpoints update`, to the cluster."""
     # If an entry is deleted within a second of its job's end, Ray's monitor writes it again without metadata.
     if not info.metadata:
@@ -123,7 +151,7 @@ def is_control_job(info: Any) -> bool:
 
 
 def merge_jobs(
-    infos: Sequence[Any],
+    infos: Sequence[SubmissionInfo],
     published: Mapping[str, JobRecord],
     stored: Sequence[JobRecord],
     *,
@@ -137,7 +165,7 @@ def merge_jobs(
         stored: The records in the store, oldest first.
         shows_control_jobs: Whether to list the short jobs that only carry a command to the cluster.
     """
-    by_id = {info.submission_id: info for info in infos if shows_control_jobs or not is_control_job(info)}
+    by_id = {info.submission_id or "": info for info in infos if shows_control_jobs or not is_control_job(info)}
     latest = {record.id: record for record in stored}
     records = dict(published)
     others = []
@@ -151,7 +179,7 @@ def merge_jobs(
     return [row for _, row in heapq.merge(rows, sorted(others, key=itemgetter(0)), key=itemgetter(0))]
 
 
-def _combine(record: JobRecord, info: Any) -> JobRecord:
+def _combine(record: JobRecord, info: SubmissionInfo) -> JobRecord:
     """The record with the state that Ray's entry implies. Ray knows best whether a submission has ended, and the record
     knows how."""
     status = info.status.value.lower()
@@ -164,13 +192,13 @@ def _combine(record: JobRecord, info: Any) -> JobRecord:
     return replace(ended, state=status)
 
 
-def _get_submitter(info: Any | None) -> str | None:
+def _get_submitter(info: SubmissionInfo | None) -> str | None:
     """The user that `lmray submit` has named in Ray's entry, for a job that has no record yet."""
     runtime_env = getattr(info, "runtime_env", None) or {}
     return (runtime_env.get("env_vars") or {}).get(ACTOR_VARIABLE) or None
 
 
-def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
+def _make_row(record: JobRecord | None, info: SubmissionInfo | None) -> dict[str, Any]:
     """Builds a job's row in the list, with None for each unknown value.
 
     `state` is the word that people read. `status` is Ray's coarser word, which released programs read.
@@ -188,7 +216,7 @@ def _make_row(record: JobRecord | None, info: Any | None) -> dict[str, Any]:
         started = (info.start_time or 0) / 1000
         ended = info.end_time and info.end_time / 1000
         if record is None:
-            record = JobRecord(info.submission_id, started)
+            record = JobRecord(info.submission_id or "", started)
             state = status
         else:
             record = _combine(record, info)

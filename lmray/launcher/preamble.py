@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lmray.common.logs import get_logger
 from lmray.job import BatchJob, EvaluateJob, TrainJob
@@ -21,6 +21,10 @@ from lmray.store.metrics.polling import polling
 from lmray.store.metrics.progress import display_run_progress
 from lmray.store.runs.storage import RunStorage, open_run_storage
 from lmray.store.storage.files import check_writable
+
+if TYPE_CHECKING:
+    from lmray.scheduling.resources.hardware import Machine
+    from lmray.train.planning.plan import TrainPlan
 
 logger = get_logger(__name__)
 
@@ -51,7 +55,7 @@ class TrainPreamble:
         if self._earlier_plan is None and not is_trial and (line := rehearse(job, self.prepared)):
             logger.info(line)
 
-    def make_plan(self, job: TrainJob, machines: Sequence[Any] = ()) -> Any:
+    def make_plan(self, job: TrainJob, machines: Sequence[Machine] = ()) -> TrainPlan:
         """Plans the training for `machines`, by default for this machine.
 
         Planning is a separate step, because a cluster's nodes may arrive later.

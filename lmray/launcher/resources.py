@@ -7,18 +7,19 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
-from lmray.job import Resources
+from lmray.job import BatchJob, EvaluateJob, Resources, TrainJob
 from lmray.scheduling.resources.capacity import NodeCapacity, check_worker_capacity, choose_cpus_per_worker
 from lmray.scheduling.resources.hardware import count_usable_cores
 from lmray.store.storage.store import open_store
 
+WorkerJob = TypeVar("WorkerJob", bound=TrainJob | EvaluateJob | BatchJob)
 CPU_QUOTA_FILE = Path("/sys/fs/cgroup/cpu.max")
 """The container's CPU limit: `QUOTA PERIOD`, or `max PERIOD`."""
 
 
-def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
+def resolve_resources(job: WorkerJob, machines: Sequence[NodeCapacity] = ()) -> WorkerJob:
     """Returns `job` with an explicit `storage` and `cpus_per_worker`, since workers may have another environment.
     Raises CapacityError if the workers do not fit on `machines`, by default on this machine."""
     resources: Resources = job.resources

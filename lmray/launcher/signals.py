@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any
+from types import FrameType
 
 _signals: list[int] = []
 _is_sigterm_watched = False
@@ -58,7 +58,7 @@ def treat_sigterm_as_interrupt() -> AbstractContextManager[None]:
     return handle_signals({signal.SIGTERM: _interrupt})
 
 
-def _interrupt(number: int, frame: Any) -> None:
+def _interrupt(number: int, frame: FrameType | None) -> None:
     """Calls the SIGINT handler.
 
     Sending the signal would not do: the driver of a submitted job may have SIGINT blocked or ignored.
@@ -70,7 +70,7 @@ def _interrupt(number: int, frame: Any) -> None:
 
 
 @contextmanager
-def handle_signals(handlers: dict[int, Callable[..., Any]]) -> Iterator[None]:
+def handle_signals(handlers: dict[int, Callable[[int, FrameType | None], object]]) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():  # only the main thread may set handlers
         yield
         return

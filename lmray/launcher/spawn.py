@@ -12,16 +12,20 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from lmray.launcher.supervisor import Call, ExitInfo, LogLine, supervise
 from lmray.launcher.tracker import JobTracker, get_tracker
 
+if TYPE_CHECKING:
+    from lmray.job import Job
+
+T = TypeVar("T")
 DRAIN_TIMEOUT_S = 2.0
 """Time to drain a child's output after it exits: a Ray that it started may hold the pipe open forever."""
 
 
-def can_pickle(job: Any) -> bool:
+def can_pickle(job: Job) -> bool:
     """Whether a child process can unpickle `job`.
 
     It cannot if the job uses a class that a script defines, since only Ray pickles such classes by value.
@@ -32,7 +36,7 @@ def can_pickle(job: Any) -> bool:
         return False
 
 
-def call_in_subprocess(function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
+def call_in_subprocess(function: Callable[..., T], *arguments: object, **environment: str) -> T:
     """Calls `function` in a child process, and returns its result or raises its error.
 
     Args:
@@ -47,13 +51,13 @@ def call_in_subprocess(function: Callable[..., Any], *arguments: Any, **environm
     return _unpack_outcome(supervise(Call(function, arguments, environment)))
 
 
-def call_in_driver(function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
+def call_in_driver(function: Callable[..., T], *arguments: object, **environment: str) -> T:
     """Like `call_in_subprocess`, but the child is the driver of this thread's job, whose record lists each attempt."""
     return _unpack_outcome(supervise(Call(function, arguments, environment), get_tracker()))
 
 
 @contextmanager
-def start_in_subprocess(function: Callable[..., Any], *arguments: Any) -> Iterator[Future[Any]]:
+def start_in_subprocess(function: Callable[..., T], *arguments: object) -> Iterator[Future[T]]:
     """Like `call_in_subprocess`, but yields a future and runs the child during the block.
 
     A child that outlasts the block is killed.
@@ -75,8 +79,8 @@ def start_in_subprocess(function: Callable[..., Any], *arguments: Any) -> Iterat
 
 
 def call_in_named_subprocess(
-    name: str, function: Callable[..., Any], *arguments: Any, tracker: JobTracker | None = None, **environment: str
-) -> Any:
+    name: str, function: Callable[..., T], *arguments: object, tracker: JobTracker | None = None, **environment: str
+) -> T:
     """Like `call_in_subprocess`, but logs the child's messages and output with `name` before each line.
 
     Any thread may call this. With a `tracker`, the child is the driver of the tracker's job.
@@ -91,8 +95,8 @@ def call_in_named_subprocess(
 
 
 def call_in_logged_subprocess(
-    log_text: Callable[[str], None], function: Callable[..., Any], *arguments: Any, **environment: str
-) -> Any:
+    log_text: Callable[[str], None], function: Callable[..., T], *arguments: object, **environment: str
+) -> T:
     """Like `call_in_subprocess`, but passes the child's messages and output to `log_text`. Any thread may call this."""
 
     def log(line: LogLine) -> None:

@@ -353,7 +353,7 @@ def _set_wait_reason(record: JobRecord, reason: str) -> JobRecord:
     return replace(record, state="waiting" if reason else "running", wait_reason=reason)
 
 
-def _change_attempt(record: JobRecord, **changes: Any) -> JobRecord:
+def _change_attempt(record: JobRecord, **changes: object) -> JobRecord:
     """The record with `changes` to the running driver's attempt; unchanged if no driver runs."""
     if not record.has_driver:
         return record

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from lmray.common.logs import ROOT, get_logger
 from lmray.common.redaction import redact, redact_urls
@@ -44,6 +44,7 @@ from lmray.store.storage.retry import StoreUnavailableError
 
 if TYPE_CHECKING:
     from lmray.job import Job
+    from lmray.scheduling.queue import ResourceRequest
     from lmray.store.storage.store import Store
 
 POLL_S = 0.25
@@ -311,7 +312,7 @@ def get_tracker() -> JobTracker | None:
     return reporter if isinstance(reporter := _REPORTER.get(), JobTracker) else None
 
 
-def describe_job(kind: str, name: str, request: Any, storage: str | None) -> Described:
+def describe_job(kind: str, name: str, request: ResourceRequest, storage: str | None) -> Described:
     """Returns the event that gives a record the job's kind, name, owner, resources and store."""
     from lmray.config.places import store_place
     from lmray.store.audit.log import get_default_actor

@@ -17,10 +17,10 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 METRICS_INTERVAL_S = 1.0
 """Interval at which replicas and gateways report their load to Ray Serve (its default: 10 s)."""
@@ -376,6 +376,19 @@ def get_preset(name: str, target_ttft_s: float | None = None) -> AutoscalingPres
     return replace(preset, first_token_s=target_ttft_s)
 
 
+class AutoscalingContext(Protocol):
+    """The members of Ray Serve's `AutoscalingContext` that lmray's policies read."""
+
+    current_time: float
+    current_num_replicas: int
+    target_num_replicas: int
+    total_num_requests: float
+    total_queued_requests: float | None
+    aggregated_metrics: Mapping[str, Mapping[Hashable, float]] | None
+    """The reported values, by metric and then by replica."""
+    policy_state: Mapping[str, ScalingState]
+
+
 class TokenPolicy:
     """`decide_num_replicas` as a Ray Serve policy, over what the replicas' `ReplicaLoad` reports."""
 
@@ -388,8 +401,8 @@ class TokenPolicy:
     ):
         self._settings = ScalingSettings(get_preset(preset, target_ttft_s), max_batch_size, start_timeout_s)
 
-    def __call__(self, context: Any) -> tuple[int, dict[str, Any]]:
-        """Takes Ray Serve's `AutoscalingContext`. Returns the number of replicas, and the state for the next call."""
+    def __call__(self, context: AutoscalingContext) -> tuple[int, dict[str, ScalingState]]:
+        """Returns the number of replicas, and the state for the next call."""
         load = aggregate_load(
             context.aggregated_metrics or {},
             replicas=context.current_num_replicas,

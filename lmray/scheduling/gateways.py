@@ -10,7 +10,10 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from lmray.scheduling.autoscaling import AutoscalingContext
 
 TARGET_CORES = 0.6
 """The CPU use per gateway above which another gateway is started.
@@ -54,8 +57,8 @@ class GatewayPolicy:
     def __init__(self, target_requests: int):
         self._target_requests = target_requests
 
-    def __call__(self, context: Any) -> tuple[int, dict[str, Any]]:
-        """Takes Ray Serve's `AutoscalingContext`, and keeps no state."""
+    def __call__(self, context: AutoscalingContext) -> tuple[int, dict[str, Any]]:
+        """Returns the number of gateways, and an empty state for the next call."""
         cores_by_gateway = (context.aggregated_metrics or {}).get(CORES_METRIC, {})
         cores = sum(cores_by_gateway.values())
         return compute_num_gateways(cores, context.total_num_requests, target_requests=self._target_requests), {}

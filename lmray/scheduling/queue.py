@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
 PREFIX = "lmray."
 """The start of lmray's keys in the metadata of a Ray submission."""
@@ -47,6 +47,16 @@ Placement = Literal["auto", "shared", "reserved"]
 SHARED_VARIABLE = "LMRAY_SHARED_MACHINE"
 """The environment variable that is set in a job that shares the machine. Such a job waits for other jobs but not for
 endpoints, and runs in its driver, without Ray workers."""
+
+
+class LabeledNode(Protocol):
+    """A node as a request selects it, whatever its size."""
+
+    @property
+    def accelerator_types(self) -> Collection[str]: ...
+
+    @property
+    def labels(self) -> Mapping[str, str]: ...
 
 
 @dataclass(frozen=True)
@@ -116,7 +126,7 @@ class ResourceRequest:
         takes_gpu = not nodes or any(node.gpus >= self.gpus for node in nodes)
         return replace(self, gpus=self.gpus if takes_gpu else 0, is_gpu_optional=False)
 
-    def selects(self, node: Any) -> bool:
+    def selects(self, node: LabeledNode) -> bool:
         """Whether `node` has the accelerator type and the labels that a worker needs."""
         if self.accelerator_type is not None and self.accelerator_type not in node.accelerator_types:
             return False
@@ -195,7 +205,8 @@ def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
 def to_request(resources: Any) -> ResourceRequest:
     """Returns the request for a job's `resources` section.
 
-    A rollout worker counts as the number of training workers that would take the same resources.
+    A rollout worker counts as the number of training workers that would take the same resources. The section is a
+    `lmray.scheduling.resources.spec.Resources`, which this module does not import: a waiting job loads no pydantic.
     """
     return ResourceRequest(
         workers=resources.workers.min + resources.rollout_slots,

@@ -64,7 +64,7 @@ class TinyProcessor:
     """False: like LLaVA's, the template renders only content that is a list of parts."""
 
 
-def _make_qwen(model_type: str, text: dict[str, Any], **tower: Any) -> Callable[[dict[str, int]], Any]:
+def _make_qwen(model_type: str, text: dict[str, Any], **tower: object) -> Callable[[dict[str, int]], Any]:
     names = ("image_token", "video_token", "vision_start_token", "vision_end_token")
     return lambda ids: _make_config(
         model_type,

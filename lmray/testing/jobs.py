@@ -38,7 +38,7 @@ def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
     return path
 
 
-def tiny_job(model: Path, data: Path, storage: Path | str, **changes: Any) -> TrainJob:
+def tiny_job(model: Path, data: Path, storage: Path | str, **changes: object) -> TrainJob:
     """Returns a LoRA training job of six steps.
 
     Args:
@@ -61,7 +61,7 @@ def tiny_job(model: Path, data: Path, storage: Path | str, **changes: Any) -> Tr
     return _decode_with_changes(TrainJob, tree, changes)
 
 
-def tiny_generate_job(model: Path, data: Path, storage: Path, **changes: Any) -> GenerateJob:
+def tiny_generate_job(model: Path, data: Path, storage: Path, **changes: object) -> GenerateJob:
     """Returns a greedy batch inference job with four rows per shard. The arguments are as in `tiny_job`."""
     tree = {
         "kind": "generate",

@@ -9,9 +9,12 @@ import threading
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import uvicorn
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
 
 START_TIMEOUT_S = 120.0
 PORTS = range(20500, 30000)
@@ -59,7 +62,7 @@ def is_reset(connection: socket.socket, *, timeout_s: float = 60.0) -> bool:
 class _Server(uvicorn.Server):
     """A uvicorn server that signals when it is listening."""
 
-    def __init__(self, app: Any, loop: Any):
+    def __init__(self, app: ASGIApp, loop: str):
         # No logging config: applying one would close other handlers and their streams.
         options: Any = {"log_config": None, "log_level": "error", "timeout_graceful_shutdown": 5}
         super().__init__(uvicorn.Config(app, loop=loop, **options))
@@ -71,7 +74,7 @@ class _Server(uvicorn.Server):
 
 
 @contextmanager
-def listening(app: Any, *, path: str = "", loop: str = "auto") -> Iterator[str]:
+def listening(app: ASGIApp, *, path: str = "", loop: str = "auto") -> Iterator[str]:
     """Serves `app` on uvicorn's `loop`; yields its URL plus `path`. Raises TimeoutError if it does not start."""
     server = _Server(app, loop)
     with socket.socket() as listener:

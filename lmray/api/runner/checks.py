@@ -18,7 +18,10 @@ from lmray.store.runs.storage import pull_run_folder
 from lmray.store.storage.store import check_run_writable
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from lmray.evaluate.prepare import PreparedEvaluation
+    from lmray.inference.engines.base import EngineConfig
     from lmray.job import (
         BatchJob,
         EvaluateJob,
@@ -64,7 +67,7 @@ def wants_cluster(requested: bool) -> bool:
     return requested or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
-def check_engines(job: Any, *, cluster: bool) -> list[str]:
+def check_engines(job: Job, *, cluster: bool) -> list[str]:
     """Raises if an engine anywhere in `job` is not installed. For a cluster, whose nodes may have what this machine
     lacks, returns warning lines instead."""
     lines = {}
@@ -78,7 +81,7 @@ def check_engines(job: Any, *, cluster: bool) -> list[str]:
     return list(lines)
 
 
-def _find_engines(value: Any) -> Iterator[Any]:
+def _find_engines(value: object) -> Iterator[EngineConfig]:
     from lmray.config import Config
     from lmray.inference.engines.base import EngineConfig
 
@@ -456,7 +459,7 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
 
 
 def _estimate_generation(
-    job: Any, folder: Any, *, cluster: bool, rows: int, tokens: int, replicas: int | None = None
+    job: Any, folder: Path, *, cluster: bool, rows: int, tokens: int, replicas: int | None = None
 ) -> tuple[dict[str, Any], list[str]]:
     """Memory of a worker or replica that generates `rows` sequences of `tokens` tokens. Raises CapacityError."""
     from lmray.inference.engines._footprint import estimate_footprint

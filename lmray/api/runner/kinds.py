@@ -6,11 +6,18 @@ Entries import on demand: the supervisor reads this table, and a single-worker r
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from lmray.data.parallel import Pool
+    from lmray.job import BatchJob, Job, PipelineJob
+    from lmray.store.runs.storage import RunStorage
 
 Launcher = Callable[..., Any]
 """Runs a job to completion and returns its `Result`."""
@@ -21,7 +28,7 @@ def _lazy(name: str) -> Callable[[], Launcher]:
     return partial(resolve_name, name)
 
 
-def open_data_pool(job: Any) -> AbstractContextManager[Any]:
+def open_data_pool(job: Job) -> AbstractContextManager[Pool]:
     """The pool that prepares the large data of `job`; see `lmray.data.parallel`. One core needs no Ray."""
     if os.cpu_count() == 1 and not os.environ.get("RAY_ADDRESS"):
         return nullcontext(map)
@@ -30,7 +37,7 @@ def open_data_pool(job: Any) -> AbstractContextManager[Any]:
     return open_pool(job)
 
 
-def _list_run_outputs(job: Any) -> list[Any]:
+def _list_run_outputs(job: Job) -> list[RunStorage]:
     from lmray.launcher.removal.runs import check_archivable
     from lmray.store.runs.storage import open_run_storage
     from lmray.store.storage.store import open_store
@@ -39,7 +46,7 @@ def _list_run_outputs(job: Any) -> list[Any]:
     return [open_run_storage(job)]
 
 
-def _list_generate_outputs(job: Any) -> list[Any]:
+def _list_generate_outputs(job: BatchJob) -> list[RunStorage | Path]:
     from lmray.generate.plan import output_folder, read_output_owner
 
     (storage,) = _list_run_outputs(job)
@@ -47,7 +54,7 @@ def _list_generate_outputs(job: Any) -> list[Any]:
     return [storage, folder] if folder.parent != storage.folder and read_output_owner(folder) == job.name else [storage]
 
 
-def _list_pipeline_outputs(job: Any) -> list[Any]:
+def _list_pipeline_outputs(job: PipelineJob) -> list[RunStorage | Path]:
     from lmray.pipeline.resolve import step_job
 
     jobs = [step_job(job, name) for name, step in job.steps.items() if step.job is not None]
@@ -60,7 +67,7 @@ class JobKind(NamedTuple):
     load_ray_launcher: Callable[[], Launcher]
     load_local_launcher: Callable[[], Launcher] | None = None
     """None for a kind that cannot run in a single process."""
-    list_outputs: Callable[[Any], list[Any]] = _list_run_outputs
+    list_outputs: Callable[[Any], Sequence[RunStorage | Path]] = _list_run_outputs
     """The run storages and folders that a job resumes from, which `--restart` archives. Raises ArtifactError if a
     staged or served model needs one of them where it is."""
     runs_jobs: bool = False

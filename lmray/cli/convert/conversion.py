@@ -66,7 +66,7 @@ class Conversion:
         self._looked_up.add(self._resolve(key))
         return self.config.values.get(self._resolve(key)) is not None
 
-    def get(self, key: str, default: Any = None) -> Any:
+    def get(self, key: str, default: object = None) -> Any:
         """The config's value, else the tool's default, else `default`."""
         return self.config.values[self._resolve(key)] if self.has(key) else self.defaults.get(key, default)
 
@@ -114,7 +114,7 @@ class Conversion:
         self.config.values |= items
         return list(items)
 
-    def put(self, field: str, value: Any, *keys: str, comment: str = "") -> None:
+    def put(self, field: str, value: object, *keys: str, comment: str = "") -> None:
         """Sets a field of the job, as the translation of `keys`, or of the tool's default if it has none of them."""
         self.fields[field] = value
         self.origins[field] = [*self.origins.get(field, ()), *map(self._resolve, filter(self.has, keys))]

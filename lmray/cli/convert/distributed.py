@@ -159,7 +159,7 @@ def _translate_fsdp(c: Conversion, keys: list[str]) -> None:
         c.put("train.gradient_checkpointing", True, *find("activation_checkpointing"))
 
 
-def _translate_zero(c: Conversion, stage: Any, offload: dict[str, Any], *keys: str) -> None:
+def _translate_zero(c: Conversion, stage: object, offload: dict[str, Any], *keys: str) -> None:
     c.put("sharding.name", "deepspeed" if stage else "ddp", *keys)
     if stage:
         c.put("sharding.stage", stage, keys[0])

@@ -30,7 +30,7 @@ class Workers(Config):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_number(cls, value: Any):
+    def _from_number(cls, value: object):
         if isinstance(value, (Mapping, Workers)):
             return value
         if isinstance(value, bool) or not isinstance(value, int) or value < 1:

@@ -71,7 +71,7 @@ def open_torch_process() -> Iterator[Callable[..., Any]]:
         child.wait()
 
 
-def _call(link: Connection, child: subprocess.Popen[bytes], function: Callable[..., Any], *arguments: Any) -> Any:
+def _call(link: Connection, child: subprocess.Popen[bytes], function: Callable[..., Any], *arguments: object) -> Any:
     try:
         link.send((function, arguments))
         value, error, cache_entries = link.recv()

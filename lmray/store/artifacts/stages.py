@@ -142,7 +142,7 @@ def decode_document(store: Store, key: str, document: bytes, problem: str) -> An
         raise make_corrupt_error(store, key, problem) from None
 
 
-def encode_document(value: Any) -> bytes:
+def encode_document(value: object) -> bytes:
     """`value` as indented JSON bytes."""
     return (json.dumps(value, indent=2, ensure_ascii=False) + "\n").encode()
 

@@ -201,7 +201,7 @@ def to_key(sequence: int) -> str:
     return f"{LOG}/{sequence // ENTRIES_PER_FOLDER:06d}/{sequence:09d}.json"
 
 
-def record(store: Store, action: str, target: str, /, *, actor: str | None = None, **details: Any) -> None:
+def record(store: Store, action: str, target: str, /, *, actor: str | None = None, **details: object) -> None:
     """Appends an entry for something that was done. If the store fails, the entry is logged as a warning instead: an
     error would claim that the action failed, and a read-only store could not be exported from."""
     entry = Entry(action, target, actor or get_default_actor(), details)

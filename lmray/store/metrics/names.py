@@ -270,7 +270,14 @@ def rename_scores(metrics: Mapping[str, float], prefix: str) -> dict[str, float]
 
 
 def register_metric(name: str, *, better: Literal["min", "max", ""], unit: str = "", help: str = "") -> None:
-    """Describes a plug-in's metric, like `eval.brevity`; `*` in `name` matches any text. Built-in entries stay."""
+    """Describes a plug-in's metric. A built-in metric keeps its own description.
+
+    Args:
+        name: The metric's name, such as `eval.brevity`. A `*` matches any text.
+        better: Whether lower (`min`) or higher (`max`) values are better; empty if neither are.
+        unit: The unit of the values.
+        help: What the metric measures.
+    """
     _PLUGIN_METRICS[name] = Metric(unit, help or UNKNOWN_METRIC.help, better)
 
 

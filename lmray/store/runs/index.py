@@ -176,7 +176,7 @@ def select_finite(metrics: Mapping[str, Any]) -> dict[str, float]:
     return {name: value for name, value in metrics.items() if isinstance(value, int | float) and math.isfinite(value)}
 
 
-def flatten(tree: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+def flatten(tree: object, path: str = "") -> Iterator[tuple[str, Any]]:
     """The leaves of `tree` by dotted keys. All but finite numbers become text."""
     if isinstance(tree, dict) or (isinstance(tree, list) and any(isinstance(item, dict) for item in tree)):
         children = tree.items() if isinstance(tree, dict) else enumerate(tree)

@@ -80,7 +80,7 @@ def _content(plan: Mapping[str, Any], extra_keys: Sequence[str]) -> list[Any]:
     return [_without_fields(plan["fields"], ignored), digests, [plan[key] for key in extra_keys]]
 
 
-def _without_fields(value: Any, names: Sequence[str]) -> Any:
+def _without_fields(value: object, names: Sequence[str]) -> Any:
     if isinstance(value, Mapping):
         remaining = {key: inner for key, inner in value.items() if key.rpartition(".")[2] not in names}
         return {key: _without_fields(inner, names) for key, inner in remaining.items()}

@@ -32,7 +32,7 @@ from lmray.store.storage.listings import FolderEntries
 from lmray.store.storage.retry import Retry
 
 if TYPE_CHECKING:
-    from obstore import GetResult, ObjectMeta
+    from obstore import GetResult, ObjectMeta, PutMode
     from obstore.store import ClientConfig, ObjectStore, RetryConfig
 
 T = TypeVar("T")
@@ -264,10 +264,10 @@ class BucketStore:
             hint="upgrade the server, or set `storage` in the job, or LMRAY_STORE, to a folder that all nodes share",
         )
 
-    def _write_probe(self, condition: Any) -> bool:
+    def _write_probe(self, condition: PutMode) -> bool:
         return self._put_if(PROBE_KEY, b"a store of lmray\n", condition)
 
-    def _put_if(self, key: str, content: bytes, condition: Any) -> bool:
+    def _put_if(self, key: str, content: bytes, condition: PutMode) -> bool:
         """A conditional write; returns whether the server accepted it."""
         try:
             obstore.put(self._client_without_retries, key, content, mode=condition)

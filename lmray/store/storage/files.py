@@ -86,12 +86,12 @@ def is_process_running(pid: int) -> bool:
     return True
 
 
-def write_json(path: Path, value: Any) -> None:
+def write_json(path: Path, value: object) -> None:
     """Writes `value` atomically as indented JSON."""
     write_atomic(path, to_json(value))
 
 
-def to_json(value: Any) -> str:
+def to_json(value: object) -> str:
     """`value` as indented JSON."""
     return json.dumps(value, indent=2, ensure_ascii=False) + "\n"
 
@@ -202,7 +202,7 @@ def sha256_file(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def sha256_json(value: Any) -> str:
+def sha256_json(value: object) -> str:
     """Hex digest of `value` as canonical JSON (sorted keys, no spaces)."""
     text = json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
     return hashlib.sha256(text.encode()).hexdigest()
@@ -233,7 +233,7 @@ def _describe_file(path: Path) -> dict[str, Any]:
     return {"sha256": sha256_file(path), "bytes": path.stat().st_size}
 
 
-def write_manifest(folder: Path, **metadata: Any) -> None:
+def write_manifest(folder: Path, **metadata: object) -> None:
     """Writes the manifest of a finished folder: the digests of all its files, and `metadata`. Call it last."""
     write_json(folder / MANIFEST, {**metadata, "files": folder_digests(folder)})
 
