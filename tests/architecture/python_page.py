@@ -6,7 +6,7 @@ import ast
 import inspect
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import import_module
 from typing import Any
 
@@ -47,6 +47,9 @@ NOTES = {
 }
 """What stands below a module's heading."""
 MEMBER_HEAD = ("member", "meaning")
+SECTION = re.compile(r"^((?:Args|Attributes|Returns|Yields|Raises):(?:\n+ .*)+)", re.MULTILINE)
+"""A section of a docstring in Google's style: its title, and the indented lines below the title."""
+ENTRY = re.compile(r"(?P<name>[\w.*]+(?:, [\w.*]+)*):\s(?P<text>.+)", re.DOTALL)
 
 
 def _list_defined(module: str) -> list[str]:
@@ -79,10 +82,47 @@ def _parse(value: Any) -> Any:
     return ast.parse(textwrap.dedent(inspect.getsource(value))).body[0]
 
 
-def _render_docstring(node: Any) -> list[str]:
-    """Its paragraphs; indented ones are code."""
-    paragraphs = re.split(r"\n\n(?=\S)|(?<=:)\n\n", ast.get_docstring(node) or "")
-    return [f"```text\n{textwrap.dedent(one)}\n```" if one[:1] == " " else to_line(one) for one in paragraphs]
+def render_docstring(docstring: str) -> list[str]:
+    """Returns a docstring as Markdown blocks. An indented paragraph is code, unless it belongs to a section."""
+    blocks = []
+    for index, part in enumerate(SECTION.split(docstring)):
+        if index % 2:
+            blocks += _render_section(part)
+            continue
+        for paragraph in re.split(r"\n\n(?=\S)|(?<=:)\n\n", part.strip("\n")):
+            is_code = paragraph.startswith(" ")
+            blocks.append(f"```text\n{textwrap.dedent(paragraph)}\n```" if is_code else to_line(paragraph))
+    return [block for block in blocks if block]
+
+
+def _render_section(section: str) -> list[str]:
+    """Renders `Returns:` and `Yields:` as a paragraph, and the other sections as a list of their entries."""
+    title, _, body = section.partition(":\n")
+    if title in ("Returns", "Yields"):
+        return [f"**{title}:** {to_line(body)}"]
+
+    items = []
+    for entry in re.split(r"\n(?=\S)", textwrap.dedent(body).strip()):
+        match = ENTRY.fullmatch(entry)
+        if match is None:
+            raise ValueError(f"`{entry}` in `{title}:` is not `name: text`; hint: indent an entry's further lines")
+        items.append(f"- `{match['name']}`: {to_line(match['text'])}")
+    return [f"**{title}:**", "\n".join(items)]
+
+
+def render_members(members: Iterable[tuple[str, str]]) -> list[str]:
+    """Renders pairs of a declaration and its docstring as a table.
+
+    A cell cannot hold a list, so a method whose docstring has sections gets its own heading below the table.
+    """
+    rows = []
+    blocks = []
+    for declared, docstring in members:
+        if SECTION.search(docstring) and "(" in declared:
+            blocks += [f"#### {declared.partition('(')[0]}", f"```text\n{declared}\n```", *render_docstring(docstring)]
+        else:
+            rows.append((f"`{declared}`", docstring))
+    return [render_table(MEMBER_HEAD, rows), *blocks]
 
 
 def _format_signature(node: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
@@ -128,15 +168,13 @@ def _render_class(cls: type, places: dict[Any, str]) -> list[str]:
     for tree in trees:
         for name, declared, meaning in _list_members(tree):
             if name == "__init__":
-                members.setdefault(
-                    name, (f"`{declared.replace(name, cls.__name__).removesuffix(' -> None')}`", meaning)
-                )
+                members.setdefault(name, (declared.replace(name, cls.__name__).removesuffix(" -> None"), meaning))
             elif name[0] != "_":
-                members.setdefault(name, (f"`{declared}`", meaning))
+                members.setdefault(name, (declared, meaning))
     return [
-        *(paragraph for tree in trees for paragraph in _render_docstring(tree)),
+        *(paragraph for tree in trees for paragraph in render_docstring(ast.get_docstring(tree) or "")),
         f"Subclass of {_link(places[parent])}." if parent else "",
-        render_table(MEMBER_HEAD, members.values()),
+        *render_members(members.values()),
     ]
 
 
@@ -167,5 +205,5 @@ def render_python() -> str:
                 blocks += _render_class(value, places)
             else:
                 node = _parse(value)
-                blocks += [f"```text\n{_format_signature(node)}\n```", *_render_docstring(node)]
+                blocks += [f"```text\n{_format_signature(node)}\n```", *render_docstring(ast.get_docstring(node) or "")]
     return join_blocks(*blocks, ENTRY_POINTS)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import inspect
 from importlib import import_module
 
+import pytest
+
 from lmray.config import Config
 from tests.architecture.advanced_fields import ADVANCED_FIELDS
 from tests.architecture.cli_page import list_parameters, needs_argument_help, walk_commands
 from tests.architecture.generated import FieldTable, read_table, read_tables, render_fields
 from tests.architecture.markup import render_table
-from tests.architecture.python_page import list_public_names
+from tests.architecture.python_page import list_public_names, render_docstring, render_members
 from tests.architecture.source import assert_none
 
 
@@ -62,6 +64,48 @@ def test_every_command_and_option_has_help():
 def test_every_public_name_has_a_docstring():
     names = [(module, name) for module, listed in list_public_names().items() for name in listed]
     assert_none(pair for pair in names if not inspect.getdoc(getattr(import_module(pair[0]), pair[1])))
+
+
+WITH_SECTIONS = """Loads a job.
+
+Args:
+    path: A file, such as
+        this: `job.yaml`.
+    *overrides: Changes.
+Returns:
+    The job: a
+    frozen value.
+
+Raises:
+    ConfigError: The job is invalid.
+
+For example:
+
+    load("job.yaml")"""
+
+
+def test_sections_of_a_docstring_become_lists_and_paragraphs():
+    assert render_docstring(WITH_SECTIONS) == [
+        "Loads a job.",
+        "**Args:**",
+        "- `path`: A file, such as this: `job.yaml`.\n- `*overrides`: Changes.",
+        "**Returns:** The job: a frozen value.",
+        "**Raises:**",
+        "- `ConfigError`: The job is invalid.",
+        "For example:",
+        '```text\nload("job.yaml")\n```',
+    ]
+
+
+def test_an_entry_without_a_name_is_refused():
+    with pytest.raises(ValueError, match="or a folder"):
+        render_docstring("Loads.\n\nArgs:\n    path: A file\n    or a folder.")
+
+
+def test_a_method_with_sections_stands_below_the_table_of_members():
+    table, *below = render_members([("load(path)", WITH_SECTIONS), ("name: str", "The name.")])
+    assert table.splitlines()[2:] == ["| `name: str` | The name. |"]
+    assert below == ["#### load", "```text\nload(path)\n```", *render_docstring(WITH_SECTIONS)]
 
 
 def test_a_cell_shows_markup_as_text():
