@@ -33,7 +33,11 @@ logger = get_logger(__name__)
 
 
 def endpoint(args: dict[str, Any]) -> Application:
-    """Builds the application. Raises ConfigError for features that need `lmray run`, and as `prepare_models`."""
+    """Builds the Ray Serve application of a serving job.
+
+    `args` holds the path of the job's file under `job`, and overrides under their dotted keys. Raises ConfigError for
+    features that need `lmray run`, and raises the errors of `prepare_models`.
+    """
     check_installed_ray("serve")
     job = resolve_gpus(_load_job(args))
     check_tracing()

@@ -15,8 +15,8 @@ HINT = "the job runs elsewhere: give the absolute path of a place that every nod
 
 
 def make_paths_absolute(job: J, *, folder: Path, keep: Collection[str] = ()) -> J:
-    """`job` with relative paths resolved against `folder`, but for the dotted keys in `keep`. Raises ConfigError for
-    one that does not exist."""
+    """Returns `job` with its relative paths resolved against `folder`, except at the dotted keys in `keep`. Raises
+    ConfigError if a relative input path does not exist."""
     changes = {}
     for key, text, annotation in list_paths(job):
         if key in keep:

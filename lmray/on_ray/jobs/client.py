@@ -1,7 +1,7 @@
 """Client for a cluster's Jobs API; every failure becomes a RemoteError.
 
 Ray's client reads the user's token once per process, and before 2.61 only with RAY_AUTH_MODE=token, so this module
-sends it when a cluster requires it. It is never put into a job.
+sends the token itself when a cluster requires it. The token is never put into a job.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _TOKEN_HINT = (
 
 
 def resolve_api_url(address: str | None = None) -> str:
-    """`address`, else RAY_API_SERVER_ADDRESS, else RAY_ADDRESS, else this machine's dashboard."""
+    """The cluster's URL: `address`, else RAY_API_SERVER_ADDRESS, else RAY_ADDRESS, else this machine's dashboard."""
     configured = address or get_named_cluster(os.environ)
     return DEFAULT_URL if configured in (None, "", "local") else configured.rstrip("/")
 
@@ -71,8 +71,10 @@ def connect(address: str | None = None) -> JobSubmissionClient:
 
 
 def _read_saved_token(url: str) -> str | None:
-    """The token that `lmray connect` has saved for exactly this URL, unless a variable gives one. It goes into one
-    client's headers and never into the environment, from which Ray would send it to any cluster."""
+    """The token that `lmray connect` has saved for exactly this URL. None if an environment variable gives a token.
+
+    Put the saved token only into one client's headers. From the environment, Ray would send it to any cluster.
+    """
     if any(os.environ.get(name) for name in TOKEN_VARIABLES):
         return None
     saved = find_saved_cluster(url)
@@ -98,7 +100,12 @@ def query_jobs(client: JobSubmissionClient) -> list[Mapping[str, Any]] | None:
 
 
 def _check_reachable(url: str) -> None:
-    """Raises RemoteError on a timeout, which Ray's client lacks, and ConnectionError if nothing listens."""
+    """Tries to connect to `url` with a timeout, which Ray's client lacks.
+
+    Raises:
+        RemoteError: If the connection times out.
+        ConnectionError: If nothing listens at `url`.
+    """
     host, _, port = url.rpartition(":")
     try:
         if "://" in url:
@@ -135,8 +142,8 @@ def convert_api_errors(where: str) -> Iterator[None]:
 
 
 def start_job(client: JobSubmissionClient, **options: Any) -> None:
-    """`client.submit_job`, retried while a starting cluster has no job agent. Raises RemoteError if the cluster is too
-    old for the kind of job in the metadata."""
+    """Calls `client.submit_job`, and retries while a starting cluster has no job agent. Raises RemoteError if the
+    cluster is too old for the kind of job that the metadata names."""
     if (response := query_dashboard(client, VERSIONS_PATH)) is not None:
         kind = options.get("metadata", {}).get("lmray.kind")
         check_versions(client.get_address(), response["data"], kind)

@@ -1,4 +1,4 @@
-"""The version of lmray that is installed on a cluster, which may differ from the one that a client uploads to it."""
+"""Finds a cluster's installed version of lmray, which may differ from the version that a client uploads."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ package = importlib.util.find_spec("lmray") and importlib.import_module("lmray")
 print(sys.argv[1])
 print(sys.argv[1], json.dumps({"version": getattr(package, "__version__", None)}))
 """
-"""Replies as `lmray.cli.on_cluster` does. It needs no package, so it waits for no runtime environment."""
+"""Prints the version in the reply format of `lmray.cli.on_cluster`. The program needs no package, so it does not wait
+for a runtime environment."""
 TIMEOUT_S = 60.0
 logger = get_logger(__name__)
 
 
 def fetch_version(client: JobSubmissionClient, *, max_age_s: float = KEPT_S) -> str | None:
-    """The head's own lmray; None if it has none. Any user's answer that is not older than `max_age_s` is taken from
-    the cluster's list of jobs, so a series of submissions asks once. Raises RemoteError."""
+    """The version of lmray on the head node, or None if lmray is not installed there. Raises RemoteError.
+
+    If any user has asked within `max_age_s`, that job's answer is reused, so a series of submissions asks only once.
+    """
     with convert_api_errors(client.get_address()):
         for job in sorted(client.list_jobs(), key=lambda job: job.end_time or 0, reverse=True):
             metadata = job.metadata or {}
@@ -51,7 +54,7 @@ def fetch_version(client: JobSubmissionClient, *, max_age_s: float = KEPT_S) -> 
 
 
 def warn_of_other_version(client: JobSubmissionClient) -> None:
-    """Warns if the cluster's lmray is not this one, or cannot be found out. A submission does not fail for either."""
+    """Warns if the cluster's lmray has another version, or an unknown version. Neither case fails a submission."""
     try:
         warn_of_version(fetch_version(client))
     except RemoteError as error:

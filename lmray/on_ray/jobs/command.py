@@ -1,7 +1,7 @@
 """Runs a command of the command line on a cluster, as a short job, for a client that has only the dashboard's address.
 
-The job's log is the way back. `lmray.cli.on_cluster` writes the submission's id on a line of its own, then the
-command's messages, then the id again with the reply as JSON.
+The reply comes back through the job's log. `lmray.cli.on_cluster` writes the submission's id on a line of its own, then
+the command's messages, then the id again with the reply as JSON.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ from lmray.scheduling.queue import ResourceRequest
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
 
 KIND = "command"
-"""The `lmray.kind` of such a submission."""
+"""The `lmray.kind` in the metadata of a remote command's submission."""
 ENTRYPOINT = "exec python -m lmray.cli.on_cluster"
 FIRST_POLL_S = 0.1
 MAX_POLL_S = 2.0
 """Each poll downloads the whole log, so a long command is polled less often."""
 QUIET_POLLS = 40
-"""A command that is still pending after these, about twelve seconds, says so."""
+"""After this many polls, about twelve seconds, the user is told that the command is still pending."""
 KEPT_S = 600
 MAX_DELETED = 5
-"""Each command deletes at most this many earlier ones: a deletion takes a request."""
+"""Each command deletes at most this many earlier commands, because each deletion takes a request."""
 logger = get_logger(__name__)
 
 
@@ -55,9 +55,19 @@ def execute_command(
     variables: Mapping[str, str] | None = None,
     on_poll: Callable[[], None] = lambda: None,
 ) -> dict[str, Any]:
-    """Runs `lmray ARGUMENTS` on the cluster's head, and returns its reply. It reserves nothing and does not wait in
-    the queue. `show` gets each line of its messages, and `on_poll` is called while it runs. Raises RemoteError. An
-    interrupt, or an error of `on_poll`, stops the command."""
+    """Runs `lmray ARGUMENTS` on the cluster's head, and returns the command's reply.
+
+    The command reserves nothing and does not wait in the queue. An interrupt stops the command.
+
+    Args:
+        show: Called with each line of the command's messages.
+        working_dir: A folder to upload as the command's working directory.
+        variables: Environment variables for the command.
+        on_poll: Called repeatedly while the command runs. If it raises an LmrayError, the command is stopped.
+
+    Raises:
+        RemoteError: If the cluster is unreachable, or the command ends without a reply.
+    """
     client = connect(address)
     environment = make_package_environment()
     environment["env_vars"] = {ACTOR_VARIABLE: get_default_actor(), "PYTHONUTF8": "1", **(variables or {})}
@@ -75,7 +85,12 @@ def execute_command(
 def start_command(
     client: JobSubmissionClient, program: str, arguments: Sequence[str], users: RuntimeEnv, own: RuntimeEnv
 ) -> Run:
-    """Submits the shell command `PROGRAM ID ARGUMENTS`, in the user's runtime environment and lmray's `own`."""
+    """Submits the shell command `PROGRAM ID ARGUMENTS`.
+
+    Args:
+        users: The runtime environment that the user has asked for.
+        own: The runtime environment that lmray needs. The command runs in the combination of both.
+    """
     run = Run(f"{KIND}-{secrets.token_hex(6)}", client)
     metadata = {"lmray.kind": KIND, "lmray.name": arguments[0], "lmray.version": lmray.__version__}
     metadata |= ResourceRequest().to_metadata()
@@ -103,8 +118,11 @@ def await_reply(run: Run, show: Callable[[str], None], on_poll: Callable[[], Non
 
 
 def select_old_commands(jobs: Sequence[Any]) -> list[str]:
-    """The commands among Ray's `jobs` that may be deleted, since Ray would keep them for ever. Not those that have just
-    ended: their clients may still read them, and Ray's monitor would list them again, as failed."""
+    """The ids of the commands among Ray's `jobs` that may be deleted. Ray would keep them forever.
+
+    A command that has just ended is kept: its client may still read it, and Ray's monitor would list it again as
+    failed.
+    """
     commands = [job for job in jobs if (job.metadata or {}).get("lmray.kind") == KIND and job.end_time]
     now_ms = max((job.end_time for job in commands), default=0)  # by the cluster's clock
     old = [job.submission_id for job in commands if job.end_time < now_ms - KEPT_S * 1000]
@@ -112,7 +130,8 @@ def select_old_commands(jobs: Sequence[Any]) -> list[str]:
 
 
 def has_gpus() -> bool:
-    """In such a command: whether its cluster has a node with a GPU, or may get one. The head seldom has any."""
+    """Whether the cluster has a node with a GPU, or can add such a node. Call it inside a remote command, which runs on
+    the head, where there is seldom a GPU."""
     autoscaler = read_autoscaler(private.connect_gcs(os.environ["RAY_ADDRESS"]))
     nodes = [node_type for node_type, _ in autoscaler.node_types]
     if (response := query_dashboard(connect(), NODES_PATH)) is not None:
@@ -121,7 +140,7 @@ def has_gpus() -> bool:
 
 
 def count_gpus() -> float:
-    """In such a command: the GPUs that its cluster has now. Raises RemoteError."""
+    """Counts the GPUs that the cluster has now. Call it inside a remote command. Raises RemoteError."""
     client = connect()
     response = query_dashboard(client, NODES_PATH)
     if response is None:
@@ -130,7 +149,8 @@ def count_gpus() -> float:
 
 
 def find_serve_address(name: str) -> tuple[str, int, str] | None:
-    """In such a command: the host, port and a free route prefix for the endpoint `name`; None without Ray Serve."""
+    """The host, the port and a free route prefix for the endpoint `name`, or None if Ray Serve is not running. Call it
+    inside a remote command."""
     return suggest_address(name, query_dashboard(connect(), SERVE_PATH) or {})
 
 
@@ -165,8 +185,8 @@ def _await_reply(run: Run, show: Callable[[str], None], on_poll: Callable[[], No
 
 
 def parse_log(log: str, id: str) -> tuple[list[str], dict[str, Any] | None]:
-    """The whole lines of the command's messages so far, and its reply once that is there."""
-    lines = log.split("\n")[:-1]  # the last one is unfinished, or empty
+    """Returns the complete lines of the command's messages so far, and the reply, or None if there is no reply yet."""
+    lines = log.split("\n")[:-1]  # the last line is unfinished, or empty
     if id not in lines:  # Ray's own lines come first
         return [], None
 

@@ -33,16 +33,16 @@ from lmray.store.storage.snapshots import find_snapshots
 MAX_UPLOAD_BYTES = 90 * 2**20
 """Ray's dashboard takes 100 MiB in a request, and does not compress."""
 ZIP_ENTRY_BYTES = 256
-"""What a file's name and headers add to that request, roughly."""
+"""About how many bytes a file's name and headers add to the upload."""
 FOLDER = "uploads"
 MACHINE_FIELDS = ("programs",)
-"""Fields that name something of the node that the job runs on."""
+"""Fields whose paths belong to the node that the job runs on, and are never uploaded."""
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
 class _Source:
-    """The value of one field, split into a folder and the rest, and the files that it names below that folder."""
+    """A path from one field of a job, split into a `folder` and the `rest`, with the `files` that the path names."""
 
     folder: Path
     rest: str
@@ -50,10 +50,18 @@ class _Source:
 
 
 def plan_upload(job: Job) -> tuple[Job, dict[str, Path]]:
-    """`job` with its local data named by paths in the working directory, and the file for each such path. The paths
-    hold a digest of the content, so that the same job with other data is another job. Models and files with secrets
-    stay where they are, under absolute paths. Raises ConfigError above MAX_UPLOAD_BYTES, for a missing file, and
-    for a sweep over local data; DataError for the files of a table such as Delta Lake's."""
+    """Plans the upload of a job's local data into the submission's working directory.
+
+    The new paths hold a digest of the content, so the same job with other data gets another id. Models and files with
+    secrets are not uploaded, and get absolute paths.
+
+    Returns:
+        The job with the new paths, and the local file for each path in the working directory.
+
+    Raises:
+        ConfigError: If the data exceeds `MAX_UPLOAD_BYTES`, a file is missing, or a sweep chooses among local paths.
+        DataError: If the files belong to a table, such as a Delta Lake table.
+    """
     _check_choices(job)
     secrets = list_secret_files(job)
     sources = {}
@@ -69,15 +77,16 @@ def plan_upload(job: Job) -> tuple[Job, dict[str, Path]]:
 
 
 def plan_snapshot_upload(job: Job) -> tuple[Job, dict[str, Path]]:
-    """Like `plan_upload`, for only the snapshots of `job`. They travel unasked, since the user has not chosen their
-    place. Those that are too large stay where they are, with a warning."""
+    """Like `plan_upload`, but only for the job's dataset snapshots. They are sent without `--upload`, since the user
+    has not chosen where they are stored. If the snapshots are too large together, a warning is logged and none is
+    sent."""
     paths = {key: text for key, text, _ in list_paths(job) if find_snapshots(text)}
     return _move_sources(job, _find_sendable(paths))
 
 
 def pack_job(job: Job) -> dict[str, Path | bytes]:
-    """The working directory of a command that reads `job` on a cluster: JOB_FILE, with its data and plug-ins. Only
-    the data is given as paths."""
+    """The files, by name, for the working directory of a command that reads `job` on a cluster: `JOB_FILE`, the job's
+    plug-ins and its data. Data files are returned as paths, and all other files as bytes."""
     files: dict[str, Path | bytes] = {}
     for name, source in collect_job_files(job).files.items():
         files[name] = source.read_bytes() if isinstance(source, Path) else source
@@ -94,7 +103,11 @@ def pack_job(job: Job) -> dict[str, Path | bytes]:
 
 
 def pack_sources(texts: Sequence[str]) -> tuple[list[str], dict[str, Path]]:
-    """What names each data source in a command on a cluster, and the files of that command's working directory."""
+    """Prepares the data sources `texts` for a command on a cluster.
+
+    Returns:
+        The path by which the command finds each source, and the local file for each path in its working directory.
+    """
     places, uploads = _place_sources(_find_sendable({text: text for text in texts}))
     for text in texts:
         places.setdefault(text, str(Path(text).expanduser().absolute()) if is_local_path(text) else text)
@@ -102,7 +115,7 @@ def pack_sources(texts: Sequence[str]) -> tuple[list[str], dict[str, Path]]:
 
 
 def _find_sendable(paths: Mapping[str, str]) -> dict[str, _Source]:
-    """Those of `paths`, by their keys, that name files of this machine; none if they are too large together."""
+    """The `paths` that name files on this machine, by their keys. Empty if the files are too large together."""
     sources = {}
     for key, text in paths.items():
         if is_local_path(text) and (source := _find_source(key, text, set())).files:
@@ -139,7 +152,8 @@ def _place_sources(sources: Mapping[str, _Source]) -> tuple[dict[str, str], dict
 
 
 def _check_choices(job: Job) -> None:
-    """A sweep's choices are its trials' parameters, which reports show and `when` compares, so none is rewritten."""
+    """Raises ConfigError if a sweep chooses among local data paths that are not absolute. The upload cannot rewrite
+    choices: they are the trials' parameters, which reports show and `when` compares."""
     if isinstance(job, PipelineJob):
         for step in job.steps.values():
             if step.job is not None:
@@ -157,7 +171,7 @@ def _check_choices(job: Job) -> None:
 
 
 def _list_chosen_data(sweep: SweepJob) -> Iterator[tuple[str, str]]:
-    """Each path of data that a choice sets, with the key of its space."""
+    """Yields each local data path that a `choice` sets, after the choice's key in the search space."""
     for key, space in sweep.space.items():
         conditions = {name: wanted[0] if isinstance(wanted, list) else wanted for name, wanted in space.when.items()}
         for value in space.choice or ():
@@ -184,7 +198,7 @@ def _find_source(key: str, text: str, secrets: set[Path]) -> _Source:
     selected = select_inputs(key, inside, secrets)
     check_before_upload(text, selected)
 
-    folder = leave_partitions(folder)  # their names are columns, so they go along
+    folder = leave_partitions(folder)  # the names of partition folders hold columns, so the upload keeps them
     return _Source(folder, path.relative_to(folder).as_posix() + entry_name, selected)
 
 

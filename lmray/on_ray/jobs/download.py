@@ -2,7 +2,8 @@
 
 The dashboard serves the files in a node's log folder, and no others. So the command packs its files into a hidden
 folder there, replies with their manifest, and waits. The client reads the parts and stops the command, which then
-removes them. A job's log would stay on the head, and Ray reads all of it into memory for each request.
+removes them. Large files do not travel in the job's log, because the log stays on the head, and Ray reads all of it
+into memory for each request.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ MAX_INLINE_BYTES = MIB
 """A page up to this size travels in the reply, which saves requests."""
 MIN_WAIT_S = 600.0
 MIN_BYTES_PER_S = MIB / 2
-"""The command cannot tell whether its client lives, so it waits as long as a line of this speed would take."""
+"""The command cannot tell whether its client is alive, so it waits as long as a download at this speed would take."""
 PART_TIMEOUT_S = 120
 RETRY_PAUSES_S = (1.0, 3.0, 10.0, 20.0)
 
@@ -49,7 +50,7 @@ class Outbox:
 
     root: Path
     job_id: str | None
-    """The command's submission; None if the dashboard does not serve `root`."""
+    """The id of the command's submission. None if the dashboard does not serve `root`."""
 
     @property
     def files(self) -> Path:
@@ -57,7 +58,8 @@ class Outbox:
         return self.root / "files"
 
     def seal(self, *, may_inline: bool) -> dict[str, Any]:
-        """Packs the files, and returns what `receive_files` needs. `may_inline`: whether the log may hold them."""
+        """Packs the files, and returns the parcel that `receive_files` takes. `may_inline` says whether small files may
+        travel in the reply, which stays in the job's log."""
         manifest = pack(self.files, self._locate_part)
         if manifest.num_bytes <= MAX_INLINE_BYTES and (may_inline or self.job_id is None):
             numbers = range(len(manifest.list_part_sizes()))
@@ -77,7 +79,7 @@ class Outbox:
 
 @contextmanager
 def open_outbox() -> Iterator[Outbox]:
-    """In a remote command: an outbox that lasts for the block. Removes those that killed commands have left."""
+    """Opens an outbox for the block, and removes the outboxes of killed commands. Call it inside a remote command."""
     current = get_current_submission()
     logs = find_log_folder(current) if current else None
     if current is None or logs is None:
@@ -102,8 +104,15 @@ def open_outbox() -> Iterator[Outbox]:
 
 
 def receive_files(parcel: Mapping[str, Any], address: str | None, folder: Path) -> Manifest:
-    """Writes the files of a reply's `parcel` into the empty `folder`, and verifies them. However that ends, the head
-    is told to remove its copy. Raises RemoteError, ArtifactError or CapacityError."""
+    """Writes the files of a reply's `parcel` into the empty `folder`, and verifies them.
+
+    The head is told to remove its copy, whether or not the download succeeds.
+
+    Raises:
+        RemoteError: If the download breaks off.
+        ArtifactError: If the files are damaged.
+        CapacityError: If the disk has no room for the files.
+    """
     manifest = Manifest(**parcel["manifest"])
     if "content" in parcel:
         unpack(manifest, iter([base64.b64decode(parcel["content"])]), folder)
@@ -147,7 +156,7 @@ def _read_part(run: Run, path: str, num_bytes: int) -> bytes:
 
         if not response.ok:
             problem = f"{LOGS_PATH} answered {response.status_code}: {response.text[:200]}"
-        elif len(response.content) != num_bytes:  # Ray ends a failed stream like a complete one
+        elif len(response.content) != num_bytes:  # Ray ends a failed stream like a complete stream
             problem = f"a part had {len(response.content):,} bytes instead of {num_bytes:,}"
         else:
             return response.content

@@ -1,6 +1,7 @@
-"""Joins the queue: finds the Jobs API and the autoscaler's node types, and reads what the job is.
+"""Joins the queue: finds the Jobs API and the autoscaler's node types, and reads the job's description.
 
-Runs in a short-lived process because it loads Ray, and loads no more than it must: twenty may run at once.
+This module loads Ray, so it runs in a short-lived process. It loads as little else as it can, since twenty such
+processes may run at once.
 """
 
 from __future__ import annotations
@@ -35,8 +36,10 @@ class QueueEntry:
 def join_queue(
     metadata: Mapping[str, str], config: str, overrides: tuple[str, ...], decoded: Described | None = None
 ) -> QueueEntry:
-    """Collects what a submission needs to wait in the queue. Raises RemoteError if the cluster has no Jobs API; Ray's
-    own errors pass through. `decoded`: as for `read_description`."""
+    """Collects what a submission needs to wait in the queue. `read_description` explains the arguments.
+
+    Raises RemoteError if the cluster has no Jobs API. Ray's own errors pass through.
+    """
     gcs = private.connect_gcs(os.environ["RAY_ADDRESS"])
     url = find_dashboard_url(gcs)
     job = read_description(metadata, config, overrides, decoded)
@@ -61,11 +64,19 @@ def find_dashboard_url(gcs: private.Gcs) -> str:
 def read_description(
     metadata: Mapping[str, str], config: str, overrides: tuple[str, ...], decoded: Described | None = None
 ) -> Described:
-    """What the job file `config` is. It is decoded only if the supervisor has not `decoded` it, and the metadata lacks
-    the request, as after a plain `ray job submit`. An invalid file requests nothing: its driver reports the error."""
+    """Describes the job in the file `config`: its kind, name, resource request and store.
+
+    The file is decoded only if neither `decoded` nor `metadata` has the request, as after a plain `ray job submit`. An
+    invalid file requests nothing, and its driver reports the error.
+
+    Args:
+        metadata: The metadata of the submission.
+        overrides: The `key=value` overrides from the command line.
+        decoded: The description, if the supervisor has decoded the job already.
+    """
     request = parse_request(metadata)
     if decoded is not None:
-        # The metadata's request is the one that the other jobs see. A resumed job's has the GPUs that it ran on.
+        # Prefer the metadata's request, which the other jobs see. For a resumed job, it has the GPUs the job ran on.
         return decoded if request is None else replace(decoded, resources=request.to_metadata())
 
     from lmray.config import read_document

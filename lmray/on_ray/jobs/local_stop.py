@@ -1,6 +1,6 @@
 """Stops the fine-tuning API's jobs on a local Ray that is about to end, and would kill them.
 
-Without the Jobs API: Ctrl-C in a terminal also reaches the dashboard that serves it, and ends it.
+The Jobs API cannot stop them, because Ctrl-C in a terminal also ends the dashboard that serves the API.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from lmray.common.logs import get_logger
 from lmray.on_ray.jobs.submission import STOP_WAIT_S
 
 PROGRAMS = "lmray.api_jobs."
-"""How the modules begin that the team service's jobs run with `python -m`."""
+"""The prefix of the modules that the team service's jobs run with `python -m`."""
 logger = get_logger(__name__)
 
 

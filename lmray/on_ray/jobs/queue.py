@@ -2,7 +2,7 @@
 
 No process holds the queue. Each waiting job polls the cluster's jobs, nodes and endpoints, and decides for itself, with
 `lmray.scheduling.admission`, whether its turn has come. A job that starts leaves a marker beside its log, by which the
-others tell it from a waiting one.
+other jobs tell it from a waiting job.
 
 This module imports neither Ray nor torch and reserves nothing, since twenty supervisors may wait on a small head node
 without cores.
@@ -105,8 +105,8 @@ def get_current_submission() -> Submission | None:
 
 
 def publish_record(current: Submission, tracker: JobTracker) -> None:
-    """Keeps a copy of the record beside the submission's log. From there the dashboard serves it to the other jobs and
-    to clients, which may not see this job's store."""
+    """Keeps a copy of the job's record beside the submission's log. The dashboard serves the copy to other jobs and to
+    clients, which may not see this job's store."""
     folder = find_log_folder(current)
     if folder is not None:
         path = folder / RECORD_FILE.format(current.id)
@@ -115,8 +115,8 @@ def publish_record(current: Submission, tracker: JobTracker) -> None:
 
 def find_log_folder(current: Submission) -> Path | None:
     """Ray's log folder on this node, whose files the dashboard serves."""
-    # The log's path is found through stderr: that of this process or, if it is redirected, that of the session's
-    # leader. Ray starts a session whose output is the log.
+    # Ray starts a session whose output is the log. So the log is the stderr of this process or, if that stream is
+    # redirected, the stderr of the session's leader.
     for pid in (os.getpid(), os.getsid(0)):
         with suppress(OSError):
             log = Path(f"/proc/{pid}/fd/2").readlink()
@@ -126,7 +126,7 @@ def find_log_folder(current: Submission) -> Path | None:
 
 
 def _mark_started(current: Submission, has_started: bool) -> None:
-    """Creates or removes the file that tells the other jobs that this one has left the queue."""
+    """Creates or removes the file that tells the other jobs that this job has left the queue."""
     _set_marker(current, STARTED_FILE, has_started)
 
 
@@ -152,13 +152,21 @@ def _write_record(path: Path, record: JobRecord) -> None:
 def wait_in_queue(
     current: Submission, config: str, overrides: Sequence[str], report: Reporter, decoded: Described | None = None
 ) -> None:
-    """Blocks until the job in the file `config` may start, then prepares this process for starting its driver. Raises
-    CapacityError if the job can never fit, and KeyboardInterrupt if it is stopped. `decoded`: what the job is, if
-    that is known already."""
+    """Blocks until the job in the file `config` may start, then prepares this process for starting its driver.
+
+    Args:
+        report: Receives the job's description, and the reasons why the job waits.
+        decoded: The job's description, if the job has been decoded already.
+
+    Raises:
+        CapacityError: If the job can never fit on the cluster.
+        KeyboardInterrupt: If the job is stopped while it waits.
+    """
     check_installed_ray(warn=False)  # the driver warns
     enable_stop_signals()
     mark_started = partial(_mark_started, current)
-    _set_marker(current, PREEMPTED_FILE, PREEMPTED_KEY in current.metadata)  # first, or a job could pass this one
+    # Set this marker first, or another job could overtake a preempted job.
+    _set_marker(current, PREEMPTED_FILE, PREEMPTED_KEY in current.metadata)
     if PREEMPTED_KEY in current.metadata:
         atexit.register(_set_marker, current, PREEMPTED_FILE, False)
     mark_started(False)  # a killed submission may have had this id
@@ -210,8 +218,14 @@ def _leave_cluster(request: ResourceRequest) -> None:
 
 
 class QueuePosition:
-    """The position of `job` in the queue, whose state `poll` reads. `mark_started` tells the other jobs whether it has
-    started. Nodes that an autoscaler may add count as present: the driver requests them after preparing the job."""
+    """The position of `job` in the queue.
+
+    Nodes that an autoscaler may add count as present, because the driver requests them after preparing the job.
+
+    Args:
+        poll: Reads the state of the queue.
+        mark_started: Tells the other jobs whether this job has started.
+    """
 
     def __init__(
         self,
@@ -227,22 +241,29 @@ class QueuePosition:
         self._poll = poll
         self._mark_started = mark_started
         self._on_resolved = on_resolved
-        """Gets the request once its optional GPU has become a required one."""
+        """Called with the new request once the job's optional GPU has become required."""
         self._has_fitted = has_fitted
-        """True from the start for a resumed job: after a head's restart, its nodes may be yet to join."""
+        """Whether the cluster has been large enough for the job before. A resumed job starts with True, because its
+        nodes may be yet to join after the head's restart."""
         self._missing_nodes_s = 0.0
         self._last_response_s = 0.0
 
     def check(self) -> tuple[str, float] | None:
-        """Returns why the job must wait and the seconds until the next check, or None if it may start, and is then
-        marked as started. Raises CapacityError if it never can."""
+        """Checks whether the job may start, and marks the job as started if so.
+
+        Returns:
+            The reason to wait and the seconds until the next check, or None if the job may start.
+
+        Raises:
+            CapacityError: If the job can never start.
+        """
         wait = self._decide()
         if wait is not None:
             return wait
 
-        # Since the poll, a job may have come that goes first, and has taken this one for waiting. So each job marks
-        # itself and then looks again: of two that do so, at least one sees the other's mark. If both step back, each
-        # now knows the other, and their order decides.
+        # Since the poll, a job that ranks higher may have arrived, and may have seen this job as still waiting. So
+        # each job marks itself and then polls again. If two jobs do so at once, at least one sees the other's mark.
+        # If both jobs step back, each now knows the other, and their order in the queue decides.
         self._mark_started(True)
         wait = self._decide()
         if wait is not None:
@@ -283,7 +304,8 @@ class QueuePosition:
         return str(reason), max(pause_s, min_pause_s)
 
     def _require_seen_gpus(self, cluster: Cluster) -> None:
-        """A job that has waited for a GPU must not start on CPUs when the GPU's node fails or the head restarts."""
+        """Makes an optional GPU required once the cluster can offer it. A job that has waited for a GPU must not start
+        on CPUs when the GPU's node fails or the head restarts."""
         if self._request.is_gpu_optional and any(map(self._request.count_workers, cluster.list_possible_nodes())):
             self._request = self._request.resolve_gpus(cluster)
             self._job = replace(self._job, request=self._request)
@@ -300,7 +322,7 @@ class WaitLog:
         self._report = report or get_reporter()
 
     def set(self, reason: str) -> None:
-        """Reports `reason` if it is new. An empty one ends the wait."""
+        """Reports `reason` if it is new. An empty reason ends the wait."""
         if reason != self.reason:
             self.reason = reason
             self._report(Waiting(reason))

@@ -29,7 +29,7 @@ STATES: dict[str, SubmissionState] = {"STOPPED": "stopped", "SUCCEEDED": "ended"
 
 
 class RayQueue:
-    """Connects on first use."""
+    """Submits, follows and stops the team service's jobs through the Jobs API. It connects on first use."""
 
     def submit(self, submission: Submission) -> None:
         tags = {"lmray.kind": submission.kind, "lmray.name": submission.name, "lmray.version": lmray.__version__}
@@ -38,7 +38,7 @@ class RayQueue:
         cluster = replace(read_autoscaler(self._gcs), nodes=tuple(machine for _, machine in list_live_nodes()))
         if shares_machine(submission.placement, submission.request, cluster):
             variables[SHARED_VARIABLE] = "1"
-        address = f"RAY_ADDRESS={self._gcs.address}"  # Ray would set that of any Ray that runs on the machine
+        address = f"RAY_ADDRESS={self._gcs.address}"  # Ray might set the address of another Ray on this machine
         entrypoint = shlex.join(("exec", "env", address, "python", *submission.arguments))
         environment = {**make_package_environment(), "env_vars": variables}
         entrypoint, environment = apply_runtime_env(self._runtime_env, entrypoint, environment)
@@ -83,7 +83,7 @@ class RayQueue:
 
     @cached_property
     def _runtime_env(self) -> RuntimeEnv:
-        """What the endpoint was submitted with, which its gateways have inherited."""
+        """The runtime environment that the endpoint was submitted with, which its gateways have inherited."""
         return select_inherited(ray.get_runtime_context().runtime_env)
 
     @cached_property

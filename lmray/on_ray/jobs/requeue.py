@@ -22,8 +22,8 @@ def supervise_with_requeues(
     overrides: Sequence[str],
     tracker: JobTracker,
 ) -> ExitInfo:
-    """Calls `supervise(has_queue=...)` for a job whose turn has come, and again each time that the job was preempted
-    and has waited for another turn. Raises as `wait_in_queue`."""
+    """Calls `supervise(has_queue=...)` for a job whose turn has come. After each preemption, waits for another turn and
+    calls `supervise` again. Raises the errors of `wait_in_queue`."""
     while True:
         exit_info = supervise(has_queue=SHARED_VARIABLE not in os.environ)
         if not (tracker.record.preempted_by and tracker.record.may_launch):
@@ -33,7 +33,8 @@ def supervise_with_requeues(
 
 
 def _mark_preempted(current: queue.Submission, record: JobRecord) -> queue.Submission:
-    """The submission with the request that the job ran with: one that had GPUs must not go on without them."""
+    """Returns the submission, marked as preempted and with the resources that the job ran with. A job that had GPUs
+    must not resume without GPUs."""
     metadata = {key: value for key, value in current.metadata.items() if key != OPTIONAL_GPU_KEY}
     metadata |= {"lmray.kind": record.kind, "lmray.name": record.name, PREEMPTED_KEY: record.preempted_by}
     return replace(current, metadata=metadata | dict(record.resources))

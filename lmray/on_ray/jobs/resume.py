@@ -1,8 +1,8 @@
-"""Submits jobs again from what the store keeps of them; each resumes from its last checkpoint.
+"""Submits jobs again from their files in the store. Each job resumes from its last checkpoint.
 
-Three things keep a job from being resumed twice. Its record is claimed by a compare-and-swap before anything is
-submitted. The new submission's id follows from the old one, and Ray takes an id once. And from the moment that the new
-job has a record, that names the old one.
+Three things keep a job from being resumed twice. The job's record is claimed by a compare-and-swap before anything is
+submitted. The new submission's id is derived from the old id, and Ray accepts each id only once. And the new job's
+record names the old job from the moment it is written.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ logger = get_logger(__name__)
 
 
 class NotResumableError(ConfigError):
-    """A job is not resumed because it needs no resuming, or is not this command's to resume."""
+    """A job is not resumed, because the job does not need it or because this command may not resume the job."""
 
 
 @dataclass(frozen=True)
@@ -84,9 +84,16 @@ class Resumption:
 
 
 def resume_job(id: str, store: Store, address: str | None = None, *, allows_stopped: bool = True) -> Run:
-    """Submits the job with this id or name again, or returns the active submission that already resumes it. Blocks for
-    up to LOST_AFTER_S if the job may still run elsewhere. Raises ConfigError if it cannot be resumed, RemoteError for
-    an unreachable cluster, and ArtifactError if its files are damaged."""
+    """Submits the job with this id or name again, or returns the active submission that already resumes the job.
+
+    Blocks for up to `LOST_AFTER_S` if the job may still run elsewhere. A job that was stopped on purpose is resumed
+    only with `allows_stopped`.
+
+    Raises:
+        ConfigError: If the job is not in the store, or cannot be resumed.
+        RemoteError: If the cluster is unreachable.
+        ArtifactError: If the job's files are damaged.
+    """
     record = find_stored_job(store, id)
     if record is None:
         hint = "`lmray jobs list --all` shows its jobs; `--store` names another"
@@ -98,8 +105,11 @@ def resume_job(id: str, store: Store, address: str | None = None, *, allows_stop
 
 
 def resume_lost_jobs(store: Store, address: str | None = None) -> Iterator[Resumption]:
-    """Submits every lost job of `store` again, in the order of the queue. Blocks for up to LOST_AFTER_S if some may
-    still run elsewhere. One job's failure does not hold up the others. Raises RemoteError without a cluster."""
+    """Submits every lost job of `store` again, in the order of the queue.
+
+    Blocks for up to `LOST_AFTER_S` if some jobs may still run elsewhere. One job's failure does not hold up the other
+    jobs. Raises RemoteError if the cluster is unreachable.
+    """
     view = _View(store, address)
     view.await_verdicts()
     records = view.list_records()
@@ -118,24 +128,24 @@ def resume_lost_jobs(store: Store, address: str | None = None) -> Iterator[Resum
 
 
 class _View:
-    """The jobs of a store, corrected by what the cluster knows. With a `name`, only those of that name."""
+    """A store's job records, corrected by what the cluster knows. A `name` selects only the jobs of that name."""
 
     def __init__(self, store: Store, address: str | None, *, name: str | None = None):
         self.store = store
         self.address = address
         self.infos: list[JobDetails] = []
-        """Ray's entries."""
+        """The submissions that the cluster lists."""
         self.stored: dict[str, JobRecord] = {}
         """The records as they were read, by key."""
         self._name = name
         self._settled: set[str] = set()
         """The keys that need not be read again."""
         self._silent: dict[str, float] = {}
-        """Key -> `updated_at` of a record that this process has seen unchanged for LOST_AFTER_S."""
+        """The `updated_at` of each record that this process has seen unchanged for LOST_AFTER_S, by key."""
         self.refresh()
 
     def refresh(self) -> None:
-        # The cluster first: a submission that it lists as ended has written its last record by then.
+        # Ask the cluster first: a submission that it lists as ended has written its last record by then.
         self.infos = list_jobs(self.address)
         keys = [key for key in list_record_keys(self.store) if key not in self._settled]
         self._settled.update(keys)
@@ -143,7 +153,7 @@ class _View:
             key = get_record_key(record)
             if self._name in (None, record.name):
                 self.stored[key] = record
-                # Only the job that was asked for by name is claimed if it has ended otherwise.
+                # A job that has ended and is not lost is claimed, and so read again, only if it was asked for by name.
                 if self._name is not None or record.state == "lost" or not record.has_ended:
                     self._settled.discard(key)
 
@@ -161,7 +171,7 @@ class _View:
             return mark_lost(record) if is_silent else record
 
         status = info.status.value.lower()
-        if status in ("stopped", "succeeded"):  # and it could not write that
+        if status in ("stopped", "succeeded"):  # the job ended, but could not write its last record
             return replace(mark_lost(record), state=status)
         if status == "failed":
             return mark_lost(record)
@@ -171,8 +181,11 @@ class _View:
         return next((info for info in self.infos if is_same_job(record, info)), None)
 
     def await_verdicts(self, *, only: str | None = None) -> None:
-        """Blocks until each unfinished submission has shown a sign of life, or is lost. Right after a head's restart,
-        the records of its jobs look like those of jobs on another cluster."""
+        """Blocks until each unfinished submission has shown a sign of life, or is lost.
+
+        Right after a head's restart, its lost jobs look like jobs that run on another cluster. `only` limits the wait
+        to the record with that key.
+        """
         doubted = {key: record.updated_at for key, record in self.stored.items() if only in (None, key)}
         deadline = time.monotonic() + LOST_AFTER_S
         has_told = False
@@ -180,7 +193,7 @@ class _View:
             doubted = {key: seen_at for key, seen_at in doubted.items() if self._is_in_doubt(key, seen_at)}
             if not doubted:
                 return
-            if time.monotonic() >= deadline:  # its machine's clock was ahead of this one's
+            if time.monotonic() >= deadline:  # the clock of the job's machine was ahead of this machine's clock
                 self._silent |= doubted
                 return
 
@@ -195,7 +208,8 @@ class _View:
         record = self.get_record(key)
         if record.has_ended or record.origin != "submission" or record.updated_at != seen_at:
             return False
-        # Neither is enough alone: a process id is used again after a reboot, and with Redis, Ray's entries survive.
+        # The job needs both a live process and an entry in Ray. A process id is used again after a reboot, and with
+        # Redis, Ray's entries survive a restart.
         is_seen_running = is_on_this_machine(record) and not self.stored[key].has_ended
         return not (is_seen_running and self._find_info(record) is not None)
 
@@ -211,7 +225,7 @@ def _resume(view: _View, key: str, *, allows_stopped: bool) -> Run:
                 return Run(str(info.submission_id), client)
         _check_resumable(view, record, own, allows_stopped=allows_stopped)
 
-        # Another resume has claimed it, and may be submitting it right now: here, or to another cluster.
+        # Another command may have claimed the job, and may be submitting it right now: here, or to another cluster.
         has_failed_here = any(info.submission_id == record.resumed_as for info in own)
         is_claimed = abs(time.time() - record.resumed_at) < LOST_AFTER_S and not has_failed_here
         if is_claimed:
@@ -229,13 +243,14 @@ def _resume(view: _View, key: str, *, allows_stopped: bool) -> Run:
 
 
 def _check_resumable(view: _View, record: JobRecord, own: Sequence[JobDetails], *, allows_stopped: bool) -> None:
-    """`own`: the cluster's ended submissions that resumed `record`."""
+    """Raises NotResumableError if the job of `record` must not be resumed. `own` holds the cluster's ended submissions
+    that have resumed this job before."""
     where = f"job `{record.id}`"
     if (refusal := explain_refusal(record)) is not None:
         raise NotResumableError(where, refusal[0], hint=refusal[1])
     is_stopped = record.state == "stopped"
     if not (is_stopped or allows_stopped) and any(info.status.value == "STOPPED" for info in own):
-        # It was stopped before it wrote a record, so the next cluster would not know.
+        # The successor was stopped before it wrote a record. Record the stop, or the next cluster would not know.
         is_stopped = True
         if record.state == "lost" and find_successor(record, view.list_records()) is None:
             give_up(view.store, record)
@@ -245,10 +260,10 @@ def _check_resumable(view: _View, record: JobRecord, own: Sequence[JobDetails], 
 
     # `--lost` does not get here with a job whose successor has failed.
     records = view.list_records()
-    successor = find_successor(record, records, passes_failed=True)
+    successor = find_successor(record, records, skip_failed=True)
     failed_names = {get_record_name(one) for one in records if one.state == "failed"}
     successor_ids = [] if successor is None else [successor.id]
-    # These may have been unable to write a record.
+    # A submission that succeeded may have been unable to write a record.
     successor_ids += [str(info.submission_id) for info in own if info.status.value == "SUCCEEDED"]
     for info in view.infos:
         metadata = info.metadata or {}
@@ -263,7 +278,7 @@ def _check_resumable(view: _View, record: JobRecord, own: Sequence[JobDetails], 
 
 
 def _claim_and_submit(view: _View, record: JobRecord, client: JobSubmissionClient) -> Run | None:
-    """None if another process has written the record first."""
+    """Claims the job's record, and submits the job again. Returns None if another process wrote the record first."""
     stem, number = split_id(record)
     run_id = f"{stem}-{max(number, *index_by_number(view.infos, stem), 0) + 1}"
     metadata = {
@@ -299,7 +314,10 @@ def _claim_and_submit(view: _View, record: JobRecord, client: JobSubmissionClien
 
 
 def _release_unless_submitted(view: _View, record: JobRecord, claimed: JobRecord) -> bool:
-    """Returns whether the cluster has the submission in spite of an error. If it cannot say, the claim expires."""
+    """After a submission has raised an error, releases the claim unless the cluster has the submission all the same.
+
+    Returns whether the cluster has the submission. If the cluster does not answer, the claim is left to expire.
+    """
     with suppress(RemoteError):
         for info in list_jobs(view.address):
             if info.submission_id == claimed.resumed_as:
@@ -345,8 +363,10 @@ def _make_submission(
 
 
 def _select_missing(record: JobRecord, given: RuntimeEnv, stored: Mapping[str, Any]) -> RuntimeEnv:
-    """What a job takes of the runtime environment that the command was `given`. The job may be a colleague's, so it
-    takes only variables that it had before, and packages only if it has none."""
+    """The part of the command's `given` runtime environment that fills gaps in the job's `stored` environment.
+
+    The job may be a colleague's, so it gets only variables that it had before, and packages only if it has no packages.
+    """
     own_names = stored.get("env_vars", {})
     missing = {} if has_packages(stored) else dict(given)
     missing["env_vars"] = {name: value for name, value in given.get("env_vars", {}).items() if name in own_names}

@@ -1,7 +1,7 @@
 """Submits jobs through the Ray Jobs API, and follows, awaits and stops them.
 
 A job's id derives from its name and content: submitting a pending or running job returns the existing submission, and a
-finished one is resubmitted under the next number and resumes from its last checkpoint.
+finished job is resubmitted under the next number and resumes from its last checkpoint.
 """
 
 from __future__ import annotations
@@ -55,37 +55,38 @@ ENDED = ("succeeded", "failed", "stopped")
 MAX_MISSED_POLLS = 10
 MAX_CONCURRENT_REQUESTS = 8
 MAX_UNNAMED = 20
-"""How many of the latest plain submissions a lookup by name asks for theirs."""
+"""A plain `ray job submit` has no name in its metadata. A lookup by name fetches the records of this many of the latest
+such submissions, and of all that are active."""
 STATUS_PATH = "/api/cluster_status"
 
 
 @dataclass(frozen=True)
 class Run:
-    """One submission of a job. `id` identifies it on its cluster."""
+    """One submission of a job. `id` identifies the submission on its cluster."""
 
     id: str
     client: JobSubmissionClient
 
     def info(self) -> JobDetails:
-        """The cluster's record: status, message, metadata, times. Raises RemoteError."""
+        """Returns Ray's details of the submission: status, message, metadata and times. Raises RemoteError."""
         with convert_api_errors(f"job `{self.id}`"):
             return self.client.get_job_info(self.id)
 
     def status(self) -> str:
-        """`pending`, `running`, `succeeded`, `failed` or `stopped`."""
+        """Returns the job's status: `pending`, `running`, `succeeded`, `failed` or `stopped`."""
         return self.info().status.value.lower()
 
     def read_record(self) -> JobRecord | None:
-        """lmray's record of it, if the cluster has that."""
+        """Returns lmray's record of the job, or None if the cluster does not have the record."""
         return _fetch_record(self.client, self.info())
 
     def logs(self) -> str:
-        """Its stdout and stderr so far."""
+        """Returns what the job has written to stdout and stderr so far."""
         with convert_api_errors(f"job `{self.id}`"):
             return self.client.get_job_logs(self.id)
 
     def follow(self) -> Iterator[str]:
-        """Streams its output from the beginning until it exits."""
+        """Streams the job's output from the beginning until the job exits."""
         loop = asyncio.new_event_loop()
         chunks = self.client.tail_job_logs(self.id)
         try:
@@ -101,7 +102,7 @@ class Run:
             loop.close()
 
     def wait(self) -> str:
-        """Blocks until it finishes and returns its status. Tolerates short outages of the cluster."""
+        """Blocks until the job ends, and returns its status. Tolerates short outages of the cluster."""
         missed = 0
         while True:
             try:
@@ -116,7 +117,7 @@ class Run:
             time.sleep(POLL_S)
 
     def result(self) -> Result:
-        """Waits for the job's result. Raises RemoteError if it failed."""
+        """Waits for the job to end, and returns its result. Raises RemoteError if the job failed."""
         status = self.wait()
         record = self.read_record()
         printed = (record.outcome if record else last_result(self.logs())) or {}
@@ -133,7 +134,8 @@ class Run:
         raise RemoteError(f"job `{self.id}`", str(found), hint=hint)
 
     def stop(self) -> bool:
-        """Asks it to save and exit (SIGTERM; killed after `STOP_WAIT_S`). Returns at once whether it was running."""
+        """Sends SIGTERM, which asks the job to save and exit. Ray kills the job after `STOP_WAIT_S`. Returns whether
+        the job was running, without waiting for it to exit."""
         with convert_api_errors(f"job `{self.id}`"):
             return self.client.stop_job(self.id)
 
@@ -148,13 +150,23 @@ def submit(
     runtime_env: RuntimeEnvSource | None = None,
     anew: bool = False,
 ) -> Run:
-    """Queues `job` on the cluster at `address`, or returns its active submission. `restart` (formerly `anew`): archive
-    an earlier run of this name and start from scratch. `retries`: restarts of a driver that dies, as when killed.
-    `upload`: send the job's local data files along, up to 90 MiB. `runtime_env`: a Ray runtime environment with the
-    packages or the image to run in, or the path of its YAML file; default: `$LMRAY_RUNTIME_ENV`.
+    """Queues `job` on the cluster at `address`. If the same job is pending or running, returns that submission.
 
-    Uploads the resolved job, its plug-ins and lmray, never models or this shell's variables. Raises RemoteError for an
-    unreachable or outdated cluster, CapacityError if the job can never fit, ConfigError for a missing relative path."""
+    Uploads the resolved job, its plug-ins and lmray. Models and this shell's environment variables are never uploaded.
+
+    Args:
+        restart: Whether to archive an earlier run of this name and start from scratch.
+        retries: How often to restart a driver that dies, as when it is killed.
+        upload: Whether to send the job's local data files along, up to 90 MiB.
+        runtime_env: A Ray runtime environment with the packages or the image to run in, or the path of its YAML file.
+            The default is `$LMRAY_RUNTIME_ENV`.
+        anew: The former name of `restart`.
+
+    Raises:
+        RemoteError: If the cluster is unreachable or outdated.
+        CapacityError: If the job can never fit on the cluster.
+        ConfigError: If a relative path in the job does not exist.
+    """
     # The job classes are slow to import, and a command that only lists or follows jobs does without them.
     from lmray.job import ServeJob
     from lmray.launcher.input_files import format_job
@@ -167,7 +179,7 @@ def submit(
     uploads = {}
     if upload:
         job, uploads = plan_upload(job)
-    elif "image_uri" in runtime_env:  # a container gets no files, so it must see a snapshot where that is
+    elif "image_uri" in runtime_env:  # a container gets no files, so it must read snapshots where they are stored
         job = make_paths_absolute(job, folder=Path.cwd())
     else:
         job, uploads = plan_snapshot_upload(job)
@@ -202,7 +214,7 @@ def submit(
                 start_job(client, entrypoint=command, submission_id=run_id, runtime_env=environment, metadata=metadata)
         except RemoteError:
             if last + 1 not in index_by_number(_list_submissions(client), stem):
-                raise  # else the same job was submitted concurrently, and that submission is this one
+                raise  # else the same job was submitted concurrently, and that submission is returned
     return Run(run_id, client)
 
 
@@ -216,7 +228,8 @@ def _check_image_suffices(job: Job, *, has_uploads: bool) -> None:
 
 
 def list_jobs(address: str | None = None) -> list[JobDetails]:
-    """All submissions of the cluster, oldest first. An unfinished plain one has its kind and name as metadata too."""
+    """All submissions of the cluster, oldest first. For an unfinished job from a plain `ray job submit`, the kind and
+    the name in its record are added to its metadata."""
     client = connect(address)
     jobs = _list_submissions(client)
     for job in jobs:
@@ -227,7 +240,7 @@ def list_jobs(address: str | None = None) -> list[JobDetails]:
 
 
 def fetch_records(jobs: Iterable[JobDetails], address: str | None = None) -> dict[str, JobRecord]:
-    """The records that the cluster has of `jobs`, by id. Each takes a request."""
+    """Fetches the records of `jobs` from the cluster, with one request for each job. Returns the records by id."""
     with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
         return {record.id: record for record in pool.map(partial(_fetch_record, connect(address)), jobs) if record}
 
@@ -237,8 +250,11 @@ def _fetch_record(client: JobSubmissionClient, job: JobDetails) -> JobRecord | N
 
 
 def find(id: str, address: str | None = None) -> Run:
-    """The job with this id; else the active or the latest one of this name; else the only one whose id has this prefix.
-    Raises ConfigError listing the known jobs."""
+    """Finds a submission by its id, else by its job's name, else by a unique prefix of its id.
+
+    A name stands for the active job of that name, or else the latest job. Raises ConfigError if `id` is ambiguous or
+    unknown; the error lists the jobs to choose from.
+    """
     client = connect(address)
     infos = {str(info.submission_id): info for info in _list_submissions(client)}
     if id in infos:
@@ -260,7 +276,8 @@ def find(id: str, address: str | None = None) -> Run:
 
 
 def _fetch_names(client: JobSubmissionClient, infos: Sequence[JobDetails]) -> dict[str, str]:
-    """Id -> name of the jobs, in order; empty if it is unknown. Only its record has that of a plain submission."""
+    """The name of each job by its id, in the order of `infos`. An unknown name is empty. A job from a plain
+    `ray job submit` has its name only in its record, which is fetched."""
     names = {str(info.submission_id): (info.metadata or {}).get("lmray.name", "") for info in infos}
     unnamed = [
         info for info in infos if not names[str(info.submission_id)] and LMRAY_ENTRYPOINT.search(info.entrypoint)
@@ -280,7 +297,8 @@ def submission_stem(job: Job) -> str:
 
 
 def last_result(logs: str) -> dict[str, Any] | None:
-    """The last JSON object with a `status` and a `run` in a job's output. For earlier releases' jobs: no record."""
+    """The last JSON object with a `status` and a `run` in a job's output. Jobs of earlier releases have no record, so
+    their result is read from their log."""
     for line in reversed(logs.splitlines()):
         with suppress(ValueError):
             if line.startswith("{") and {"status", "run"} <= (printed := json.loads(line)).keys():
@@ -289,7 +307,7 @@ def last_result(logs: str) -> dict[str, Any] | None:
 
 
 def _make_metadata(job: Job, retries: int) -> dict[str, str]:
-    """Ray shows metadata in plain text, like `env_vars`: no secrets here."""
+    """The metadata of a submission. Ray shows metadata in plain text, like `env_vars`, so it must hold no secret."""
     tags = {"lmray.kind": job.kind, "lmray.name": job.name, "lmray.version": lmray.__version__}
     if command := SUBMITTING.get():
         tags[COMMAND_KEY] = command.encode()
@@ -310,7 +328,12 @@ def index_by_number(infos: Iterable[JobDetails], stem: str) -> dict[int, JobDeta
 
 
 def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:
-    """Raises RemoteError if the cluster is too old, CapacityError if the job can never fit; skips unreported facts."""
+    """Checks the cluster before a submission. A check is skipped if the dashboard does not report what it needs.
+
+    Raises:
+        RemoteError: If the cluster is too old.
+        CapacityError: If a job that requests `needs` can never fit.
+    """
     where = client.get_address()
     if (response := query_dashboard(client, VERSIONS_PATH)) is not None:
         check_versions(where, response["data"])
@@ -322,8 +345,11 @@ def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:
 
 
 def check_endpoint(client: JobSubmissionClient, job: ServeJob) -> None:
-    """Raises as `check_address`, and CapacityError if another job serves under this name; skips unreported facts. The
-    driver checks again, but may first wait in the queue for what the other endpoint holds."""
+    """Raises CapacityError if another job serves under this name, and raises the errors of `check_address`.
+
+    A check is skipped if the dashboard does not report what it needs. The driver checks again, but it may first wait in
+    the queue for the resources that the other endpoint holds.
+    """
     if job.name in list_drivers(query_jobs(client) or ()):
         raise make_running_error(job.name)
     check_address(job, query_dashboard(client, SERVE_PATH) or {})

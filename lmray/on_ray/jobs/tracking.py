@@ -1,5 +1,5 @@
-"""What the supervisor of a submitted `lmray run` records so that the job can be resumed: its files, its place in the
-queue, and whether a stop was meant. Imports neither Ray nor the job types."""
+"""Records what is needed to resume a submitted `lmray run`: the job's files, its place in the queue, and whether it was
+stopped on purpose. This module runs in the supervisor, and imports neither Ray nor the job types."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from lmray.scheduling.queue import HAD_TURN_KEY
 from lmray.store.storage.files import is_process_running
 
 MANAGER_KEY = "lmray.managed_by"
-"""The key of a submission's metadata that names what submits it again after a failure, such as KubeRay."""
+"""The metadata key that names the system, such as KubeRay, that submits the job again after a failure."""
 REBUILT_KEYS = ("working_dir", "excludes", "config", "env_vars", "py_modules")
-"""The fields that a resumed job gets in another way, or does not need."""
+"""The fields of a runtime environment that a resumed job gets in another way, or does not need."""
 LOG_TIME = re.compile(rb"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}")
 logger = get_logger(__name__)
 
@@ -50,7 +50,7 @@ def track_submission(current: Submission, *, restart: bool) -> Iterator[JobTrack
     )
 
     # Every stop through the Jobs API is a signal from Ray's actor for this job, which has started this session. A shell
-    # in between may pass it on. Anybody else's signal, such as that of systemd, is a shutdown.
+    # in between may pass it on. Anybody else's signal, such as systemd's, is a shutdown.
     actor = find_session_starter()
     stoppers = {actor, os.getppid()} - {0, 1}
     watch_sigterm(lambda sender: tracker.apply(StopRequested() if sender in stoppers else Interrupted()))
@@ -59,13 +59,16 @@ def track_submission(current: Submission, *, restart: bool) -> Iterator[JobTrack
         try:
             yield tracker
         finally:
-            if actor and not is_process_running(actor):  # Ray is being torn down, and the driver has failed of that
+            if actor and not is_process_running(actor):  # Ray is being torn down, which made the driver fail
                 tracker.apply(Interrupted())
 
 
 def read_submission_time(log: Path | None) -> float:
-    """When Ray took the submission, from the line that it then wrote into `log`; 0 if there is none. The supervisors of
-    jobs that are submitted together start in any order."""
+    """The time at which Ray accepted the submission, from the first line of `log`, or 0 if that line has no time.
+
+    The supervisor's own start time would not do: the supervisors of jobs that are submitted together start in any
+    order.
+    """
     if log is None:
         return 0.0
     with suppress(OSError, ValueError), open(log, "rb") as file:
@@ -75,8 +78,14 @@ def read_submission_time(log: Path | None) -> float:
 
 
 def keep_job_files(tracker: JobTracker, config: str, overrides: Sequence[str]) -> Described | None:
-    """Has the job in the file `config` stored before it waits in the queue. Returns what the job is, or None if
-    it could not be decoded. Raises KeyboardInterrupt if it is stopped meanwhile."""
+    """Stores the files of the job in `config` before the job waits in the queue.
+
+    Returns:
+        The job's description, or None if the job could not be decoded.
+
+    Raises:
+        KeyboardInterrupt: If the job is stopped meanwhile.
+    """
     if Path(config).exists() and not Path(config).is_file():  # a pipe can be read once, by the driver
         return None
 
@@ -97,13 +106,14 @@ def keep_job_files(tracker: JobTracker, config: str, overrides: Sequence[str]) -
 
 
 def raise_if_stopping(tracker: JobTracker) -> None:
-    """Raises KeyboardInterrupt after a stop whose signal met a subprocess that had just finished."""
+    """Raises KeyboardInterrupt if the job was asked to stop. The stop's signal interrupts nothing if it reaches a
+    subprocess that has just finished."""
     if tracker.record.state == "stopping":
         raise KeyboardInterrupt
 
 
 def _resolve_job(config: str, overrides: Sequence[str]) -> list[Event]:
-    """The events that describe the job; none if it is invalid, which its driver reports."""
+    """The events that describe the job. Empty if the job is invalid, since its driver reports the error."""
     from lmray.job import load  # only in the subprocess
 
     events: list[Event] = []
@@ -113,8 +123,8 @@ def _resolve_job(config: str, overrides: Sequence[str]) -> list[Event]:
 
 
 def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
-    """The packages and variables of a submission's runtime environment, for the store. What may hold a secret is
-    None, and so is a field that a resumed job cannot have."""
+    """Selects the packages and variables of a submission's runtime environment that the store keeps. A value is
+    replaced by None if it may hold a secret, or if a resumed job cannot have its field."""
     inherited = select_inherited(runtime_env)
     selected: dict[str, Any] = {}
     for key, field in runtime_env.items():
@@ -123,7 +133,7 @@ def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     if "config" in inherited:
         selected["config"] = inherited["config"]
 
-    # What Ray has uploaded goes with its cluster. Of that, lmray and the job's plug-ins come back by other means.
+    # Modules that Ray has uploaded vanish with the cluster. lmray and the job's plug-ins are restored by other means.
     remote_modules = [uri for uri in runtime_env.get("py_modules") or () if not uri.startswith("gcs://")]
     if remote_modules:
         selected["py_modules"] = None if _may_hold_secret(remote_modules) else remote_modules

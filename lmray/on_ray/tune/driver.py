@@ -69,8 +69,8 @@ class SweepResult(Result):
 
     @cached_property
     def result_grid(self) -> tune.ResultGrid:
-        """One result per trial, including those of earlier attempts. Unless this attempt ran them all to the end, the
-        first access replays them on Ray, without training."""
+        """Tune's results of all trials, including the trials of earlier attempts. Unless this attempt ran all trials to
+        their end, the first access replays their reports on Ray, without training."""
         return self.load_grid()
 
     def __reduce__(self) -> Any:

@@ -29,13 +29,18 @@ CLEAR_LEAD = 0.02
 
 
 class SizeScheduler(FIFOScheduler):
-    """Stops a trial that is behind those of its own size, or clearly behind a smaller one, or whose metric is not
-    finite.
+    """A Ray Tune scheduler for searches that trade quality against size.
 
-    Trials are of `job`, with dotted keys as their config, and report `metric` by `step`. It defaults to the Tuner's
-    metric if the job reports that at each validation, else to that of its best checkpoint. `mode` defaults to the
-    metric's own direction. `sizes`: the objectives beside it. The other arguments are the fields of a sweep's
-    `scheduler`.
+    It stops a trial that is behind the trials of its own size, that is clearly behind a smaller trial, or whose metric
+    is not finite.
+
+    Args:
+        job: The training job. The keys of a trial's config are dotted fields of this job.
+        sizes: The metrics of size that are objectives beside `metric`.
+        metric: The metric that trials report with their `step`. The default is the Tuner's metric if the job reports it
+            at each validation, or else the metric that selects the job's best checkpoint.
+        mode: `min` or `max`. The default is the metric's own direction.
+        scheduler: The fields of a sweep's `scheduler`, as keyword arguments.
     """
 
     def __init__(

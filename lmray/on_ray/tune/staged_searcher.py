@@ -16,11 +16,16 @@ from lmray.sweep.sampler import sample_next_values
 
 
 class StagedSearcher(Searcher):
-    """`search.name: staged` over the Tuner's `param_space`, whose keys are dotted fields of `job`.
+    """A Ray Tune searcher that searches the Tuner's `param_space` as a sweep with `search.name: staged` does.
 
-    `objectives` default to the Tuner's `metric` and `mode`. `search` takes the fields of a sweep's `search`; give it
-    the Tuner's `num_samples` as `num_trials`. With `max_concurrent_trials` above 3, it tries wider steps while it
-    waits for results. Raises ConfigError for what a sweep would refuse.
+    Args:
+        job: The training job. The keys of `param_space` are dotted fields of this job.
+        objectives: `min` or `max` for each metric. The default is the Tuner's `metric` and `mode`.
+        max_concurrent_trials: Above 3, the searcher tries wider steps while it waits for results.
+        search: The fields of a sweep's `search`, as keyword arguments. Set `num_trials` to the Tuner's `num_samples`.
+
+    Raises:
+        ConfigError: If a sweep would refuse these settings. They are checked when the Tuner starts.
     """
 
     def __init__(
@@ -63,7 +68,8 @@ class StagedSearcher(Searcher):
             self._trials[trial_id] = replace(trial, losses={**trial.losses, result["step"]: result[metric.name]})
 
     def on_trial_complete(self, trial_id: str, result: dict | None = None, error: bool = False) -> None:
-        """Only a trial that reached its end reports its size; a scheduler stopped any other."""
+        """Records how the trial ended. Only a trial that reaches its end reports its size, so a trial without a size or
+        an error was stopped by a scheduler."""
         metrics = {name: value for name, value in (result or {}).items() if isinstance(value, int | float)}
         if error or not result:
             state = "failed"

@@ -216,9 +216,16 @@ class JobTrial(_Training):
 
 
 def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Trainable]:
-    """A Trainable for your own `tune.Tuner`, whose config keys are dotted fields of `job`. It requests the job's
-    `resources`, and reports its metrics with `step` every `report_steps` optimizer steps (default: `train.eval_steps`)
-    and at the end. Raises ConfigError for a job that is not a training job."""
+    """Returns a Trainable for your own `tune.Tuner`. The keys of a trial's config are dotted fields of `job`.
+
+    Args:
+        job: The training job. Each trial requests the job's `resources`.
+        report_steps: A trial reports its metrics and its `step` at this interval of optimizer steps, and at its end.
+            The default is the job's `train.eval_steps`.
+
+    Raises:
+        ConfigError: If `job` is not a training job, or `report_steps` is less than 1.
+    """
     if not isinstance(job, TrainJob):
         problem = f"got {f'a job of kind `{job.kind}`' if hasattr(job, 'kind') else type(job).__name__}"
         hint = 'pass `lmray.load("train.yaml")`, or the field `job` of a sweep'
