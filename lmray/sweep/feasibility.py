@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lmray.config import dump
 from lmray.config.search import Space
@@ -21,10 +21,6 @@ from lmray.train.planning.quantization import check_scheme
 from lmray.train.planning.schedule import count_steps
 from lmray.train.planning.shape import read_job_shape
 from lmray.train.planning.steps import check_layers, check_pruning, check_reference, check_virtual_tokens
-
-if TYPE_CHECKING:
-    from lmray.models.types import HFModel
-
 
 MODEL_KEYS = ("model*", "method*", "adapter*", "train.gradient_checkpointing", "train.torch_compile", QUANTIZE_KEY)
 """Keys whose values may not suit the model."""
@@ -72,7 +68,7 @@ def _check_on_one_model(trials: Sequence[TrainJob]) -> dict[int, ConfigError]:
     steps = count_steps(job)
     errors = dict[int, ConfigError]()
 
-    def check(adapted: HFModel) -> None:
+    def check(adapted: Any) -> None:
         for index, trial in enumerate(trials):
             try:
                 check_virtual_tokens(trial)
