@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.loading.hub_models import list_shards, read_headers
@@ -18,6 +18,9 @@ from lmray.models.precision import choose_common_dtype
 from lmray.models.shape import DTYPE_BYTES, read_shape
 from lmray.models.transformers_internals import get_layer_types_and_kwargs
 from lmray.scheduling.resources.hardware import Machine
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 
 @dataclass(frozen=True)
@@ -70,7 +73,7 @@ def estimate_footprint(
     return Footprint(dtype, reason, num_gpus, math.ceil(weights / num_gpus), math.ceil(cache / num_gpus))
 
 
-def count_stored_bytes(folder: Path | str, config: Any) -> int | None:
+def count_stored_bytes(folder: Path | str, config: PreTrainedConfig) -> int | None:
     """Size of a pre-quantized model's tensors, which a server loads as they are; None for another model."""
     if not get_stored_settings(config):
         return None
@@ -83,7 +86,7 @@ def _count_bits(dtype: str) -> int:
     return int(match[0]) if (match := re.search(r"\d+", dtype)) else 8
 
 
-def count_cache_bytes(config: Any, num_tokens: int, item_bytes: int, *, step_tokens: int = 0) -> int:
+def count_cache_bytes(config: PreTrainedConfig, num_tokens: int, item_bytes: int, *, step_tokens: int = 0) -> int:
     """Cache size of one sequence, for a language model's `config`. A sliding layer holds only its window and
     `step_tokens`, a recurrent one a state of fixed size, and one that shares another's keys and values nothing."""
     total = 0
@@ -99,7 +102,7 @@ def count_cache_bytes(config: Any, num_tokens: int, item_bytes: int, *, step_tok
     return total
 
 
-def _count_state_bytes(layer: Any, item_bytes: int) -> int:
+def _count_state_bytes(layer: PreTrainedConfig, item_bytes: int) -> int:
     """Size of a layer's convolutional state, and of its recurrent state, which is in float32."""
     if hasattr(layer, "linear_num_value_heads"):  # Gated DeltaNet
         values = layer.linear_num_value_heads * layer.linear_value_head_dim

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from itertools import groupby, islice
-from typing import Any
+from typing import TYPE_CHECKING
 
 import PIL.Image
 
@@ -14,13 +14,16 @@ from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.inference.engines.base import Request
 from lmray.models.vision.processor import ImageProcessor
 
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
+
 _HINT = "encode the prompt with `encode_prompt`, and pass all its images in their order"
 
 
 class ImageTokens:
     """The image tokens of one model, which may have no weights, or take only text. Unpickled without torch."""
 
-    def __init__(self, model: Any):
+    def __init__(self, model: HFModel):
         from lmray.models.kinds import get_image_inputs, get_model_kind
 
         has_tower = get_model_kind(model.config).takes_images
@@ -51,7 +54,7 @@ class ImageTokens:
         return [index for index, token in enumerate(ids) if token == self.token_id]
 
 
-def supports_images(model: Any) -> bool:
+def supports_images(model: HFModel) -> bool:
     """Whether the forward pass of `model` takes `images`."""
     from lmray.models.kinds import get_image_inputs, unwrap_peft
 

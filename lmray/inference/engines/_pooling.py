@@ -7,17 +7,29 @@ from collections.abc import AsyncGenerator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
 from lmray.errors import CapacityError, ConfigError, LmrayError
-from lmray.inference.engines.base import Capabilities, EngineConfig, Request, TokenEvent, check_pooling_request
+from lmray.inference.engines.base import (
+    Capabilities,
+    EngineConfig,
+    Request,
+    TokenEvent,
+    check_pooling_request,
+    get_model_folder,
+)
 from lmray.models.pooling.encoder import EncodedInput, TextEncoder
 from lmray.models.pooling.pooler import Pooler, group_by_length
 from lmray.models.pooling.spec import get_pooling_task, read_pooling_spec
 from lmray.scheduling.resources.hardware import is_out_of_memory
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from lmray.models.types import HFModel
 
 WHERE = "engine `pooling`"
 PROBE_LENGTH = 8
@@ -42,9 +54,9 @@ _Item = tuple[_Pending, int, EncodedInput]
 class PoolingEngine:
     """See `lmray.inference.engines.base.Engine`."""
 
-    def __init__(self, config: EngineConfig, model: Any, tokenizer: Any, *, threads: int):
+    def __init__(self, config: EngineConfig, model: HFModel, tokenizer: PreTrainedTokenizerBase, *, threads: int):
         """Raises ConfigError if the model fails on an input of `config.max_length` tokens, where that is tried."""
-        folder = Path(model.name_or_path)
+        folder = get_model_folder(model)
         task = get_pooling_task(model.config)
         assert task is not None
         self._model = model

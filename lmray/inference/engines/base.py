@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections.abc import AsyncGenerator, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol
 
 from pydantic import Field
 
@@ -20,6 +20,11 @@ from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_poolin
 from lmray.models.rope import get_max_positions
 from lmray.models.spec import ModelSpec
 from lmray.models.vision.image import Image
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
+
+    from lmray.models.types import HFModel
 
 FinishReason = Literal["stop", "length"]
 MIN_TEMPERATURE = 1e-4
@@ -321,7 +326,7 @@ class EngineLaunch(Protocol):
     @property
     def needs_tokenizer(self) -> bool: ...
 
-    def start(self, tokenizer: Any = None) -> Engine:
+    def start(self, tokenizer: PreTrainedTokenizerBase | None = None) -> Engine:
         """Blocks until the engine is ready, and raises as `EngineConfig.start`."""
         ...
 
@@ -387,7 +392,7 @@ class EngineConfig(ComponentConfig):
         """A copy whose draft model is the local `folder`, as `check` and `start` require."""
         return self
 
-    def fit_to(self, model: Any) -> EngineConfig:
+    def fit_to(self, model: HFModel) -> EngineConfig:
         """This config, with a default `max_length` cut down to the context of `model`. A stored job has the default as
         a number, so that number counts as unset."""
         limit = get_context_length(model)
@@ -403,11 +408,11 @@ class EngineConfig(ComponentConfig):
         """Fingerprint of what a running engine reads from outside its fields, such as a key file."""
         return ""
 
-    def choose_gpu_dtype(self, dtype: str, config: Any) -> tuple[str, str]:
+    def choose_gpu_dtype(self, dtype: str, config: PreTrainedConfig) -> tuple[str, str]:
         """The compute dtype on GPUs for a requested `dtype`, and the reason if it differs. `config` is the model's."""
         return dtype, ""
 
-    def count_gpus(self, available: int, config: Any) -> int:
+    def count_gpus(self, available: int, config: PreTrainedConfig) -> int:
         """Number of GPUs that the model is split across, given those `available` on each of a replica's nodes. Raises
         ConfigError if it cannot be split."""
         return 1
@@ -425,26 +430,39 @@ class EngineConfig(ComponentConfig):
                 )
 
     @abstractmethod
-    def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+    def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         """Raise ConfigError for a model, and ArtifactError for a PEFT folder, that this engine cannot run. `model` may
         be on the `meta` device, so that a job can be checked before anything is loaded."""
         raise NotImplementedError
 
     @abstractmethod
-    def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
+    def start(
+        self,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
+    ) -> Engine:
         """Start an engine on a loaded `transformers` causal model, with or without PEFT adapters. The engine takes the
         model over: its weights may move, and nothing else can run it afterwards. `tokenizer` is needed for structured
         output and by engines that receive text."""
         raise NotImplementedError
 
     def start_on(
-        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
+        self,
+        placement: Placement,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> Engine:
         """`start` within `placement`, which matters only to an engine that does not run on the model's device."""
         return self.start(model, stop_token_ids=stop_token_ids, threads=threads, tokenizer=tokenizer)
 
     def prepare_launch(
-        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int
+        self, placement: Placement, model: HFModel, *, stop_token_ids: tuple[int, ...], threads: int
     ) -> EngineLaunch:
         """The part of `start_on` that needs torch. Only the built-in engines without `needs_weights` have it."""
         raise NotImplementedError
@@ -462,12 +480,27 @@ class EngineConfig(ComponentConfig):
             raise ValueError(f"{found}; hint: `gpus_per_worker: 1`, or `engine: vllm`")
 
 
-def get_context_length(model: Any) -> int | None:
+def get_model_folder(model: HFModel) -> Path:
+    """The folder from which `model` was loaded."""
+    assert model.name_or_path is not None
+    return Path(model.name_or_path)
+
+
+def get_vocab_size(model: HFModel) -> int:
+    """The number of rows in the input embeddings of `model`, which needs no weights."""
+    import torch
+
+    weight = model.get_input_embeddings().weight
+    assert isinstance(weight, torch.Tensor)
+    return int(weight.shape[0])
+
+
+def get_context_length(model: HFModel) -> int | None:
     task = get_pooling_task(model.config)
-    return read_pooling_spec(Path(model.name_or_path), task).max_length if task else get_max_positions(model.config)
+    return read_pooling_spec(get_model_folder(model), task).max_length if task else get_max_positions(model.config)
 
 
-def check_length(model: Any, max_length: int) -> None:
+def check_length(model: HFModel, max_length: int) -> None:
     """Raise ConfigError if `max_length` exceeds the model's context length."""
     limit = get_context_length(model)
     if limit is not None and limit < max_length:

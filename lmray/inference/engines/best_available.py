@@ -7,13 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_serializer
 
 from lmray.errors import ConfigError
 from lmray.inference.engines.base import Engine, EngineConfig
 from lmray.models.pooling.spec import PoolingTask, find_pooling_task
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from lmray.models.types import HFModel
 
 _ONLY_ENDPOINTS = "engine `best_available` is only for endpoints"
 _HINT = "use `native` or `vllm`"
@@ -48,8 +53,15 @@ class BestAvailable(EngineConfig):
     def check_outside_endpoint(self) -> None:
         raise ValueError(f"{_ONLY_ENDPOINTS}; hint: {_HINT}")
 
-    def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+    def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         raise ConfigError("engine.name", _ONLY_ENDPOINTS, hint=_HINT)
 
-    def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
+    def start(
+        self,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
+    ) -> Engine:
         raise ConfigError("engine.name", _ONLY_ENDPOINTS, hint=_HINT)

@@ -10,13 +10,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
 from lmray.inference.engines.base import Engine, EngineConfig, EngineLaunch, Placement, WeightFormat
 from lmray.models.spec import ModelSpec
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from lmray.models.types import HFModel
 
 _RESERVED_ARGUMENTS = (
     "-m", "--model", "-mu", "--model-url", "-hf", "-hfr", "--hf-repo", "-dr", "--docker-repo", "--host", "--port",
@@ -78,25 +83,32 @@ class LlamaCpp(EngineConfig):
             problem = f"`model.dtype` is {model.dtype}, but engine `llama_cpp` runs the model in {self.gguf_type}"
             raise ValueError(f"{problem}; hint: set `engine.gguf_type={type}` or `model.dtype=auto`")
 
-    def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+    def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         """Also raises CapacityError if llama.cpp is not installed on this node."""
         from lmray.inference.engines._llama_cpp import launch
 
         launch.check(self, model, adapters)
 
-    def check_model(self, model: Any, adapters: Mapping[str, Path]) -> None:
+    def check_model(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         """`check` for another node, which is known to have llama.cpp."""
         from lmray.inference.engines._llama_cpp import launch
 
         launch.check_model(self, model, adapters)
 
-    def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
+    def start(
+        self,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
+    ) -> Engine:
         """Blocks until the model is converted and the server is ready. Raises as `check`, and RemoteError with the tail
         of the server's log if it does not start."""
         return self.prepare_launch(Placement(), model, stop_token_ids=stop_token_ids, threads=threads).start(tokenizer)
 
     def prepare_launch(
-        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int
+        self, placement: Placement, model: HFModel, *, stop_token_ids: tuple[int, ...], threads: int
     ) -> EngineLaunch:
         from lmray.inference.engines._llama_cpp import launch
 

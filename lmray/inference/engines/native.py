@@ -40,13 +40,18 @@ from lmray.inference.engines.base import (
     SamplingParams,
     TokenLogprob,
     check_request,
+    get_vocab_size,
 )
 from lmray.models.spec import ModelSpec
 from lmray.models.vision.image import Image
 
 if TYPE_CHECKING:
+    from torch import nn
+    from transformers import PreTrainedTokenizerBase
+
     from lmray.inference.engines._native.core import EngineCore
     from lmray.inference.engines._native.scheduler import SchedulerConfig
+    from lmray.models.types import HFModel
 
 MAX_OFFLINE_PREFILL_TOKENS = 8192
 """Prompt tokens per step of `sample`: enough to fill a GPU, and a bound on the activations."""
@@ -87,7 +92,9 @@ class Native(EngineConfig):
         assert self.speculation is not None
         return self.model_copy(update={"speculation": self.speculation.with_source(folder)})
 
-    def make_core(self, model: Any, *, stop_token_ids: tuple[int, ...], tokenizer: Any = None) -> EngineCore:
+    def make_core(
+        self, model: HFModel, *, stop_token_ids: tuple[int, ...], tokenizer: PreTrainedTokenizerBase | None = None
+    ) -> EngineCore:
         """Create the engine's synchronous core. Raises ConfigError for a model that it cannot run."""
         from lmray.inference.engines._images import supports_images
         from lmray.inference.engines._native.core import BatchSampler
@@ -96,9 +103,9 @@ class Native(EngineConfig):
         from lmray.inference.engines._native.slot_core import SlotCore, check_model
         from lmray.models.kinds import unwrap_peft
 
-        base: Any = unwrap_peft(model)
+        base = unwrap_peft(model)
         check_model(base, self.max_length)
-        vocab_size = int(base.get_input_embeddings().weight.shape[0])
+        vocab_size = get_vocab_size(base)
         grammars = GrammarBackend.create(tokenizer, vocab_size, stop_token_ids)
         capabilities = Capabilities(
             self.max_batch_size,
@@ -121,7 +128,7 @@ class Native(EngineConfig):
             core.enable_speculation(self.speculation.start(base, self._scheduler_config()), self.speculation.num_tokens)
         return core
 
-    def _find_unpaged_reason(self, model: Any) -> str | None:
+    def _find_unpaged_reason(self, model: HFModel) -> str | None:
         """Why the paged core cannot run `model`; None if it can."""
         from lmray.inference.engines._native.cache import find_window
         from lmray.inference.engines._native.decoder import find_unsupported_reason
@@ -132,7 +139,7 @@ class Native(EngineConfig):
             return f"`max_length` {self.max_length} exceeds its sliding window of {window} tokens"
         return reason
 
-    def choose_cache_sizes(self, model: Any, num_sequences: int) -> dict[str, int]:
+    def choose_cache_sizes(self, model: HFModel, num_sequences: int) -> dict[str, int]:
         """The fields that limit the KV cache to `num_sequences` of `max_length` tokens; none if it is no larger."""
         if self._find_unpaged_reason(model) is not None:  # each sequence of the batch has a row of the cache
             return {"max_batch_size": num_sequences} if num_sequences < self.max_batch_size else {}
@@ -140,7 +147,7 @@ class Native(EngineConfig):
         num_tokens = num_sequences * self.max_length
         return {"cache_tokens": num_tokens} if num_tokens < wanted else {}
 
-    def _fit_to_free_memory(self, model: Any) -> Native:
+    def _fit_to_free_memory(self, model: HFModel) -> Native:
         """This config with a KV cache that fits beside `model` on its GPU, which commits all of it at once."""
         from lmray.inference.engines._native.memory import measure_cache_capacity
 
@@ -164,7 +171,7 @@ class Native(EngineConfig):
         if model.quantization and self.speculation is not None:
             raise ValueError("speculative decoding needs unquantized weights; hint: remove `engine.speculation`")
 
-    def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+    def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         from lmray.inference.engines._native.slot_core import check_model
         from lmray.models.loading.adapter_folder import read_adapter_folder
 
@@ -192,7 +199,14 @@ class Native(EngineConfig):
             problem = f"there is no `{compiler if device_type == 'cpu' else 'triton'}` to compile with"
             raise ConfigError("engine.torch_compile", problem, hint="install it, or remove the field")
 
-    def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
+    def start(
+        self,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
+    ) -> Engine:
         from lmray.inference.engines._native.paged_core import PagedCore
         from lmray.inference.engines._native.worker import NativeEngine
 
@@ -204,7 +218,7 @@ class Native(EngineConfig):
 
 
 def generate(
-    model: Any,
+    model: nn.Module,
     prompts: list[tuple[int, ...]],
     *,
     stop_token_ids: tuple[int, ...],
@@ -305,7 +319,9 @@ def run_workload(
 
 
 @contextmanager
-def _running_core(config: Native, model: Any, *, stop_token_ids: tuple[int, ...], threads: int) -> Iterator[EngineCore]:
+def _running_core(
+    config: Native, model: HFModel, *, stop_token_ids: tuple[int, ...], threads: int
+) -> Iterator[EngineCore]:
     """A core for a model that others use too, and that may have been loaded with an attention that takes no mask."""
     import torch
 

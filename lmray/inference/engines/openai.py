@@ -12,17 +12,20 @@ import hashlib
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
 from lmray.errors import ConfigError
-from lmray.inference.engines.base import Capabilities, EngineConfig, Placement, check_length
+from lmray.inference.engines.base import Capabilities, EngineConfig, Placement, check_length, get_vocab_size
 
 if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
     from lmray.inference.engines._remote.engine import RemoteEngine
     from lmray.inference.engines._remote.start import OpenaiLaunch
+    from lmray.models.types import HFModel
 
 
 class Openai(EngineConfig):
@@ -77,7 +80,7 @@ class Openai(EngineConfig):
     def supports_logprobs(self) -> bool:
         return self.tokens == "ids"
 
-    def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+    def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         from lmray.inference.engines._remote.adapters import check_applied
         from lmray.models.loading.adapter_folder import check_adapter_folder, describe_base
 
@@ -89,14 +92,19 @@ class Openai(EngineConfig):
                 check_applied(adapter, layout.parts)
 
     def start(
-        self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
+        self,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> RemoteEngine:
         """Connects to the server. Raises ConfigError if it lacks the model or the tokenizer does not suit
         `tokens: text`, and RemoteError if it does not respond."""
         return self.prepare_launch(Placement(), model, stop_token_ids=stop_token_ids, threads=threads).start(tokenizer)
 
     def prepare_launch(
-        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int
+        self, placement: Placement, model: HFModel, *, stop_token_ids: tuple[int, ...], threads: int
     ) -> OpenaiLaunch:
         from lmray.inference.engines._remote.engine import describe_model
         from lmray.inference.engines._remote.start import OpenaiLaunch
@@ -107,10 +115,10 @@ class Openai(EngineConfig):
             self, describe_model(model), support.check_targets, self.capabilities(model), stop_token_ids
         )
 
-    def capabilities(self, model: Any) -> Capabilities:
+    def capabilities(self, model: HFModel) -> Capabilities:
         from lmray.inference.engines._images import ImageTokens
 
-        vocab_size = int(model.get_input_embeddings().weight.shape[0])
+        vocab_size = get_vocab_size(model)
         sizes = self.max_batch_size, self.max_adapters, self.max_length, vocab_size
         return Capabilities(
             *sizes,

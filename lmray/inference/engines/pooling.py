@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
 from lmray.errors import ConfigError
 from lmray.inference.engines.base import Engine, EngineConfig, check_length
 from lmray.models.pooling.spec import PoolingTask, get_pooling_task, require_pooling_task
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from lmray.models.types import HFModel
 
 
 class Pooling(EngineConfig):
@@ -22,7 +27,7 @@ class Pooling(EngineConfig):
     def choose_pooling(self, folder: Path, source: str) -> PoolingTask:
         return require_pooling_task(folder, source)
 
-    def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+    def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         from lmray.models.pooling.pooler import check_sentence_transformers
 
         if (task := get_pooling_task(model.config)) is None:
@@ -30,7 +35,15 @@ class Pooling(EngineConfig):
         check_sentence_transformers(task)
         check_length(model, self.max_length)
 
-    def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
+    def start(
+        self,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
+    ) -> Engine:
         from lmray.inference.engines._pooling import PoolingEngine
 
+        assert tokenizer is not None, "an embedder or a reranker needs its tokenizer"
         return PoolingEngine(self, model, tokenizer, threads=threads)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field, PrivateAttr, field_validator
 
@@ -29,8 +29,11 @@ from lmray.models.architectures import get_architecture
 from lmray.models.pooling.spec import PoolingTask, find_pooling_task, get_pooling_task
 
 if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
+
     from lmray.inference.engines._remote.process import ServerProcess
     from lmray.inference.engines._vllm.start import VllmLaunch
+    from lmray.models.types import HFModel
 
 _RESERVED_ARGUMENTS = (
     "--model", "--host", "--port", "--uds", "--api-key", "--served-model-name", "--max-num-seqs", "--max-model-len",
@@ -89,11 +92,11 @@ class Vllm(EngineConfig):
     def choose_pooling(self, folder: Path, source: str) -> PoolingTask | None:
         return find_pooling_task(folder)
 
-    def fit_to(self, model: Any) -> EngineConfig:
+    def fit_to(self, model: HFModel) -> EngineConfig:
         fitted = super().fit_to(model)
         return fitted.model_copy(update={"max_adapters": 0}) if get_pooling_task(model.config) else fitted
 
-    def choose_gpu_dtype(self, dtype: str, config: Any) -> tuple[str, str]:
+    def choose_gpu_dtype(self, dtype: str, config: PreTrainedConfig) -> tuple[str, str]:
         if dtype != "float32" or not self.max_adapters or get_pooling_task(config):
             return dtype, ""
         if not get_architecture(config.model_type).vllm_float16:
@@ -102,7 +105,7 @@ class Vllm(EngineConfig):
             raise ConfigError("model.dtype", problem, hint=hint)
         return "float16", "vLLM's LoRA kernels do not support float32; set `engine.max_adapters=0` to keep it"
 
-    def count_gpus(self, available: int, config: Any) -> int:
+    def count_gpus(self, available: int, config: PreTrainedConfig) -> int:
         parallelism = choose_parallelism(self.arguments, gpus_per_node=available, num_nodes=self.nnodes)
         check_num_gpus(parallelism, available * self.nnodes)
         check_heads(config, parallelism.tensor)
@@ -123,12 +126,12 @@ class Vllm(EngineConfig):
         except (CapacityError, ConfigError):  # the node that starts the server may have another, and checks again
             return None
 
-    def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
+    def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         from lmray.inference.engines._vllm import launch
 
         launch.check(self, model, adapters, self._find_checked_installation())
 
-    def check_targets(self, model: Any, modules: Collection[str]) -> None:
+    def check_targets(self, model: HFModel, modules: Collection[str]) -> None:
         """Raises ConfigError unless vLLM applies an adapter that is yet to be trained on `modules`."""
         from lmray.inference.engines._vllm.support import Support
 
@@ -138,23 +141,36 @@ class Vllm(EngineConfig):
         except ArtifactError as error:
             raise ConfigError(error.where, error.found, hint="list the other layers, or use `native`") from None
 
-    def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
+    def start(
+        self,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
+    ) -> Engine:
         """Blocks until the server is ready. Raises as `check_installed`, and RemoteError with the tail of the server's
         log if it does not start."""
         return self.start_on(Placement(), model, stop_token_ids=stop_token_ids, threads=threads)
 
     def start_on(
-        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
+        self,
+        placement: Placement,
+        model: HFModel,
+        *,
+        stop_token_ids: tuple[int, ...],
+        threads: int,
+        tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> Engine:
         return self.prepare_launch(placement, model, stop_token_ids=stop_token_ids, threads=threads).start()
 
     def prepare_launch(
-        self, placement: Placement, model: Any, *, stop_token_ids: tuple[int, ...], threads: int
+        self, placement: Placement, model: HFModel, *, stop_token_ids: tuple[int, ...], threads: int
     ) -> VllmLaunch:
         from lmray.inference.engines._vllm import launch
 
         return launch.prepare(self, model, placement, stop_token_ids=stop_token_ids, threads=threads)
 
-    def start_headless(self, placement: Placement, model: Any, *, threads: int) -> ServerProcess:
+    def start_headless(self, placement: Placement, model: HFModel, *, threads: int) -> ServerProcess:
         """Starts the workers of a node other than the first, which join that one's server."""
         return self.prepare_launch(placement, model, stop_token_ids=(), threads=threads).start_server()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
 from lmray.data.chat.contents import IMAGE_MARK, list_images
@@ -14,6 +14,9 @@ from lmray.inference.engines.base import TokenEvent
 from lmray.inference.protocol.formats import ChatFormat
 from lmray.inference.protocol.messages import remove_marks
 from lmray.inference.protocol.openai import ChatRequest, parse_request
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 Message = dict[str, Any]
 FEATURES = frozenset({TOOLS, TOOL_CALLS, PARALLEL_CALLS, TOOL_RESULT})
@@ -24,7 +27,9 @@ _WIRE_KEYS = ("role", "content", "name", "tool_calls", "tool_call_id", "reasonin
 class ChatTurn:
     """The model's next turn after `messages`. Raises RequestError where the endpoint would refuse them."""
 
-    def __init__(self, tokenizer: Any, messages: Sequence[Message], tools: Sequence[dict[str, Any]]):
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, messages: Sequence[Message], tools: Sequence[dict[str, Any]]
+    ):
         body = {"model": "policy", "messages": [_to_wire(message) for message in messages], "tools": tools}
         self._format = ChatFormat(parse_request(ChatRequest, body), tokenizer, separate_reasoning=True)
         if images := list_images(messages):

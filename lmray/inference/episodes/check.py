@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
 from lmray.errors import ConfigError, DataError
@@ -16,6 +16,9 @@ from lmray.inference.episodes.loop import EpisodeRunner
 from lmray.inference.episodes.session import BrokenEnvironmentError
 from lmray.inference.episodes.tools import list_public_methods
 from lmray.inference.protocol.failures import RequestError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 
 @dataclass(frozen=True)
@@ -29,7 +32,13 @@ class FirstTurn:
 
 
 def try_reset(
-    args: EpisodeArgs, tokenizer: Any, example: Example, *, max_length: int, has_rewards: bool, where: str
+    args: EpisodeArgs,
+    tokenizer: PreTrainedTokenizerBase,
+    example: Example,
+    *,
+    max_length: int,
+    has_rewards: bool,
+    where: str,
 ) -> FirstTurn:
     """Resets and closes one environment, and renders a call of a tool without running it. Raises ConfigError at the
     field `where`. `has_rewards`: whether the job has reward functions."""

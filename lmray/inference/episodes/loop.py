@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.redaction import redact_urls
 from lmray.data.base import Example
@@ -23,6 +23,9 @@ from lmray.inference.episodes.episode import Episode, StopReason
 from lmray.inference.episodes.session import BrokenEnvironmentError, Session
 from lmray.inference.episodes.tools import describe_tools, import_callable
 from lmray.inference.protocol.failures import RequestError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 EPISODES_PER_SLOT = 2
 """Open episodes per slot of the engine's batch: while one waits for a tool, the other is sampled."""
@@ -43,7 +46,9 @@ class EpisodeRequest:
 class EpisodeRunner:
     """Runs episodes on any engine. Raises ConfigError if a tool or the environment cannot be imported."""
 
-    def __init__(self, args: EpisodeArgs, tokenizer: Any, *, max_length: int, scorers: Sequence[Scorer] = ()):
+    def __init__(
+        self, args: EpisodeArgs, tokenizer: PreTrainedTokenizerBase, *, max_length: int, scorers: Sequence[Scorer] = ()
+    ):
         self._args = args
         self._tokenizer = tokenizer
         self._max_length = max_length

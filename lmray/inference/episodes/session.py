@@ -156,7 +156,7 @@ class Session:
         assert self._factory is not None
         self.environment = self._factory()
 
-    def _close_environment(self) -> Any:
+    def _close_environment(self) -> object:
         if self.environment is None or not self._closing.acquire(blocking=False):
             return None
         close = find_close(self.environment)
@@ -197,7 +197,7 @@ def _select_arguments(function: Function, columns: Mapping[str, Any]) -> dict[st
     return {name: deepcopy(value) for name, value in columns.items() if takes_all or name in parameters}
 
 
-def _read_text(what: str, result: Any) -> str:
+def _read_text(what: str, result: object) -> str:
     try:
         return to_text(result)
     except Exception as error:  # `__str__` is user code too

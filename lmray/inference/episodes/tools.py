@@ -31,7 +31,7 @@ def import_callable(reference: str, where: str) -> Function:
     return value
 
 
-def find_close(environment: Any) -> Function | None:
+def find_close(environment: object) -> Function | None:
     """The environment's `close`. One that needs arguments is a tool, as it is in TRL."""
     close = getattr(environment, "close", None)
     if not callable(close):
@@ -67,7 +67,7 @@ def _can_describe(function: Function) -> bool:
     return True
 
 
-def list_tools(functions: Sequence[Function], environment: Any) -> dict[str, Function]:
+def list_tools(functions: Sequence[Function], environment: object) -> dict[str, Function]:
     """`functions`, then the environment's public methods in alphabetical order, by name. Raises ConfigError."""
     named = [(getattr(function, "__name__", repr(function)), function) for function in functions]
     for name, method in list_public_methods(environment).items():
@@ -100,7 +100,7 @@ def describe_tools(tools: Mapping[str, Function]) -> list[dict[str, Any]]:
     return schemas
 
 
-def to_text(result: Any) -> str:
+def to_text(result: object) -> str:
     """A tool's result or an observation as text. Raises ValueError for content parts other than text."""
     parts = result if isinstance(result, list) else []
     types = [part.get("type") if isinstance(part, dict) else None for part in parts]

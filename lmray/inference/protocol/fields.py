@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from lmray.inference.protocol.failures import RequestError
 
@@ -36,7 +35,7 @@ class UnsupportedField:
     """A field that would change the completion, and is therefore rejected."""
 
     hint: str
-    neutral: tuple[Any, ...] = ()
+    neutral: tuple[object, ...] = ()
     """Values that have no effect and are accepted, besides null."""
 
 
@@ -103,7 +102,9 @@ UNSUPPORTED_GENERATION_FIELDS: Mapping[str, UnsupportedField] = {
 """Those, and vLLM's fields for chat and text completions. A request class that supports one declares it."""
 
 
-def check_unsupported_field(name: str, value: Any, fields: Mapping[str, UnsupportedField] = UNSUPPORTED_FIELDS) -> None:
+def check_unsupported_field(
+    name: str, value: object, fields: Mapping[str, UnsupportedField] = UNSUPPORTED_FIELDS
+) -> None:
     """Raise RequestError unless `value` is a neutral value of this one of `fields`."""
     field = fields[name]
     if any(type(value) is type(neutral) and value == neutral for neutral in field.neutral):  # True must not equal 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -30,7 +30,7 @@ from lmray.inference.protocol.failures import RequestError, make_too_long_error
 from lmray.inference.protocol.json_text import map_json_values
 from lmray.inference.protocol.messages import remove_marks
 from lmray.inference.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest
-from lmray.inference.protocol.tokens import chat_logprobs, prompt_logprobs, text_logprobs
+from lmray.inference.protocol.tokens import TokenInfo, chat_logprobs, prompt_logprobs, text_logprobs
 from lmray.inference.protocol.tool_formats import TAGGED, get_tool_format, make_fallback_format
 from lmray.models.vision.image import Image
 
@@ -355,7 +355,7 @@ class CompletionFormat:
             choice["prompt_logprobs"] = prompt_logprobs(self._tokenizer, deltas[0].prompt_logprobs)
         return choice
 
-    def _make_choice(self, index: int, text: str, tokens: Sequence[Any], finish_reason: str | None) -> Choice:
+    def _make_choice(self, index: int, text: str, tokens: Sequence[TokenInfo], finish_reason: str | None) -> Choice:
         logprobs = text_logprobs(self._tokenizer, tokens) if self.request.logprobs is not None else None
         return {"index": index, "text": text, "logprobs": logprobs, "finish_reason": finish_reason}
 
@@ -502,5 +502,11 @@ def _rewrite_message(message: dict[str, Any], change: Callable[[str], str]) -> d
     return {**message, **texts} | ({"tool_calls": calls} if calls else {})
 
 
-def _chat_chunk(index: int, delta: Any, *, logprobs: Any = None, finish_reason: str | None = None) -> Choice:
+def _chat_chunk(
+    index: int,
+    delta: Mapping[str, object],
+    *,
+    logprobs: Mapping[str, object] | None = None,
+    finish_reason: str | None = None,
+) -> Choice:
     return {"index": index, "delta": delta, "logprobs": logprobs, "finish_reason": finish_reason}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn
 
 MAX_DEPTH = 100
@@ -27,7 +27,7 @@ def parse_strict_json(text: str, *, max_depth: int | None = None) -> Any:
     return value
 
 
-def map_json_values(value: Any, change: Callable[[str], str]) -> Any:
+def map_json_values(value: object, change: Callable[[str], str]) -> Any:
     """Apply `change` to every string and number in a JSON value, but not to keys. A changed number becomes a string."""
     if isinstance(value, dict):
         return {name: map_json_values(item, change) for name, item in value.items()}
@@ -39,7 +39,7 @@ def map_json_values(value: Any, change: Callable[[str], str]) -> Any:
     return value if (new := change(text)) == text else new
 
 
-def iter_json_parts(value: Any) -> Iterator[str]:
+def iter_json_parts(value: object) -> Iterator[str]:
     """Serialize `value` in small parts, so that other threads can take the GIL in between."""
     if isinstance(value, dict):
         for index, (name, item) in enumerate(value.items()):
@@ -60,12 +60,12 @@ def iter_json_parts(value: Any) -> Iterator[str]:
         yield format_json(value)
 
 
-def format_json(value: Any) -> str:
+def format_json(value: object) -> str:
     """The text of `iter_json_parts` in one piece, which takes far less work."""
     return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
-def _is_deeper(value: Any, depth: int) -> bool:
+def _is_deeper(value: object, depth: int) -> bool:
     level = [value]
     for _ in range(depth):
         level = [inner for item in level if isinstance(item, dict | list) for inner in _items(item)]
@@ -74,7 +74,7 @@ def _is_deeper(value: Any, depth: int) -> bool:
     return any(isinstance(item, dict | list) for item in level)
 
 
-def _items(item: dict[str, Any] | list[Any]) -> Any:
+def _items(item: dict[str, Any] | list[Any]) -> Iterable[object]:
     return item.values() if isinstance(item, dict) else item
 
 

@@ -55,7 +55,7 @@ class NestedRequestModel(RequestModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _drop_nulls(cls, raw: Any) -> Any:
+    def _drop_nulls(cls, raw: object) -> object:
         return {name: value for name, value in raw.items() if value is not None} if isinstance(raw, dict) else raw
 
 

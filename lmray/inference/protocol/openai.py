@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from functools import cached_property
-from typing import Annotated, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
 from pydantic import AfterValidator, Field, PrivateAttr, ValidationError, WithJsonSchema, field_validator
 
@@ -40,6 +40,9 @@ from lmray.inference.protocol.messages import (
 from lmray.inference.protocol.sampling_defaults import MAX_NEW_TOKENS, SamplingDefaults
 from lmray.inference.protocol.tool_formats import TAGGED
 from lmray.inference.protocol.tools import ToolCallFormat
+
+if TYPE_CHECKING:
+    from pydantic_core import ErrorDetails
 
 MAX_CHOICES = 128
 """Completions per request, over all its prompts."""
@@ -398,11 +401,11 @@ class CompletionRequest(GenerationRequest):
             raise RequestError("prompt", problem, allowed=f"{MAX_CHOICES} completions")
 
 
-def _is_tokens(raw: Any) -> bool:
+def _is_tokens(raw: object) -> bool:
     return isinstance(raw, list) and bool(raw) and all(type(token) is int for token in raw)
 
 
-def parse_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS, *, items: str = "messages") -> R:
+def parse_request(kind: type[R], body: object, limits: HttpLimits = DEFAULT_LIMITS, *, items: str = "messages") -> R:
     """Validate `body` (decoded JSON) as a request, whose field `items` holds the conversation. Raises RequestError
     naming the field."""
     if not isinstance(body, dict):
@@ -428,7 +431,7 @@ def parse_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS,
     return request
 
 
-def _check_num_parts(messages: Any, limits: HttpLimits, name: str) -> None:
+def _check_num_parts(messages: object, limits: HttpLimits, name: str) -> None:
     """Raise RequestError for too many messages or parts, whose validation would block the gateway."""
     if not isinstance(messages, list):
         return
@@ -455,7 +458,7 @@ def _request_error(error: ValidationError) -> RequestError:
     # The branches of `tool_choice` that are for another `type`.
     mismatched = {one["loc"][:2] for one in problems if one["loc"][::2] == ("tool_choice", "type")}
 
-    def depth(problem: Any) -> tuple[bool, int, bool]:
+    def depth(problem: ErrorDetails) -> tuple[bool, int, bool]:
         location = problem["loc"]
         return problem["type"] not in ("string_type", "list_type"), len(location), location[:2] not in mismatched
 

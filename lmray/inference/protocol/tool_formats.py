@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.chat.template import render
 from lmray.data.reasoning import MARKER_TOKENS, has_channels, split_reasoning
@@ -24,6 +24,9 @@ from lmray.inference.protocol.tools_harmony import HarmonyToolFormat
 from lmray.inference.protocol.tools_keyed import GemmaToolFormat, GlmToolFormat, XmlToolFormat
 from lmray.inference.protocol.tools_response_template import ConvertedToolFormat, ResponseTemplateToolFormat
 from lmray.inference.protocol.tools_tagged import HermesToolFormat
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 TAGGED = HermesToolFormat()
 TOOL_FORMATS: tuple[ToolCallFormat, ...] = (
@@ -45,7 +48,7 @@ _PROBE_PROMPT = "Will it rain?"
 _CACHE_ATTRIBUTE = "_lmray_tool_formats"
 
 
-def get_tool_format(tokenizer: Any, *, constrained: bool = False) -> ToolCallFormat | None:
+def get_tool_format(tokenizer: PreTrainedTokenizerBase, *, constrained: bool = False) -> ToolCallFormat | None:
     """The first format that parses a call as the chat template writes it; None if none does. The tokenizer's
     `response_template` comes first, unless a grammar will constrain the completion."""
     template, formats = tokenizer.__dict__.get(_CACHE_ATTRIBUTE, (None, None))
@@ -55,12 +58,12 @@ def get_tool_format(tokenizer: Any, *, constrained: bool = False) -> ToolCallFor
     return next((form for form in formats if not (constrained and isinstance(form, _WITHOUT_GRAMMAR))), None)
 
 
-def make_fallback_format(tokenizer: Any) -> ToolCallFormat:
+def make_fallback_format(tokenizer: PreTrainedTokenizerBase) -> ToolCallFormat:
     """The format that a grammar enforces if the chat template's own is unknown."""
     return HermesToolFormat(tokenizer.get_added_vocab())
 
 
-def _find_tool_formats(tokenizer: Any) -> list[ToolCallFormat]:
+def _find_tool_formats(tokenizer: PreTrainedTokenizerBase) -> list[ToolCallFormat]:
     tools = [{"type": "function", "function": _PROBE.model_dump(exclude={"strict"})}]
     template = tokenizer.get_chat_template(None, tools)
     added = tokenizer.added_tokens_decoder
@@ -82,7 +85,7 @@ def _find_tool_formats(tokenizer: Any) -> list[ToolCallFormat]:
     return [form for form in formats if isinstance(form, BareJsonFormat) or _parses_probe(form, completion)]
 
 
-def _render_probe(tokenizer: Any, tools: list[dict[str, Any]]) -> str | None:
+def _render_probe(tokenizer: PreTrainedTokenizerBase, tools: list[dict[str, Any]]) -> str | None:
     """The assistant turn that calls `_PROBE`; None if the chat template does not write it."""
     call = {"id": "a1b2c3d4e", "type": "function", "function": {"name": _PROBE.name, "arguments": _PROBE_ARGUMENTS}}
     turns = [{"role": "user", "content": _PROBE_PROMPT}, {"role": "assistant", "content": "", "tool_calls": [call]}]
@@ -96,7 +99,11 @@ def _render_probe(tokenizer: Any, tools: list[dict[str, Any]]) -> str | None:
 
 
 def _parse_response(
-    response_format: ResponseFormat, tokenizer: Any, tools: list[dict[str, Any]], completion: str, form: ToolCallFormat
+    response_format: ResponseFormat,
+    tokenizer: PreTrainedTokenizerBase,
+    tools: list[dict[str, Any]],
+    completion: str,
+    form: ToolCallFormat,
 ) -> str:
     """The text of the probe's `completion` that reaches the parser of `form`."""
     prompt = render(tokenizer, [{"role": "user", "content": _PROBE_PROMPT}], as_prompt=True, tools=tools)

@@ -166,7 +166,7 @@ class MistralArgsToolFormat(ToolCallFormat):
         return f"{quote_literal(name)} {self._quote_marker(_ARGS)} {arguments}"
 
 
-def _is_call(value: Any, names: Collection[str] | None = None) -> bool:
+def _is_call(value: object, names: Collection[str] | None = None) -> bool:
     if not isinstance(value, dict) or not isinstance(value.get("name"), str):
         return False
     return isinstance(_get_arguments(value), dict) and (names is None or value["name"] in names)

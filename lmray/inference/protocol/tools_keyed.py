@@ -121,7 +121,7 @@ def _convert_to_json(piece: re.Match[str]) -> str:
     return "null" if piece[0] == "None" else piece[0]
 
 
-def _find_types(schema: Any, root: dict[str, Any]) -> set[str]:
+def _find_types(schema: object, root: dict[str, Any]) -> set[str]:
     """The JSON types that `schema`, a part of `root`, names; empty if it names none."""
     types = set[str]()
     pending = [schema]
@@ -144,11 +144,11 @@ def _find_types(schema: Any, root: dict[str, Any]) -> set[str]:
     return types
 
 
-def _as_list(value: Any) -> list[Any]:
+def _as_list(value: object) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def _restore_type(text: str, types: set[str]) -> Any:
+def _restore_type(text: str, types: set[str]) -> object:
     """The value of one of `types` that `text` spells, or of any type if there are none. Otherwise `text` itself."""
     if types == {"string"}:
         return text
@@ -163,7 +163,7 @@ def _restore_type(text: str, types: set[str]) -> Any:
     return value if kind is not None and (is_allowed or "string" not in types) else text
 
 
-def _parse_literal(text: str) -> Any:
+def _parse_literal(text: str) -> object:
     """A JSON value, written as JSON or as a Python literal."""
     if text.lower() in _CONSTANTS:
         return _CONSTANTS[text.lower()]

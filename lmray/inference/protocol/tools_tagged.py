@@ -6,7 +6,6 @@ NousResearch's Hermes format, used by Qwen's and SmolLM's templates. The tags en
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
 
 from lmray.data.detokenize import count_partial_match
 from lmray.inference.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call
@@ -88,5 +87,5 @@ def _parse_calls(content: str) -> ToolCalls:
     return tuple(make_tool_call(call["name"], call["arguments"]) for call in values)
 
 
-def _is_call(value: Any) -> bool:
+def _is_call(value: object) -> bool:
     return isinstance(value, dict) and isinstance(value.get("name"), str) and isinstance(value.get("arguments"), dict)

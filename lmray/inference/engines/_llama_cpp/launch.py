@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Protocol
 
 import torch
 
@@ -12,16 +12,36 @@ from lmray.errors import ArtifactError, ConfigError
 from lmray.inference.engines._llama_cpp.engine import LlamaCppEngine
 from lmray.inference.engines._llama_cpp.model_file import build_model_file
 from lmray.inference.engines._llama_cpp.start import LlamaLaunch
-from lmray.inference.engines.base import Capabilities, check_length
+from lmray.inference.engines.base import Capabilities, check_length, get_model_folder, get_vocab_size
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.gguf_adapter import convert_adapter, describe_gguf_base
 from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_rope, find_shape_problem, get_context_length
 from lmray.models.exporting.llama_cpp import QUANTIZE, SERVER, find_program
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from lmray.models.types import HFModel
+
 _NATIVE_HINT = "use `engine: {name: native}`"
 
 
-def check(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
+class LlamaCppOptions(Protocol):
+    """What this module reads of the `LlamaCpp` config. Importing the config itself would make a cycle."""
+
+    max_batch_size: int
+    max_adapters: int
+    max_length: int
+    programs: str | None
+    arguments: tuple[str, ...]
+    start_timeout_s: float
+    read_timeout_s: float
+
+    @property
+    def gguf_type(self) -> str: ...
+
+
+def check(engine: LlamaCppOptions, model: HFModel, adapters: Mapping[str, Path]) -> None:
     """`EngineConfig.check` for the `LlamaCpp` config `engine`."""
     check_model(engine, model, adapters)
     _find_program(engine, SERVER)
@@ -29,7 +49,7 @@ def check(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
         _find_program(engine, QUANTIZE)
 
 
-def check_model(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
+def check_model(engine: LlamaCppOptions, model: HFModel, adapters: Mapping[str, Path]) -> None:
     """The part of `check` that does not depend on this node."""
     _check_convertible(model)
     check_length(model, engine.max_length)
@@ -40,16 +60,23 @@ def check_model(engine: Any, model: Any, adapters: Mapping[str, Path]) -> None:
         convert_adapter(folder, model)
 
 
-def start(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any) -> LlamaCppEngine:
+def start(
+    engine: LlamaCppOptions,
+    model: HFModel,
+    *,
+    stop_token_ids: tuple[int, ...],
+    threads: int,
+    tokenizer: PreTrainedTokenizerBase | None,
+) -> LlamaCppEngine:
     """`prepare` and the start, both in this process."""
     return prepare(engine, model, stop_token_ids=stop_token_ids, threads=threads).start(tokenizer)
 
 
-def prepare(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads: int) -> LlamaLaunch:
+def prepare(engine: LlamaCppOptions, model: HFModel, *, stop_token_ids: tuple[int, ...], threads: int) -> LlamaLaunch:
     """`EngineConfig.prepare_launch` for the `LlamaCpp` config `engine`."""
     check(engine, model, {})
-    file = build_model_file(Path(model.name_or_path), engine.gguf_type, programs=engine.programs)
-    vocab_size = int(model.get_input_embeddings().weight.shape[0])
+    file = build_model_file(get_model_folder(model), engine.gguf_type, programs=engine.programs)
+    vocab_size = get_vocab_size(model)
     return LlamaLaunch(
         program=_find_program(engine, SERVER),
         file=file,
@@ -64,7 +91,7 @@ def prepare(engine: Any, model: Any, *, stop_token_ids: tuple[int, ...], threads
     )
 
 
-def _check_convertible(model: Any) -> None:
+def _check_convertible(model: HFModel) -> None:
     config = model.config
     if not get_architecture(config.model_type).gguf:
         problem = f"`llama_cpp` needs the model as GGUF, and lmray cannot convert a `{config.model_type}`"
@@ -75,16 +102,16 @@ def _check_convertible(model: Any) -> None:
     if problem := find_shape_problem(config):
         raise ConfigError("engine.name", problem, hint=_NATIVE_HINT)
     try:
-        check_rope(config, Path(model.name_or_path))
+        check_rope(config, get_model_folder(model))
     except ArtifactError as error:
         raise ConfigError("engine.name", f"the model {error.found}", allowed=error.allowed, hint=_NATIVE_HINT) from None
 
 
-def _find_program(engine: Any, name: str) -> str:
+def _find_program(engine: LlamaCppOptions, name: str) -> str:
     return find_program(name, folder=engine.programs, where="engine.programs")
 
 
-def _list_options(engine: Any, threads: int) -> list[str]:
+def _list_options(engine: LlamaCppOptions, threads: int) -> list[str]:
     """The server's command-line options. Of repeated ones it takes the last, so `engine.arguments` override these."""
     options = ["--threads", str(threads), "--parallel", str(engine.max_batch_size), "--kv-unified"]
     options += ["--ctx-size", str(engine.max_batch_size * engine.max_length)]

@@ -6,7 +6,7 @@ import os
 import secrets
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lmray.inference.engines._llama_cpp.engine import LlamaCppEngine, LlamaServer, LlamaSettings
 from lmray.inference.engines._native.grammar import GrammarBackend
@@ -14,6 +14,9 @@ from lmray.inference.engines._remote.process import ServerProcess, find_free_por
 from lmray.inference.engines._remote.server import ServerAddress, ServerClient
 from lmray.inference.engines.base import Capabilities
 from lmray.models.exporting.gguf_adapter import GgufBase
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 
 @dataclass(frozen=True)
@@ -32,7 +35,7 @@ class LlamaLaunch:
     read_timeout_s: float
     needs_tokenizer = True
 
-    def start(self, tokenizer: Any = None) -> LlamaCppEngine:
+    def start(self, tokenizer: PreTrainedTokenizerBase | None = None) -> LlamaCppEngine:
         grammars = GrammarBackend.create(tokenizer, self.capabilities.vocab_size, self.stop_token_ids)
         settings = LlamaSettings(self.model, self.gguf_type, self.stop_token_ids, grammars, self._start_server)
         return LlamaCppEngine(settings, replace(self.capabilities, supports_structured_output=grammars is not None))

@@ -114,7 +114,7 @@ class PeftAdapterBank:
         """Adapters of the same group can share a forward pass."""
         return handle if handle is not None and self._targets[self._names[handle]].needs_own_pass else None
 
-    def forward(self, adapters: Sequence[str | None], **inputs: Any) -> torch.Tensor:
+    def forward(self, adapters: Sequence[str | None], **inputs: object) -> torch.Tensor:
         """Logits [N, T, V] of a batch whose row i uses `adapters[i]`; they must be of one batch group."""
         distinct = set(adapters)
         if len(distinct) == 1:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from transformers import Cache, DynamicCache, DynamicLayer
+from transformers import Cache, DynamicCache, DynamicLayer, PreTrainedConfig
 
 from lmray.models.ops.transfer import copy_to_device
 from lmray.models.transformers_internals import (
@@ -90,7 +90,7 @@ class _SlotLayer(CacheLayerMixin):
             buffer_RHSD[row, :, indices] = states[0]
 
     def update(
-        self, key_states: torch.Tensor, value_states: torch.Tensor, *args: Any, **kwargs: Any
+        self, key_states: torch.Tensor, value_states: torch.Tensor, *args: object, **kwargs: object
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """[N, H, 1, D] in, [N, H, L, D] out."""
         cursor = self.cursor
@@ -163,7 +163,7 @@ class _StateLayer(LinearAttentionLayer):
         for states in self._states.values():
             states[target] = states[source]
 
-    def get_seq_length(self) -> Any:
+    def get_seq_length(self) -> int:
         return self.cursor.longest - 1
 
 
@@ -178,7 +178,7 @@ class _HybridLayer(_SlotLayer, _StateLayer):  # type: ignore[misc]
 class SlotCache(Cache):
     """A `transformers` cache whose batch rows are requests of different lengths."""
 
-    def __init__(self, config: Any, *, num_rows: int, max_length: int):
+    def __init__(self, config: PreTrainedConfig, *, num_rows: int, max_length: int):
         self.cursor = _Cursor()
         self._config = config
         self._max_length = max_length
@@ -257,7 +257,7 @@ class SlotCache(Cache):
             layer.move_states(source, target)
 
 
-def find_window(config: Any) -> int | None:
+def find_window(config: PreTrainedConfig) -> int | None:
     """The shortest sliding window or attention chunk of the model, in tokens; None if it has none."""
     _, arguments = get_layer_types_and_kwargs(config.get_text_config(decoder=True))
     return min(filter(None, (layer.get("sliding_window") for layer in arguments)), default=None)

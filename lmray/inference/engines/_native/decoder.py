@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.nn.functional as F
@@ -30,6 +30,9 @@ from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer
 from lmray.models.rope import uses_dynamic_rope
 from lmray.models.vision.inputs import ImageInputs
 from lmray.torch_internals import list_forward_hooks, list_forward_pre_hooks
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 SUPPORTED_CLASS_PREFIXES = list_class_prefixes("paged_engine")
 """Class name prefixes of the supported architectures."""
@@ -58,7 +61,7 @@ class ForwardBatch:
     """Indices of image tokens, and the embeddings that replace theirs."""
 
 
-def unwrap_linear(module: Any) -> Any:
+def unwrap_linear(module: nn.Module) -> Any:
     """The base linear layer of `module`, which PEFT may have wrapped."""
     return module.base_layer if isinstance(module, LoraLinear) else module
 
@@ -66,7 +69,7 @@ def unwrap_linear(module: Any) -> Any:
 class FusedLinear:
     """Linear layers that share an input, fused into one matmul, with their LoRA adapters."""
 
-    def __init__(self, parent: str, module: Any, names: Sequence[str]):
+    def __init__(self, parent: str, module: nn.Module, names: Sequence[str]):
         self.names = tuple(f"{parent}.{name}" if parent else name for name in names)
         layers = [unwrap_linear(getattr(module, name)) for name in names]
         self.sizes = [layer.out_features for layer in layers]
@@ -167,7 +170,13 @@ class _DecoderLayer:
         self.mlp_norm = _rms(self.module.post_attention_layernorm)
         self.activation = mlp.act_fn
 
-    def forward(self, x_NI: torch.Tensor, angles: Any, batch: ForwardBatch, attention: PagedAttention) -> torch.Tensor:
+    def forward(
+        self,
+        x_NI: torch.Tensor,
+        angles: tuple[torch.Tensor, torch.Tensor],
+        batch: ForwardBatch,
+        attention: PagedAttention,
+    ) -> torch.Tensor:
         lora = (batch.lora_segments, batch.adapters)
         ops = self.ops
         qkv_NED = self.qkv(ops.rms_norm(x_NI, *self.norm), *lora).unflatten(-1, (-1, self.head_dim))
@@ -269,7 +278,7 @@ class PagedDecoder:
         return self.head(selected_nI, batch.logit_lora_segments, batch.adapters)
 
 
-def _find_decoder_name(base: Any) -> str:
+def _find_decoder_name(base: PreTrainedModel) -> str:
     return find_parts(base).decoder or "model"
 
 
@@ -295,7 +304,7 @@ def find_unsupported_reason(model: nn.Module) -> str | None:
     return _check_modules(base, prefix) or _check_weights(base)
 
 
-def _check_modules(base: Any, prefix: str) -> str | None:
+def _check_modules(base: PreTrainedModel, prefix: str) -> str | None:
     parts = find_parts(base)
     for name, module in base.named_modules():
         if parts.find_part(name) != "language":  # runs through its own `forward`
@@ -333,7 +342,7 @@ def _check_layers(base: Any, prefix: str) -> str | None:
     return None if len(dims) == 1 else "the head dimension differs between layers"
 
 
-def _check_weights(base: Any) -> str | None:
+def _check_weights(base: PreTrainedModel) -> str | None:
     weights = [weight for name, weight in base.named_parameters() if ".lora_" not in name]
     if any(isinstance(weight, DTensor) or not weight.numel() for weight in weights):
         return "its weights are sharded across processes"

@@ -6,12 +6,15 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from transformers import PreTrainedTokenizerFast
+from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from lmray.errors import DataError
+
+if TYPE_CHECKING:
+    from llguidance import LLMatcher
 
 FLEXIBLE_SPACE = {"whitespace_flexible": True, "whitespace_pattern": r"[ \n\t]{0,20}"}
 """Allows indentation, but not endless whitespace."""
@@ -42,11 +45,14 @@ class GrammarBackend:
         self._tokens = from_tokenizer(tokenizer, n_vocab=vocab_size, eos_token=list(stop_token_ids))
 
     @classmethod
-    def create(cls, tokenizer: Any, vocab_size: int, stop_token_ids: Sequence[int]) -> GrammarBackend | None:
+    def create(
+        cls, tokenizer: PreTrainedTokenizerBase | None, vocab_size: int, stop_token_ids: Sequence[int]
+    ) -> GrammarBackend | None:
         """The backend for `tokenizer`; None if guided decoding is unavailable: there is no fast tokenizer or no stop
         token, or the extra is missing."""
-        possible = isinstance(tokenizer, PreTrainedTokenizerFast) and stop_token_ids and find_spec("llguidance")
-        return cls(tokenizer, vocab_size, stop_token_ids) if possible else None
+        if isinstance(tokenizer, PreTrainedTokenizerFast) and stop_token_ids and find_spec("llguidance"):
+            return cls(tokenizer, vocab_size, stop_token_ids)
+        return None
 
     def make_matcher(self, grammar: str) -> GrammarMatcher:
         """A matcher for one completion. An invalid grammar is reported with the first mask."""
@@ -58,7 +64,7 @@ class GrammarBackend:
 class GrammarMatcher:
     """The state of one completion in its grammar."""
 
-    def __init__(self, matcher: Any, vocab_size: int):
+    def __init__(self, matcher: LLMatcher, vocab_size: int):
         self._matcher = matcher
         self._vocab_size = vocab_size
 

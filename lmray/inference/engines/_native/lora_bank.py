@@ -9,7 +9,7 @@ import copy
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -28,6 +28,9 @@ from lmray.models.peft_internals import (
     expand_all_linear,
     get_pattern_key,
 )
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 PREFIX = "base_model.model."
 
@@ -168,7 +171,9 @@ class LoraBank:
                 yield name, _Factors(a_RI, b_OR, module.scaling[handle])
 
 
-def _read_factors(adapter: AdapterFolder, base: Any, sizes: Mapping[str, tuple[int, int]]) -> dict[str, _Factors]:
+def _read_factors(
+    adapter: AdapterFolder, base: PreTrainedModel, sizes: Mapping[str, tuple[int, int]]
+) -> dict[str, _Factors]:
     """The adapter's factors by module name, after checking that its weights match its config. `sizes` has the inputs
     and outputs of each linear layer."""
     if adapter.config.target_parameters:
@@ -195,7 +200,9 @@ def _read_factors(adapter: AdapterFolder, base: Any, sizes: Mapping[str, tuple[i
     }
 
 
-def _resolve_targets(config: LoraConfig, base: Any, modules: Mapping[str, Any]) -> dict[str, tuple[int, float]]:
+def _resolve_targets(
+    config: LoraConfig, base: PreTrainedModel, modules: Mapping[str, Any]
+) -> dict[str, tuple[int, float]]:
     """Rank and scale of each module that `config` targets, as PEFT resolves them."""
     config = copy.copy(config)
     if config.target_modules is None:

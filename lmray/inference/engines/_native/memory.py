@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
-from transformers import PreTrainedModel
 
 from lmray.inference.engines._footprint import count_cache_bytes
 from lmray.models.loading.load import load_empty_model
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 RESERVED_BYTES = 2**30
 RESERVED_FRACTION = 0.1
@@ -21,7 +24,7 @@ def count_sequences(sequence_bytes: int, *, free_bytes: int, total_bytes: int) -
     return max(1, int(spare_bytes // max(1, sequence_bytes)))
 
 
-def measure_cache_capacity(model: PreTrainedModel, max_length: int, *, draft: str | None) -> int | None:
+def measure_cache_capacity(model: HFModel, max_length: int, *, draft: str | None) -> int | None:
     """The sequences of `max_length` tokens that fit on the GPU of the loaded `model`; None on another device. `draft`:
     the folder of a draft model, which has yet to be loaded, and gets a cache for as many tokens."""
     memory = _read_gpu_memory(model.device)

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
 
 from lmray.errors import LmrayError
 from lmray.inference.engines._images import ImageTokens
@@ -26,13 +25,16 @@ from lmray.inference.engines.base import Capabilities, Request
 from lmray.models.ops.low_rank import LoraSegment, make_segments
 from lmray.models.ops.transfer import copy_to_device
 
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
+
 
 class PagedCore:
     """The `EngineCore` of models that `PagedDecoder` supports."""
 
     def __init__(
         self,
-        model: nn.Module,
+        model: HFModel,
         *,
         sampler: BatchSampler,
         capabilities: Capabilities,

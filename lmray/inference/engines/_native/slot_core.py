@@ -8,12 +8,12 @@ from __future__ import annotations
 import inspect
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from peft import PeftModel
 from torch import nn
-from transformers import PreTrainedModel
+from transformers import Cache, PreTrainedConfig, PreTrainedModel
 
 from lmray.errors import ConfigError, LmrayError
 from lmray.inference.engines._images import ImageTokens, encoding_images
@@ -31,6 +31,9 @@ from lmray.inference.engines.base import Capabilities, Request, check_length
 from lmray.models.kinds import get_image_inputs
 from lmray.models.ops.transfer import copy_to_device
 from lmray.models.transformers_internals import DYNAMIC_LAYER_TYPE_MAPPING, get_layer_types_and_kwargs
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 SUPPORTED_ATTENTION = ("sdpa", "eager")
 """Attention implementations that accept an arbitrary mask."""
@@ -119,7 +122,7 @@ class SlotCore:
             row.sampler.record_prompt_logprobs(logits_1PV[0])
         return self._sample([index], logits_1PV[:, -1])
 
-    def _run_with_images(self, row: RequestState, cache: Any) -> torch.Tensor:
+    def _run_with_images(self, row: RequestState, cache: Cache) -> torch.Tensor:
         request = row.request
         inputs = get_image_inputs(self.base)
         assert inputs is not None
@@ -128,7 +131,7 @@ class SlotCore:
             row.position_offset = next_position - len(request.prompt_ids)
             return self._run_prompt(row, cache, images=request.images)
 
-    def _run_prompt(self, row: RequestState, cache: Any, **inputs: Any) -> torch.Tensor:
+    def _run_prompt(self, row: RequestState, cache: Cache, **inputs: object) -> torch.Tensor:
         """Logits of the prompt's last token (last in dimension 1), or of all for prompt log-probabilities."""
         ids_1P = copy_to_device([row.request.prompt_ids], self.base.device)
         return self.adapters.forward(
@@ -202,12 +205,12 @@ class SlotCore:
             self._cache.move(move.source, move.target, self.slots.running[move.target].num_computed_tokens)
 
 
-def get_cache_argument(model: PreTrainedModel) -> str:
+def get_cache_argument(model: HFModel) -> str:
     """Name of the model's KV cache argument: `cache` since `transformers` 5.24."""
     return "cache" if "cache" in inspect.signature(model.forward).parameters else "past_key_values"
 
 
-def _find_length_stride(config: Any) -> int | None:
+def _find_length_stride(config: PreTrainedConfig) -> int | None:
     """The stride of attention that depends on the length of the cache, not on masks and positions: rows can share a
     pass only if their lengths, divided by it, are equal. None for any other attention."""
     if "local" in getattr(config, "attention_layers", ()):  # GPT-Neo's window
@@ -215,7 +218,7 @@ def _find_length_stride(config: Any) -> int | None:
     return config.floor_scale if getattr(config, "attn_temperature_tuning", False) else None  # Llama 4
 
 
-def check_layer_types(config: Any, name: str, where: str) -> None:
+def check_layer_types(config: PreTrainedConfig, name: str, where: str) -> None:
     """Raise ConfigError if the model `name` of `config` has a kind of layer that the slot cache cannot hold."""
     for layer_type in get_layer_types_and_kwargs(config.get_text_config(decoder=True))[0]:
         if DYNAMIC_LAYER_TYPE_MAPPING.get(layer_type) not in SUPPORTED_LAYERS:
@@ -223,7 +226,7 @@ def check_layer_types(config: Any, name: str, where: str) -> None:
             raise ConfigError(where, problem, hint="use `engine: {name: vllm}`")
 
 
-def check_model(model: PreTrainedModel, max_length: int) -> None:
+def check_model(model: HFModel, max_length: int) -> None:
     """Raise ConfigError if the slot cache would change the model's output: missing inputs, state other than keys,
     values and recurrent states, or too few positions."""
     name = type(model).__name__

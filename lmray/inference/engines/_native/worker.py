@@ -127,7 +127,7 @@ class NativeEngine:
             if (stream := self._streams.get(request_id)) is not None:
                 stream.put_nowait(output)
 
-    def _post(self, callback: Callable[..., None], *args: Any) -> None:
+    def _post(self, callback: Callable[..., None], *args: object) -> None:
         """Schedule `callback(*args)` on the event loop from the worker, unless the loop is closed."""
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(callback, *args)

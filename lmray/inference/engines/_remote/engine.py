@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.redaction import redact_urls
 from lmray.errors import ArtifactError, DataError
@@ -31,6 +31,9 @@ from lmray.models.loading.adapter_folder import (
     describe_base,
 )
 from lmray.store.storage.files import folder_digests, sha256_json
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 NUM_DIGEST_DIGITS = 12
 """Digest digits in an adapter's name. The digest keeps a server from reusing its cache of an older folder content."""
@@ -60,7 +63,7 @@ class RemoteModel:
     image_tokens: ImageTokens
 
 
-def describe_model(model: Any) -> RemoteModel:
+def describe_model(model: HFModel) -> RemoteModel:
     """`model` needs no weights."""
     return RemoteModel(describe_base(model), ImageTokens(model))
 

@@ -10,7 +10,7 @@ import base64
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from io import BytesIO
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import PIL.Image
 from PIL import ExifTags
@@ -23,6 +23,9 @@ from lmray.inference.engines.base import Request, TokenEvent, TokenLogprob
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.vision.image import FORMATS, Image
 from lmray.models.vision.processor import ImageProcessor
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 _OUTER_FIELDS = ("model", "stream", "stream_options", "return_token_ids", "cache_salt")
 """Fields of a completion request that this route has outside `sampling_params`."""
@@ -114,7 +117,7 @@ def collapse_images(request: Request, image_tokens: ImageTokens) -> list[int]:
     return ids
 
 
-def _strip_text(tokenizer: Any, ids: list[int], text: str, *, at_end: bool) -> list[int] | None:
+def _strip_text(tokenizer: PreTrainedTokenizerBase, ids: list[int], text: str, *, at_end: bool) -> list[int] | None:
     """`ids` without `text` at their end or start; None if it is not there. Gemma 3 puts line breaks around an image,
     which may share a token with those of the prompt."""
     for count in range(min(len(text), len(ids)) + 1):
@@ -127,6 +130,6 @@ def _strip_text(tokenizer: Any, ids: list[int], text: str, *, at_end: bool) -> l
 
 
 @lru_cache(maxsize=4)
-def _load_tokenizer(processor: ImageProcessor) -> Any:
+def _load_tokenizer(processor: ImageProcessor) -> PreTrainedTokenizerBase:
     """A tokenizer of its own, since requests are prepared on other threads."""
     return load_tokenizer(processor.folder, chat=False)

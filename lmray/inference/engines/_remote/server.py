@@ -400,7 +400,7 @@ def _parse_model_cards(response: Response | httpx.Response, url: str) -> dict[st
     return {card["id"]: card for card in response.json()["data"]}
 
 
-def _status_code(error: Any) -> int:
+def _status_code(error: object) -> int:
     """The HTTP status of an error inside a stream."""
     code = error.get("code") if isinstance(error, dict) else None
     if code == "context_length_exceeded":

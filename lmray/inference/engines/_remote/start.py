@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Protocol
 
 from lmray.errors import ConfigError, did_you_mean
 from lmray.inference.engines._remote.completions import TextCodec, TokenIdCodec, supports_piecewise_tokenization
@@ -13,16 +13,35 @@ from lmray.inference.engines._remote.engine import RemoteEngine, RemoteModel, Re
 from lmray.inference.engines._remote.server import ServerAddress, ServerClient, fetch_models, read_api_key
 from lmray.inference.engines.base import Capabilities
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 _EXTENDED_SERVERS = ("vllm", "llamacpp", "lmray")
 """The `owned_by` of the servers that take `top_k` and `min_p`, and have defaults for them that are not neutral."""
+
+
+class OpenaiOptions(Protocol):
+    """What this module reads of the `Openai` config. Importing the config itself would make a cycle."""
+
+    url: str
+    model: str
+    api_key_file: str | None
+    adapters: str | None
+    connect_timeout_s: float
+    read_timeout_s: float
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def tokens(self) -> str: ...
 
 
 @dataclass(frozen=True)
 class OpenaiLaunch:
     """The `EngineLaunch` of a server that runs already."""
 
-    engine: Any
-    """The `Openai` config."""
+    engine: OpenaiOptions
     model: RemoteModel
     check_vllm_targets: Callable[[str, set[str]], None]
     capabilities: Capabilities
@@ -32,7 +51,7 @@ class OpenaiLaunch:
     def needs_tokenizer(self) -> bool:
         return self.engine.tokens == "text"
 
-    def start(self, tokenizer: Any = None) -> RemoteEngine:
+    def start(self, tokenizer: PreTrainedTokenizerBase | None = None) -> RemoteEngine:
         engine = self.engine
         url = engine.url.rstrip("/").removesuffix("/v1")
         address = ServerAddress(url, read_api_key(engine.api_key_file), engine.connect_timeout_s, engine.read_timeout_s)
@@ -46,9 +65,11 @@ class OpenaiLaunch:
         card = served[engine.model]
         base_card = served.get(str(card.get("parent")), card)  # at lmray, a fine-tuned model is owned by its team
         is_extended = base_card.get("owned_by") in _EXTENDED_SERVERS
-        by_id = partial(TokenIdCodec, stop_token_ids=self.stop_token_ids)
-        by_text = partial(TextCodec, tokenizer=tokenizer, sends_neutral=is_extended)
-        codec = by_id if engine.tokens == "ids" else by_text
+        if engine.tokens == "ids":
+            codec = partial(TokenIdCodec, stop_token_ids=self.stop_token_ids)
+        else:
+            assert tokenizer is not None
+            codec = partial(TextCodec, tokenizer=tokenizer, sends_neutral=is_extended)
         # This only warns, since the server's release and arguments are not known.
         check_targets = self.check_vllm_targets if base_card.get("owned_by") == "vllm" else None
         remote = RemoteSettings(

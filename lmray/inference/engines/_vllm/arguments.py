@@ -8,9 +8,12 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from lmray.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 _SIZES = {
     "tensor": ("--tensor-parallel-size", "-tp"),
@@ -94,7 +97,7 @@ def check_num_gpus(parallelism: Parallelism, num_gpus: int) -> None:
     raise ConfigError("engine.arguments", found, allowed=f"sizes whose product is {num_gpus}", hint=hint)
 
 
-def check_heads(config: Any, devices: int) -> None:
+def check_heads(config: PreTrainedConfig, devices: int) -> None:
     """Raises ConfigError unless query heads split evenly across `devices`, and KV heads split or replicate evenly."""
     queries = getattr(config, "num_attention_heads", None)
     if devices == 1 or not isinstance(queries, int):

@@ -10,11 +10,15 @@ import math
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 from lmray.inference.engines._vllm.arguments import Parallelism, choose_parallelism, has_option, read_number
-from lmray.inference.engines.base import MAX_GPU_UTILIZATION, get_context_length
+from lmray.inference.engines.base import MAX_GPU_UTILIZATION, EngineConfig, get_context_length, get_model_folder
 from lmray.models.pooling.spec import get_pooling_task
+
+if TYPE_CHECKING:
+    from lmray.inference.engines._vllm.options import VllmOptions
+    from lmray.models.types import HFModel
 
 GIB = 2**30
 FIELDS = ("max_batch_size", "max_length", "max_adapters", "max_lora_rank")
@@ -58,7 +62,7 @@ class GpuDefaults:
         return replace(self, values=self.values | {"max_adapters": 0}) if self.may_drop_lora else self
 
 
-def list_open_fields(engine: Any) -> list[str]:
+def list_open_fields(engine: EngineConfig | None) -> list[str]:
     """Those of FIELDS that the job does not set; none for another engine than `vllm`."""
     if engine is None or engine.name != "vllm":
         return []
@@ -74,7 +78,7 @@ def choose_lora_rank(engine: Any, ranks: Sequence[int], *, may_grow: bool) -> in
 
 
 def choose_defaults(
-    engine: Any, model: Any, gpus: Sequence[Gpu], *, num_gpus: float, dtype: str, lora_rank: int | None
+    engine: Any, model: HFModel, gpus: Sequence[Gpu], *, num_gpus: float, dtype: str, lora_rank: int | None
 ) -> GpuDefaults:
     """The defaults on the first of `gpus` on which the model runs with a short context, or else on the last. `model`
     has no weights. `num_gpus`: a replica's on each of its nodes. `lora_rank`: None if no adapter can be loaded."""
@@ -86,7 +90,7 @@ def choose_defaults(
 
 
 def _choose_for_gpu(
-    engine: Any, model: Any, gpu: Gpu, *, num_gpus: float, dtype: str, lora_rank: int | None
+    engine: Any, model: HFModel, gpu: Gpu, *, num_gpus: float, dtype: str, lora_rank: int | None
 ) -> GpuDefaults:
     open_fields = list_open_fields(engine)
     is_pooling = get_pooling_task(model.config) is not None
@@ -117,7 +121,7 @@ def _choose_for_gpu(
     return GpuDefaults(gpu, values, min(num_full_sequences, batch_size), may_drop_lora)
 
 
-def _choose_batch_size(engine: Any, gpu: Gpu, num_gpus: float, memory: _CacheMemory) -> int:
+def _choose_batch_size(engine: VllmOptions, gpu: Gpu, num_gpus: float, memory: _CacheMemory) -> int:
     """vLLM's own default for a server on this GPU, where vLLM starts with it."""
     is_large = gpu.memory_bytes * min(1, num_gpus) >= 70 * GIB and bool(gpu.name) and "a100" not in gpu.name.lower()
     size = 1024 if is_large else 256
@@ -131,7 +135,7 @@ class _CacheMemory:
     """What one of a replica's GPUs has left for the KV cache. It errs on the small side: vLLM does not start unless one
     sequence of `max_length` fits."""
 
-    def __init__(self, engine: Any, model: Any, gpu: Gpu, num_gpus: float, *, item_bytes: int):
+    def __init__(self, engine: VllmOptions, model: HFModel, gpu: Gpu, num_gpus: float, *, item_bytes: int):
         from lmray.inference.engines._footprint import count_stored_bytes
 
         self._config = model.config.get_text_config()
@@ -145,7 +149,7 @@ class _CacheMemory:
         overhead = OVERHEAD_BYTES + OVERHEAD_FRACTION * limit
         if hasattr(model.config, "vision_config"):
             overhead *= 2
-        stored = count_stored_bytes(model.name_or_path, model.config)
+        stored = count_stored_bytes(get_model_folder(model), model.config)
         weights = stored or item_bytes * sum(parameter.numel() for parameter in model.parameters())
         adapters = item_bytes * _count_lora_parameters(engine, model, parallelism)
         self._free_bytes = max(0, int(limit - overhead - weights / parallelism.num_shards - adapters))
@@ -168,7 +172,7 @@ class _CacheMemory:
         return max(shortest, (num_fitting - 1) * LENGTH_STEP)
 
 
-def _count_lora_parameters(engine: Any, model: Any, parallelism: Parallelism) -> float:
+def _count_lora_parameters(engine: VllmOptions, model: HFModel, parallelism: Parallelism) -> float:
     """What one GPU holds of vLLM's adapter slots, each of which has the highest rank on every matrix. Tensor
     parallelism splits only one of an adapter's two matrices."""
     shapes = [parameter.shape for parameter in model.parameters() if parameter.ndim > 1]

@@ -9,7 +9,7 @@ import shutil
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import psutil
 import torch
@@ -34,7 +34,14 @@ from lmray.inference.engines._vllm.installation import Installation, find_instal
 from lmray.inference.engines._vllm.memory import list_memory_options
 from lmray.inference.engines._vllm.start import VllmLaunch
 from lmray.inference.engines._vllm.support import Support, TargetSupport
-from lmray.inference.engines.base import LOOPBACK, Capabilities, Placement, check_length
+from lmray.inference.engines.base import (
+    LOOPBACK,
+    Capabilities,
+    Placement,
+    check_length,
+    get_model_folder,
+    get_vocab_size,
+)
 from lmray.models.experts import find_expert_layers
 from lmray.models.hetero import HeteroConfig
 from lmray.models.loading.adapter_folder import check_adapter_folder, describe_base
@@ -42,6 +49,10 @@ from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.pooling.layout import MODULES, list_modules
 from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_pooling_spec
+
+if TYPE_CHECKING:
+    from lmray.inference.engines._vllm.options import VllmOptions
+    from lmray.models.types import HFModel
 
 BASE_NAME = "lmray-base"
 """The base model's name on the server."""
@@ -56,14 +67,16 @@ _POOLING_TYPES: dict[tuple[str, ...], str] = {("cls",): "CLS", ("mean",): "MEAN"
 """vLLM's name for each pooling that it has. For any other it would silently take one of these."""
 
 
-def check(engine: Any, model: Any, adapters: Mapping[str, Path], installation: Installation | None = None) -> None:
+def check(
+    engine: VllmOptions, model: HFModel, adapters: Mapping[str, Path], installation: Installation | None = None
+) -> None:
     check_length(model, engine.max_length)
     if isinstance(model.config, HeteroConfig):
         problem = "the model's layers differ in width, and vLLM cannot read such a config without custom code"
         raise ConfigError("engine.name", problem, hint="`engine: native`, or prune with another `shape`")
     check_heads(model.config.get_text_config(), read_sizes(engine.arguments).get("tensor", 1))
     if task := get_pooling_task(model.config):
-        _check_pooling(Path(model.name_or_path), task)
+        _check_pooling(get_model_folder(model), task)
 
     support = Support(model.config, installation, engine.arguments)
     support.check_model(with_lora=engine.max_adapters > 0)
@@ -95,14 +108,14 @@ def _check_pooling(folder: Path, task: PoolingTask) -> None:
 
 
 def start(
-    engine: Any, model: Any, placement: Placement, *, stop_token_ids: tuple[int, ...], threads: int
+    engine: VllmOptions, model: HFModel, placement: Placement, *, stop_token_ids: tuple[int, ...], threads: int
 ) -> VllmEngine:
     """`prepare` and the start, both in this process."""
     return prepare(engine, model, placement, stop_token_ids=stop_token_ids, threads=threads).start()
 
 
 def start_server(
-    engine: Any, model: Any, placement: Placement, *, threads: int, installation: Installation | None = None
+    engine: VllmOptions, model: HFModel, placement: Placement, *, threads: int, installation: Installation | None = None
 ) -> ServerProcess:
     """Starts this node's server, and does not wait."""
     launch = prepare(engine, model, placement, stop_token_ids=(), threads=threads, installation=installation)
@@ -110,8 +123,8 @@ def start_server(
 
 
 def prepare(
-    engine: Any,
-    model: Any,
+    engine: VllmOptions,
+    model: HFModel,
     placement: Placement,
     *,
     stop_token_ids: tuple[int, ...],
@@ -122,12 +135,12 @@ def prepare(
     installation = installation or find_installation(engine.python)
     Support(model.config, installation, engine.arguments).check_model(with_lora=engine.max_adapters > 0)
     arguments = list_arguments(engine, model, placement)
-    fetch_weights(Path(model.name_or_path))
+    fetch_weights(get_model_folder(model))
     environment = make_environment(engine, installation, placement, threads)
     environment |= prepare_compile_cache(str(model.name_or_path), placement.device)
 
     described = describe_model(model)
-    vocab_size = int(model.get_input_embeddings().weight.shape[0])
+    vocab_size = get_vocab_size(model)
     has_images = described.image_tokens.processor is not None
     sizes = engine.max_batch_size, engine.max_adapters, engine.max_length, vocab_size
     capabilities = Capabilities(*sizes, supports_structured_output=True, supports_images=has_images)
@@ -148,7 +161,7 @@ def prepare(
     )
 
 
-def _choose_engine_class(engine: Any, model: Any) -> type[VllmEngine]:
+def _choose_engine_class(engine: VllmOptions, model: HFModel) -> type[VllmEngine]:
     if get_pooling_task(model.config):
         return VllmPoolingEngine
     if torch.cuda.device_count():
@@ -156,7 +169,7 @@ def _choose_engine_class(engine: Any, model: Any) -> type[VllmEngine]:
     return CpuLoraEngine if engine.max_adapters else CpuEngine
 
 
-def list_arguments(engine: Any, model: Any, placement: Placement) -> list[str]:
+def list_arguments(engine: VllmOptions, model: HFModel, placement: Placement) -> list[str]:
     """The server's command line, without the program and its address. Raises ConfigError."""
     parallelism = _resolve_parallelism(engine, model, placement)
     dtype = str(model.dtype).removeprefix("torch.")
@@ -182,7 +195,7 @@ def list_arguments(engine: Any, model: Any, placement: Placement) -> list[str]:
     return [*arguments, *engine.arguments]
 
 
-def _resolve_parallelism(engine: Any, model: Any, placement: Placement) -> Parallelism:
+def _resolve_parallelism(engine: VllmOptions, model: HFModel, placement: Placement) -> Parallelism:
     if engine.nnodes > 1 and not placement.master_port:
         found = f"is {engine.nnodes}, but only an endpoint's replicas span nodes"
         raise ConfigError("engine.nnodes", found, hint="serve the model, and call it with the engine `openai`")
@@ -195,7 +208,7 @@ def _resolve_parallelism(engine: Any, model: Any, placement: Placement) -> Paral
 
 
 def _list_defaults(
-    engine: Any, model: Any, parallelism: Parallelism, placement: Placement
+    engine: VllmOptions, model: HFModel, parallelism: Parallelism, placement: Placement
 ) -> dict[str, tuple[str, ...]]:
     """The options that `engine.arguments` may override, with their values."""
     defaults: dict[str, tuple[str, ...]] = {"--structured-outputs-config": ('{"backend": "guidance"}',)}
@@ -214,7 +227,7 @@ def _list_defaults(
         defaults |= _IMAGE_OPTIONS
     if get_pooling_task(model.config) == "embed":
         # vLLM reads only some of the forms in which sentence-transformers saves its modules.
-        spec = read_pooling_spec(Path(model.name_or_path), "embed")
+        spec = read_pooling_spec(get_model_folder(model), "embed")
         if spec.modes in _POOLING_TYPES:
             pooler = {"pooling_type": _POOLING_TYPES[spec.modes], "use_activation": spec.normalizes}
             defaults["--pooler-config"] = (json.dumps(pooler),)
@@ -224,7 +237,9 @@ def _list_defaults(
     return defaults
 
 
-def make_environment(engine: Any, installation: Installation, placement: Placement, threads: int) -> dict[str, str]:
+def make_environment(
+    engine: VllmOptions, installation: Installation, placement: Placement, threads: int
+) -> dict[str, str]:
     variables = {
         "VLLM_CPU_OMP_THREADS_BIND": "nobind",  # on CPUs: do not pin threads to cores
         **installation.make_environment(),

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import TYPE_CHECKING
 
 import psutil
 import torch
 
 from lmray.inference.engines._footprint import count_cache_bytes, count_stored_bytes
 from lmray.inference.engines._vllm.arguments import Parallelism, has_option
-from lmray.inference.engines.base import MAX_GPU_UTILIZATION, Placement
+from lmray.inference.engines.base import MAX_GPU_UTILIZATION, Placement, get_model_folder
+
+if TYPE_CHECKING:
+    from lmray.inference.engines._vllm.options import VllmOptions
+    from lmray.models.types import HFModel
 
 UTILIZATION = "--gpu-memory-utilization"
 CACHE_BYTES = "--kv-cache-memory-bytes"
@@ -20,7 +24,9 @@ OVERHEAD_BYTES = 3 * 2**30
 """Room for activations, CUDA graphs and adapters. If less is free, vLLM measures them and sizes its cache itself."""
 
 
-def list_memory_options(engine: Any, model: Any, parallelism: Parallelism, placement: Placement) -> list[str]:
+def list_memory_options(
+    engine: VllmOptions, model: HFModel, parallelism: Parallelism, placement: Placement
+) -> list[str]:
     """The options for the `Vllm` config `engine`. Whole reserved GPUs are filled, for the prefix cache. Elsewhere the
     KV cache is the plan's: `max_batch_size` sequences of `max_length` tokens, or as much of that as is free."""
     if has_option(engine.arguments, UTILIZATION, CACHE_BYTES):
@@ -40,10 +46,10 @@ def list_memory_options(engine: Any, model: Any, parallelism: Parallelism, place
     return [CACHE_BYTES, str(cache), UTILIZATION, f"{(weights + cache + OVERHEAD_BYTES) / total:.4f}"]
 
 
-def _count_device_bytes(engine: Any, model: Any, parallelism: Parallelism) -> tuple[int, int]:
+def _count_device_bytes(engine: VllmOptions, model: HFModel, parallelism: Parallelism) -> tuple[int, int]:
     """One device's part of the weights and of a full KV cache."""
     config = model.config.get_text_config()
-    weights = count_stored_bytes(model.name_or_path, model.config) or sum(one.nbytes for one in model.parameters())
+    weights = count_stored_bytes(get_model_folder(model), model.config) or sum(one.nbytes for one in model.parameters())
     num_tokens = math.ceil(engine.max_length / BLOCK_TOKENS) * BLOCK_TOKENS
     num_seqs = engine.max_batch_size + 1  # vLLM keeps a block for itself, and pads recurrent states
     cache = num_seqs * count_cache_bytes(config, num_tokens, model.dtype.itemsize)

@@ -7,7 +7,7 @@ import re
 import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lmray.common.logs import get_logger
 from lmray.inference.engines._remote.engine import RemoteSettings
@@ -15,6 +15,9 @@ from lmray.inference.engines._remote.process import ServerProcess
 from lmray.inference.engines._remote.server import ServerAddress, ServerClient
 from lmray.inference.engines._vllm.engine import VllmEngine
 from lmray.inference.engines.base import Capabilities
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 SOCKET = "http.sock"
 MAX_TEMPORARY_PATH = 48
@@ -38,7 +41,7 @@ class VllmLaunch:
     read_timeout_s: float
     needs_tokenizer = False
 
-    def start(self, tokenizer: Any = None) -> VllmEngine:
+    def start(self, tokenizer: PreTrainedTokenizerBase | None = None) -> VllmEngine:
         process = self.start_server()
         assert process.folder is not None
         socket = str(process.folder / SOCKET)

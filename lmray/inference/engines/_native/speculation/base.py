@@ -6,7 +6,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence as Sequence_
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Protocol
 
 from pydantic import Field
 
@@ -14,6 +14,7 @@ from lmray.config import ComponentConfig
 
 if TYPE_CHECKING:
     from lmray.inference.engines._native.scheduler import SchedulerConfig, Sequence
+    from lmray.models.types import HFModel
 
 
 class Proposer(Protocol):
@@ -43,10 +44,10 @@ class SpeculationConfig(ComponentConfig):
         """A copy whose draft model is the local `folder`, as `check` and `start` require."""
         return self
 
-    def check(self, model: Any) -> None:
+    def check(self, model: HFModel) -> None:
         """Raise ConfigError if this method cannot draft for the target `model`, which needs no weights."""
 
     @abstractmethod
-    def start(self, model: Any, limits: SchedulerConfig) -> Proposer:
+    def start(self, model: HFModel, limits: SchedulerConfig) -> Proposer:
         """Create a proposer for the target `model`. Raises the errors of `check`."""
         raise NotImplementedError

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from lmray.errors import ConfigError
 from lmray.inference.engines._native.speculation.base import Proposer, SpeculationConfig
+from lmray.inference.engines.base import get_vocab_size
 from lmray.models.spec import MODEL_PATH
 
 if TYPE_CHECKING:
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
     from lmray.inference.engines._native.batch import SequenceInput
     from lmray.inference.engines._native.scheduler import SchedulerConfig, Sequence
+    from lmray.models.types import HFModel
 
 _WHERE = "engine.speculation.model"
 _MAX_CATCH_UP_TOKENS = 32
@@ -37,21 +39,22 @@ class Draft(SpeculationConfig):
     def with_source(self, folder: Path) -> Draft:
         return self.model_copy(update={"model": str(folder)})
 
-    def check(self, model: Any) -> None:
+    def check(self, model: HFModel) -> None:
         from lmray.inference.engines._native.decoder import find_unsupported_reason
 
         draft = self._make_meta_model()
         hint = "use a smaller model of the same family"
         if (reason := find_unsupported_reason(draft)) is not None:
             raise ConfigError(_WHERE, f"`{self.model}` cannot be a draft model: {reason}")
-        expected, size = (int(each.get_input_embeddings().weight.shape[0]) for each in (model, draft))
+        expected = get_vocab_size(model)
+        size = get_vocab_size(draft)
         if size != expected:
             raise ConfigError(_WHERE, f"`{self.model}` has a vocabulary of {size}", allowed=str(expected), hint=hint)
         folder = Path(model.name_or_path or self.model)  # a model created in memory has no tokenizer to compare
         if folder.is_dir() and _load_vocabulary(folder) != _load_vocabulary(Path(self.model)):
             raise ConfigError(_WHERE, f"`{self.model}` has a different tokenizer than the target model", hint=hint)
 
-    def start(self, model: Any, limits: SchedulerConfig) -> Proposer:
+    def start(self, model: HFModel, limits: SchedulerConfig) -> Proposer:
         from lmray.models.loading.opened import OpenedModel
 
         self.check(model)
@@ -60,7 +63,7 @@ class Draft(SpeculationConfig):
         draft: Any = OpenedModel.from_folder(Path(self.model)).load_weights(dtype, device="cpu")
         return _DraftModelProposer(draft.to(weight.device).requires_grad_(False), limits)
 
-    def _make_meta_model(self) -> Any:
+    def _make_meta_model(self) -> PreTrainedModel:
         import torch
 
         from lmray.models.loading.load import load_config, make_model

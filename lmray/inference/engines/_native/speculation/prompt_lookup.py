@@ -8,7 +8,7 @@ corrections, code, extraction.
 from __future__ import annotations
 
 from collections.abc import Sequence as Sequence_
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 from weakref import WeakKeyDictionary
 
 from pydantic import Field
@@ -17,6 +17,7 @@ from lmray.inference.engines._native.speculation.base import Proposer, Speculati
 
 if TYPE_CHECKING:
     from lmray.inference.engines._native.scheduler import SchedulerConfig, Sequence
+    from lmray.models.types import HFModel
 
 _MIN_NGRAM_SIZE = 2
 """A single token matches too often."""
@@ -34,7 +35,7 @@ class PromptLookup(SpeculationConfig):
     max_matching_ngram_size: Annotated[int, Field(ge=1, le=16)] = 3
     """Longest n-gram to match, 1 to 16 tokens. Without a match, shorter n-grams are tried, down to 2."""
 
-    def start(self, model: Any, limits: SchedulerConfig) -> Proposer:
+    def start(self, model: HFModel, limits: SchedulerConfig) -> Proposer:
         longest = self.max_matching_ngram_size
         return _NgramProposer(range(longest, min(longest, _MIN_NGRAM_SIZE) - 1, -1))
 
