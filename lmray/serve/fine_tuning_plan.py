@@ -125,7 +125,7 @@ def _get_section(tree: Mapping[str, Any], key: str) -> dict[str, Any]:
     return section
 
 
-def _get_method_name(tree: Mapping[str, Any]) -> Any:
+def _get_method_name(tree: Mapping[str, Any]) -> object:
     return tree["method"] if isinstance(tree.get("method"), str) else get_value(tree, ("method", "name"))
 
 

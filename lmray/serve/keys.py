@@ -15,7 +15,7 @@ import shlex
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
@@ -64,7 +64,7 @@ class ApiKey(Config):
 
     @field_validator("training", mode="before")
     @classmethod
-    def _expand_flag(cls, value: Any) -> Any:
+    def _expand_flag(cls, value: object) -> object:
         if not isinstance(value, bool):
             return value
         return {} if value else None

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
@@ -55,6 +55,9 @@ from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.artifacts.served import ServedAdapter
 from lmray.store.artifacts.stages import STAGES
 from lmray.store.storage.store import Store, open_store
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 logger = get_logger(__name__)
 
@@ -381,7 +384,7 @@ def _find_image_backend(model: ResolvedModel) -> Literal["numpy", "torch"] | Non
 
 
 def _plan_engine(
-    job: SingleModelJob, plan: ServePlan, model: Any, base: ResolvedModel, draft: ResolvedModel | None
+    job: SingleModelJob, plan: ServePlan, model: PreTrainedModel, base: ResolvedModel, draft: ResolvedModel | None
 ) -> ServePlan:
     """`plan` with its engine and that one's sizes, and with the adapters, which are checked against it."""
     store = open_store(job.storage)
@@ -434,7 +437,7 @@ def _plan_pooling(job: SingleModelJob, model: ResolvedModel) -> PoolingSpec | No
     return read_pooling_spec(model.folder, task, job.model)
 
 
-def _load_empty_model(job: SingleModelJob, base: ResolvedModel) -> Any:
+def _load_empty_model(job: SingleModelJob, base: ResolvedModel) -> PreTrainedModel:
     from lmray.models.loading.load import load_empty_model
 
     pooling = job.engine.choose_pooling(base.folder, base.source)
@@ -442,7 +445,11 @@ def _load_empty_model(job: SingleModelJob, base: ResolvedModel) -> Any:
 
 
 def _choose_engine(
-    job: SingleModelJob, plan: ServePlan, model: Any, later: Mapping[str, Path], targets: Mapping[str, Sequence[str]]
+    job: SingleModelJob,
+    plan: ServePlan,
+    model: PreTrainedModel,
+    later: Mapping[str, Path],
+    targets: Mapping[str, Sequence[str]],
 ) -> EngineChoice | None:
     """None if the job names its engine. `later` and `targets` are from `lmray.serve.later_adapters`."""
     if not isinstance(job.engine, BestAvailable):
@@ -469,7 +476,7 @@ def _choose_engine(
 
 
 def _find_refused_adapters(
-    engine: EngineConfig, model: Any, folders: Mapping[str, Path], availability: Availability
+    engine: EngineConfig, model: PreTrainedModel, folders: Mapping[str, Path], availability: Availability
 ) -> Iterator[ArtifactError]:
     for name, folder in folders.items():
         try:
@@ -495,7 +502,7 @@ def _explain_choice(choice: EngineChoice | None) -> Iterator[None]:
 
 
 def _choose_gpu_defaults(
-    job: SingleModelJob, model_name: str, model: Any, store: Store, gpus: Sequence[Gpu]
+    job: SingleModelJob, model_name: str, model: PreTrainedModel, store: Store, gpus: Sequence[Gpu]
 ) -> GpuDefaults | None:
     if not gpus or job.engine.name != "vllm":
         return None
@@ -506,7 +513,7 @@ def _choose_gpu_defaults(
 
 def _check_engine(
     job: SingleModelJob,
-    model: Any,
+    model: PreTrainedModel,
     base: ResolvedModel,
     draft: ResolvedModel | None,
     adapters: Mapping[str, Path],

@@ -32,7 +32,7 @@ class Replicas(Protocol):
         """Streams the tokens of `request` from one replica. Raises RemoteError if it died or none responds."""
         ...
 
-    async def call_all(self, method: str, *arguments: Any) -> list[Any]:
+    async def call_all(self, method: str, *arguments: object) -> list[Any]:
         """Calls `method` on every running replica, skipping those that die meanwhile. Raises LmrayError."""
         ...
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
 
 from fastapi import FastAPI, Request
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.keys import ApiKey
@@ -39,7 +39,7 @@ def get_actor(http: Request) -> str:
     return f"key:{key}" if key else get_default_actor()
 
 
-def audit(http: Request, action: str, target: str, /, **details: Any) -> None:
+def audit(http: Request, action: str, target: str, /, **details: object) -> None:
     """Queues an entry for what the request `http` has done."""
     if (writer := getattr(http.app.state, "audit", None)) is not None:
         writer.add(Entry(action, target, get_actor(http), {"endpoint": http.app.state.audit_endpoint, **details}))
@@ -48,18 +48,18 @@ def audit(http: Request, action: str, target: str, /, **details: Any) -> None:
 class _AuditMiddleware:
     """Reads each request's `RequestStats` once they are final."""
 
-    def __init__(self, app: Any, *, writer: AuditWriter):
+    def __init__(self, app: ASGIApp, *, writer: AuditWriter):
         self._app = app
         self._writer = writer
 
-    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             await self._app(scope, receive, send)
         finally:
             if scope.get("method") == "POST" and (stats := scope.get("state", {}).get("stats")) is not None:
                 self._record(scope, stats)
 
-    def _record(self, scope: Any, stats: RequestStats) -> None:
+    def _record(self, scope: Scope, stats: RequestStats) -> None:
         has_failed = not 200 <= stats.status < 300
         if stats.model:  # set only to a model that exists, so clients cannot add rows
             tokens = stats.num_prompt_tokens, stats.num_completion_tokens

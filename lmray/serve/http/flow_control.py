@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
+
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 WINDOW_BYTES = 2**19
 """The limit on unacknowledged bytes. It is small, because the parts cross Ray's object store, which frees them a
@@ -21,8 +22,6 @@ ACK_BYTES = 2**18
 ACK = "lmray.ack"
 """Type of an acknowledgment, and the key of the scope by which the proxy announces that it takes part."""
 _PATHS = {"POST": re.compile(r".*/v1/(files|uploads/[^/]+/parts)"), "GET": re.compile(r".*/v1/files/[^/]+/content")}
-Receive = Callable[[], Awaitable[Any]]
-Send = Callable[[Any], Awaitable[None]]
 
 
 class _Window:
@@ -38,13 +37,13 @@ class _Window:
             self._changed.clear()
             await self._changed.wait()
 
-    def add(self, message: Any) -> None:
+    def add(self, message: Message) -> None:
         self._num_unacknowledged += len(message.get("body", b""))
 
     def divert(self, send: Send) -> Send:
         """Wraps the opposite direction's `send`, and takes the acknowledgments out of it."""
 
-        async def send_others(message: Any) -> None:
+        async def send_others(message: Message) -> None:
             self.is_closed |= message["type"] == "http.disconnect"
             self._changed.set()
             if message["type"] == ACK:
@@ -62,7 +61,7 @@ class _Acknowledger:
         self._send = send
         self._num_bytes = 0
 
-    async def add(self, message: Any) -> None:
+    async def add(self, message: Message) -> None:
         self._num_bytes += len(message.get("body", b""))
         if self._num_bytes >= ACK_BYTES:
             num_bytes = self._num_bytes
@@ -92,33 +91,33 @@ async def _forwarding(receive: Receive, send: Send) -> AsyncIterator[None]:
 class FlowControlMiddleware:
     """ASGI middleware of the proxy. Other requests than those for files pass unchanged."""
 
-    def __init__(self, app: Any):
+    def __init__(self, app: ASGIApp):
         self._app = app
 
-    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        pattern = _PATHS.get(scope.get("method"))
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        pattern = _PATHS.get(scope.get("method", ""))
         if pattern is None or not pattern.fullmatch(scope["path"]):
             await self._app(scope, receive, send)
         elif scope["method"] == "POST":
-            await self._upload(scope | {ACK: True}, receive, send)
+            await self._upload({**scope, ACK: True}, receive, send)
         else:
-            await self._download(scope | {ACK: True}, receive, send)
+            await self._download({**scope, ACK: True}, receive, send)
 
-    async def _upload(self, scope: Any, receive: Receive, send: Send) -> None:
+    async def _upload(self, scope: Scope, receive: Receive, send: Send) -> None:
         window = _Window()
 
-        async def receive_in_window() -> Any:
+        async def receive_in_window() -> Message:
             await window.wait()
             window.add(message := await receive())
             return message
 
         await self._app(scope, receive_in_window, window.divert(send))
 
-    async def _download(self, scope: Any, receive: Receive, send: Send) -> None:
-        inbox = asyncio.Queue[Any]()
+    async def _download(self, scope: Scope, receive: Receive, send: Send) -> None:
+        inbox = asyncio.Queue[Message]()
         acknowledger = _Acknowledger(inbox.put)
 
-        async def send_and_acknowledge(message: Any) -> None:
+        async def send_and_acknowledge(message: Message) -> None:
             await send(message)
             await acknowledger.add(message)
 
@@ -129,10 +128,10 @@ class FlowControlMiddleware:
 class GatewayFlowControl:
     """ASGI middleware of the gateway. Does nothing unless the proxy takes part."""
 
-    def __init__(self, app: Any):
+    def __init__(self, app: ASGIApp):
         self._app = app
 
-    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if ACK not in scope:
             await self._app(scope, receive, send)
         elif scope["method"] == "POST":
@@ -140,20 +139,20 @@ class GatewayFlowControl:
         else:
             await self._download(scope, receive, send)
 
-    async def _upload(self, scope: Any, receive: Receive, send: Send) -> None:
+    async def _upload(self, scope: Scope, receive: Receive, send: Send) -> None:
         acknowledger = _Acknowledger(send)
 
-        async def receive_and_acknowledge() -> Any:
+        async def receive_and_acknowledge() -> Message:
             await acknowledger.add(message := await receive())
             return message
 
         await self._app(scope, receive_and_acknowledge, send)
 
-    async def _download(self, scope: Any, receive: Receive, send: Send) -> None:
+    async def _download(self, scope: Scope, receive: Receive, send: Send) -> None:
         window = _Window()
-        inbox = asyncio.Queue[Any]()
+        inbox = asyncio.Queue[Message]()
 
-        async def send_in_window(message: Any) -> None:
+        async def send_in_window(message: Message) -> None:
             await window.wait()
             window.add(message)
             if not window.is_closed:

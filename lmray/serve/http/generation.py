@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from fastapi import Request
 from fastapi.responses import Response, StreamingResponse
@@ -79,7 +79,7 @@ class GenerationRoutes:
         """The base model, adapter and version of each route whose chat template has been read and compiled."""
 
     async def chat(self, http: Request) -> Response:
-        def parse(body: Any) -> _ParsedRequest[ChatFormat]:
+        def parse(body: object) -> _ParsedRequest[ChatFormat]:
             request = parse_request(ChatRequest, body, self._settings.limits)
             make_format = partial(ChatFormat, request, separate_reasoning=self._settings.separate_reasoning)
             return _ParsedRequest(request, make_format, request.image_sources)
@@ -87,7 +87,7 @@ class GenerationRoutes:
         return await self._generate(http, parse)
 
     async def complete(self, http: Request) -> Response:
-        def parse(body: Any) -> _ParsedRequest[CompletionFormat]:
+        def parse(body: object) -> _ParsedRequest[CompletionFormat]:
             request = parse_request(CompletionRequest, body)
             return _ParsedRequest(request, partial(CompletionFormat, request))
 
@@ -97,7 +97,7 @@ class GenerationRoutes:
         # `parse` makes it, maybe on a tokenizer thread, and an error after that needs it here.
         translation: ChatTranslation | None = None
 
-        def parse(body: Any) -> _ParsedRequest[ResponsesFormat]:
+        def parse(body: object) -> _ParsedRequest[ResponsesFormat]:
             nonlocal translation
             translation = ChatTranslation(body, self._settings.limits)
             chat = translation.chat
@@ -113,7 +113,7 @@ class GenerationRoutes:
     async def _generate(
         self,
         http: Request,
-        parse: Callable[[Any], _ParsedRequest[F]],
+        parse: Callable[[object], _ParsedRequest[F]],
         make_renderer: Callable[[F, CacheHits], Renderer] = ChoicesRenderer,
     ) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after the
@@ -164,7 +164,7 @@ class GenerationRoutes:
         events = stream_events(renderer, len(streams), deltas, stats, first=first)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
-    async def _read_request(self, http: Request, parse: Callable[[Any], _ParsedRequest[F]]) -> _ParsedRequest[F]:
+    async def _read_request(self, http: Request, parse: Callable[[object], _ParsedRequest[F]]) -> _ParsedRequest[F]:
         """Reads the body within the size limits, and parses it."""
         limits = self._settings.limits
         # The body names the model, so while it is read, any of the base models may be meant.

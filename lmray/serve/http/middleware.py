@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, Response
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from lmray.errors import LmrayError
 from lmray.inference.protocol.failures import HttpError, error_body, to_http_error
@@ -19,18 +18,17 @@ from lmray.serve.http.request_stats import CLIENT_CLOSED, RequestStats
 from lmray.serve.monitoring.metrics import GatewayMetrics
 
 _REQUEST_ID = re.compile(r"[\w.:-]{1,128}")
-Send = Callable[[Any], Awaitable[None]]
 
 
 class RequestMiddleware:
     """ASGI middleware that opens and closes each request's `RequestStats`."""
 
-    def __init__(self, app: Any, *, metrics: GatewayMetrics, sends_request_id: bool):
+    def __init__(self, app: ASGIApp, *, metrics: GatewayMetrics, sends_request_id: bool):
         self._app = app
         self._metrics = metrics
         self._sends_request_id = sends_request_id
 
-    async def __call__(self, scope: Any, receive: Any, send: Send) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -55,7 +53,7 @@ class RequestMiddleware:
             await stats.close()
 
     def _wrap_send(self, send: Send, stats: RequestStats) -> Send:
-        async def wrapped_send(message: Any) -> None:
+        async def wrapped_send(message: Message) -> None:
             if message["type"] == "http.response.start":
                 stats.status = stats.status or message["status"]
                 if self._sends_request_id:
@@ -81,12 +79,12 @@ def build_error_response(http: Request, error: Exception) -> Response:
     return JSONResponse(failure.body, failure.status, headers=dict(failure.headers))
 
 
-def add_error_handling(app: FastAPI, **options: Any) -> None:
-    """Adds `RequestMiddleware` with `options` to `app`, and gives all errors OpenAI's body."""
+def add_error_handling(app: FastAPI, *, metrics: GatewayMetrics, sends_request_id: bool) -> None:
+    """Adds `RequestMiddleware` to `app`, and gives all errors OpenAI's body."""
 
     async def handle(http: Request, error: Exception) -> Response:
         return build_error_response(http, error)
 
     for error_class in (LmrayError, HttpError, HTTPException, ClientDisconnectedError):
         app.add_exception_handler(error_class, handle)
-    app.add_middleware(RequestMiddleware, **options)
+    app.add_middleware(RequestMiddleware, metrics=metrics, sends_request_id=sends_request_id)

@@ -6,7 +6,10 @@ import asyncio
 import os
 import socket
 import struct
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 NUM_BUFFER_CHECKS = 4
 """Checks of the write buffer per send timeout."""
@@ -18,14 +21,14 @@ class SendTimeoutMiddleware:
     """ASGI middleware, directly below uvicorn, that aborts a connection whose client reads nothing for
     `send_timeout_s`. The application sees an ordinary disconnect."""
 
-    def __init__(self, app: Any, *, send_timeout_s: float):
+    def __init__(self, app: ASGIApp, *, send_timeout_s: float):
         self._app = app
         self._send_timeout_s = send_timeout_s
 
-    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         transport = getattr(getattr(send, "__self__", None), "transport", None)
 
-        async def timed_send(message: Any) -> None:
+        async def timed_send(message: Message) -> None:
             if transport is not None and not transport.get_write_buffer_size():
                 await send(message)  # which waits only for earlier data, so a timer would be wasted
                 return
@@ -42,7 +45,7 @@ class SendTimeoutMiddleware:
         if transport is not None:
             await self._flush(transport)
 
-    async def _flush(self, transport: Any) -> None:
+    async def _flush(self, transport: asyncio.WriteTransport) -> None:
         """Waits until the write buffer is empty: `send` waits for earlier data, not for its own."""
         before = transport.get_write_buffer_size()
         waited = 0
@@ -55,7 +58,7 @@ class SendTimeoutMiddleware:
             _abort(transport)
 
 
-def _abort(transport: Any) -> None:
+def _abort(transport: asyncio.WriteTransport) -> None:
     """Resets the connection, discarding unsent data."""
     sock = transport.get_extra_info("socket")
     if sock is not None and sock.fileno() >= 0:

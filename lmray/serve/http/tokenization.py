@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from fastapi import Request
 from fastapi.responses import Response
@@ -35,7 +35,7 @@ class TokenizationRoutes:
         self._images = ImageReader(settings.limits, settings.allowed_image_hosts)
 
     async def tokenize(self, http: Request) -> Response:
-        def parse(body: Any) -> TokenizeChatRequest | TokenizeTextRequest:
+        def parse(body: object) -> TokenizeChatRequest | TokenizeTextRequest:
             if isinstance(body, dict) and body.get("messages") is not None:
                 return parse_request(TokenizeChatRequest, body, self._settings.limits)
             return parse_request(TokenizeTextRequest, body)
@@ -78,7 +78,7 @@ class TokenizationRoutes:
         body = await self._intake.run_in_thread(http, render)
         return Response(body, media_type="application/json", headers=ignored_header(request.ignored_fields()))
 
-    async def _accept(self, http: Request, parse: Callable[[Any], R]) -> tuple[R, Route, PreTrainedTokenizerBase]:
+    async def _accept(self, http: Request, parse: Callable[[object], R]) -> tuple[R, Route, PreTrainedTokenizerBase]:
         """Admits and parses a request, and finds its model's route and tokenizer, which may be an adapter's own."""
         key, _ = await self._intake.admit(http)
         limits = self._settings.limits

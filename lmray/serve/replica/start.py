@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lmray.inference.engines.base import Engine, EngineConfig, EngineLaunch, Placement
 from lmray.inference.engines.best_available import BestAvailable
@@ -15,6 +15,9 @@ from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.opened import OpenedModel
 from lmray.scheduling.resources.torch_process import hide_torch_from_transformers, open_torch_process
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 
 def needs_torch(config: EngineConfig) -> bool:
@@ -101,7 +104,7 @@ def _resolve_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
     return plan.engine_choice.engine.model_copy(update=plan.gpu_defaults.values if plan.gpu_defaults else None)
 
 
-def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num_gpus: float) -> Any:
+def load_replica_model(plan: ServePlan, config: EngineConfig, *, dtype: str, num_gpus: float) -> PreTrainedModel:
     """The model of `plan` as `config` takes it. Raises as `check_out` and `load_model`."""
     from lmray.inference.engines._native.loading import load_opened_model
     from lmray.models.precision import resolve_dtype

@@ -160,17 +160,17 @@ class ResponseRenderer:
         yield self._make_item_event("output_item.done", item=item)
         self._output.append(item)
 
-    def _make_response(self, status: str, **fields: Any) -> Json:
+    def _make_response(self, status: str, **fields: object) -> Json:
         empty = {"error": None, "incomplete_details": None, "usage": None}
         return {**self._head, "status": status, "output": [*self._output], **empty, **fields}
 
-    def _make_part_event(self, item: _OpenItem, kind: str, /, **fields: Any) -> Json:
+    def _make_part_event(self, item: _OpenItem, kind: str, /, **fields: object) -> Json:
         return self._make_item_event(kind, item_id=item.id, content_index=0, **fields)
 
-    def _make_item_event(self, kind: str, /, **fields: Any) -> Json:
+    def _make_item_event(self, kind: str, /, **fields: object) -> Json:
         return self._make_event(kind, output_index=len(self._output), **fields)
 
-    def _make_event(self, kind: str, /, **fields: Any) -> Json:
+    def _make_event(self, kind: str, /, **fields: object) -> Json:
         return {"type": f"response.{kind}", "sequence_number": next(self._numbers), **fields}
 
 

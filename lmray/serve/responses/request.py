@@ -30,7 +30,7 @@ UNSUPPORTED_FIELDS = {
 """The fields that this API does not support, in addition to those of chat completions."""
 
 
-def _reject_type(raw: Any, allowed: tuple[str, ...], hint: str) -> Any:
+def _reject_type(raw: object, allowed: tuple[str, ...], hint: str) -> object:
     """Names an unsupported `type` before the fields that it lacks."""
     kind = raw.get("type") if isinstance(raw, dict) else None
     if isinstance(kind, str) and kind not in allowed:
@@ -51,7 +51,7 @@ class InputPart(NestedRequestModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _check_type(cls, raw: Any) -> Any:
+    def _check_type(cls, raw: object) -> object:
         allowed = ("input_text", "output_text", "reasoning_text", "summary_text", "input_image", "refusal")
         return _reject_type(raw, allowed, "send a file's text as `input_text`")
 
@@ -89,7 +89,7 @@ class InputItem(NestedRequestModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _check_type(cls, raw: Any) -> Any:
+    def _check_type(cls, raw: object) -> object:
         return _reject_type(raw, tuple(ITEM_FIELDS), "send whole items; this endpoint stores none")
 
     @model_validator(mode="after")
@@ -110,7 +110,7 @@ class FunctionTool(Function):
 
     @model_validator(mode="before")
     @classmethod
-    def _check_type(cls, raw: Any) -> Any:
+    def _check_type(cls, raw: object) -> object:
         return _reject_type(raw, ("function",), "there are no built-in tools: offer a function that your program runs")
 
 

@@ -42,7 +42,7 @@ Message = dict[str, Any]
 class ChatTranslation:
     """One request, and the chat completion request that is served for it."""
 
-    def __init__(self, body: Any, limits: HttpLimits):
+    def __init__(self, body: object, limits: HttpLimits):
         """Raises RequestError, with this API's name of the field."""
         if isinstance(body, dict):
             for name in UNSUPPORTED_FIELDS:
