@@ -91,7 +91,7 @@ class BatchRecord(QueuedRecord):
     def will_run(self) -> bool:
         return not self.is_finished and self.status != "cancelling" and self.error is None
 
-    def advance(self, status: BatchStatus, **changes: Any) -> Self:
+    def advance(self, status: BatchStatus, **changes: object) -> Self:
         return self.replace(status=status, times={status: int(time.time())} | self.times, **changes)
 
     def fail(self, message: str) -> Self:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
@@ -22,7 +22,7 @@ class RequestSection(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _check_fields(cls, raw: Any) -> Any:
+    def _check_fields(cls, raw: object) -> object:
         if not isinstance(raw, dict):
             return raw
         given = {name: value for name, value in raw.items() if value is not None}
@@ -32,7 +32,7 @@ class RequestSection(BaseModel):
         return given
 
     @classmethod
-    def parse(cls, body: Any) -> Self:
+    def parse(cls, body: object) -> Self:
         """Validates decoded JSON. Raises RequestError, which names the field."""
         if not isinstance(body, dict):
             raise RequestError(None, "the body is not a JSON object")
@@ -47,7 +47,7 @@ class FileExpiry(RequestSection):
     seconds: Annotated[int, Field(ge=3600, le=30 * 86_400)]
 
 
-def _to_request_error(error: ValidationError, body: Any) -> RequestError:
+def _to_request_error(error: ValidationError, body: object) -> RequestError:
     """The first wrong field, with what each alternative of its type allows."""
     problems = [(_find_param(one["loc"], body, one["type"]), one) for one in error.errors(include_url=False)]
     param, first = problems[0]
@@ -60,7 +60,7 @@ def _to_request_error(error: ValidationError, body: Any) -> RequestError:
     return RequestError(param, f"is {repr(first['input'])[:80]}", allowed=", or ".join(allowed))
 
 
-def _find_param(location: Sequence[str | int], body: Any, kind: str) -> str | None:
+def _find_param(location: Sequence[str | int], body: object, kind: str) -> str | None:
     """The dotted path of `location`, without the names of a union's alternatives that pydantic puts into it."""
     path = []
     for index, key in enumerate(location):

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from fastapi import Request
 
@@ -23,6 +23,7 @@ from lmray.teams.files import FileRecord, Files
 from lmray.teams.queue import JobQueue
 from lmray.teams.records import Records, list_teams
 
+P = ParamSpec("P")
 T = TypeVar("T")
 logger = get_logger(__name__)
 POLL_S = 3.0
@@ -61,7 +62,7 @@ class Teams:
         assert key.training is not None
         return get_team(key), key.training
 
-    async def call(self, work: Callable[..., T], *arguments: Any, **options: Any) -> T:
+    async def call(self, work: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
         """Runs `work`, which uses the store, on a thread. Raises RemoteError (503) if the store fails."""
         try:
             return await asyncio.get_running_loop().run_in_executor(

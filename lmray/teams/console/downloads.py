@@ -80,7 +80,7 @@ class DownloadRoutes:
                 audit(http, "model.export", model, team=owner.team, format=format)
                 return _send_file(path)
 
-    async def _process(self, http: Request, id: str, **task: Any) -> dict[str, Any]:
+    async def _process(self, http: Request, id: str, **task: object) -> dict[str, Any]:
         options = {"reading": parse_reader_options(http.query_params), **task}
         result = await self._team.read_in_child(http, id, SHEET_PROGRAM, options)
         if "error" in result:
@@ -109,7 +109,7 @@ class DownloadRoutes:
         return Path(shutil.make_archive(str(folder), "zip", folder))
 
 
-def _is_text_list(cells: Any) -> bool:
+def _is_text_list(cells: object) -> bool:
     return isinstance(cells, list) and all(isinstance(cell, str) for cell in cells)
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from lmray.common.redaction import redact
-from lmray.launcher.listing import is_control_job, is_same_job, merge_jobs
+from lmray.launcher.listing import SubmissionInfo, is_control_job, is_same_job, merge_jobs
 from lmray.launcher.records import FOLDER, get_record_key, get_record_name, read_records
 from lmray.launcher.resumption import explain_refusal, find_successor, get_work, select_lost
 from lmray.launcher.state import JobRecord
@@ -104,7 +104,7 @@ def make_rows(stored: StoredJobs, infos: Sequence[Any], published: Mapping[str, 
         # An id leads to its latest record.
         if record is not None and record is latest[record.id] and get_work(record.kind, record.name) not in busy:
             current = replace(record, state=row["state"])
-            successor = find_successor(current, by_name[record.name], passes_failed=current.state == "lost")
+            successor = find_successor(current, by_name[record.name], skip_failed=current.state == "lost")
             row["can_resume"] = not explain_refusal(current) and successor is None
     return sorted((row for _, row in rows), key=lambda row: row["started_at"])
 
@@ -131,5 +131,5 @@ def _make_row(record: JobRecord | None, info: Any, published: Mapping[str, JobRe
     return row
 
 
-def _get_end_ms(info: Any) -> float:
+def _get_end_ms(info: SubmissionInfo) -> float:
     return info.end_time or info.start_time or 0

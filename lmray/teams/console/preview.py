@@ -110,7 +110,7 @@ def _list_sheets(path: Path) -> list[str]:
         return [sheet.title for sheet in book.worksheets if sheet.sheet_state == "visible"]
 
 
-def _format_cell(value: Any) -> str:
+def _format_cell(value: object) -> str:
     if not isinstance(value, str):
         value = "" if value is None else json.dumps(value, ensure_ascii=False, default=lambda _: "…")
     return value if len(value) <= MAX_CELL_CHARS else f"{value[:MAX_CELL_CHARS]}…"

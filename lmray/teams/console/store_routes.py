@@ -46,7 +46,7 @@ def _read_text(store: Store, run: str, name: str) -> str | None:
     return None if content is None else content.decode(errors="replace")
 
 
-async def call_store(work: Callable[..., T], *arguments: Any) -> T:
+async def call_store(work: Callable[..., T], *arguments: object) -> T:
     """Runs `work` on a thread. Raises RemoteError (503) if the store fails, and HttpError (400) for a wrong name."""
     try:
         return await asyncio.to_thread(work, *arguments)

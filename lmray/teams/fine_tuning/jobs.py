@@ -11,7 +11,6 @@ from asyncio.subprocess import PIPE
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from typing import Any
 
 from lmray.config.places import DATA_CACHE_VARIABLE
 from lmray.errors import ArtifactError, CheckpointError, RemoteError, did_you_mean
@@ -46,7 +45,7 @@ class FineTuningJobs:
     def base_models(self) -> list[str]:
         return list(self._plan.bases)
 
-    def make_record(self, team: str, body: Any, *, may_use: Callable[[str], bool] = bool) -> FineTuningRecord:
+    def make_record(self, team: str, body: object, *, may_use: Callable[[str], bool] = bool) -> FineTuningRecord:
         """The record of a new job, not stored yet. `may_use`: whether the key has access to a base model."""
         request = parse_fine_tuning_request(body)
         allowed = list(filter(may_use, self._plan.bases))
@@ -142,7 +141,7 @@ class FineTuningJobs:
         stored = self._teams.store.get(self.records.get(team, id).get_validation_key(self._teams.endpoint))
         return None if stored is None else Validation.model_validate_json(stored)
 
-    async def check(self, team: str, body: Any, *, may_use: Callable[[str], bool] = bool) -> Validation:
+    async def check(self, team: str, body: object, *, may_use: Callable[[str], bool] = bool) -> Validation:
         """Validates a request as its job would, without making one: in a child process, for this machine, and
         one at a time, with the teams taking turns. Raises like `make_record`,
         and RemoteError if the child fails."""

@@ -111,7 +111,9 @@ def _make_step_event(step: Step, total_steps: int | None) -> dict[str, Any]:
     return _make_event(step["time"], step["step"] + 1, "info", f"Step {step['step']}/{total_steps}: {figures}", data)
 
 
-def _make_event(seconds: float, number: int, level: str, text: str, data: Any) -> dict[str, Any]:
+def _make_event(
+    seconds: float, number: int, level: str, text: str, data: Mapping[str, object] | None
+) -> dict[str, Any]:
     id = f"ftevent-{format_time(seconds)}{number:0{RANDOM_DIGITS}x}"
     content = {"level": level, "message": text, "type": "message" if data is None else "metrics", "data": data or {}}
     return {"object": "fine_tuning.job.event", "id": id, "created_at": int(seconds), **content}

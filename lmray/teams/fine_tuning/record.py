@@ -118,7 +118,7 @@ class FineTuningRecord(QueuedRecord):
         now = max(time.time(), self.messages[-1].time + 1e-5) if self.messages else time.time()
         return self.replace(messages=(*self.messages, JobMessage(time=now, level=level, text=text))[-MAX_MESSAGES:])
 
-    def finish(self, status: JobStatus, text: str, **changes: Any) -> Self:
+    def finish(self, status: JobStatus, text: str, **changes: object) -> Self:
         finished = self.replace(status=status, finished_at=int(time.time()), paused=False, **changes)
         return finished.log(text, "error" if status == "failed" else "info")
 

@@ -172,7 +172,7 @@ _COLUMN_SETS: dict[MethodType, tuple[tuple[set[str], set[str]], ...]] = {
 """The alternative pairs of required and optional columns that each method accepts. `image` goes with all."""
 
 
-def parse_fine_tuning_request(body: Any) -> FineTuningRequest:
+def parse_fine_tuning_request(body: object) -> FineTuningRequest:
     """Validates decoded JSON. Raises RequestError, which names the field."""
     _check_grader_type(body)
     _check_names(body)
@@ -193,7 +193,7 @@ def parse_fine_tuning_request(body: Any) -> FineTuningRequest:
     return request
 
 
-def _check_grader_type(body: Any) -> None:
+def _check_grader_type(body: object) -> None:
     path = ("method", "reinforcement", "grader", "type")
     for key in path:
         body = body.get(key) if isinstance(body, dict) else None
@@ -202,7 +202,7 @@ def _check_grader_type(body: Any) -> None:
         raise RequestError(".".join(path), found, allowed="string_check, text_similarity")
 
 
-def _check_names(body: Any) -> None:
+def _check_names(body: object) -> None:
     """Says in words what pydantic would say with a pattern and a list's length."""
     fields = body if isinstance(body, dict) else {}
     if isinstance(suffix := fields.get("suffix"), str) and not re.fullmatch(r"[A-Za-z0-9_.-]{0,64}", suffix):

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from importlib import import_module
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.errors import LmrayError, RemoteError
 from lmray.preflight import FindMachines, check_training
@@ -16,6 +16,9 @@ from lmray.store.storage.store import open_store
 from lmray.teams.fine_tuning.record import FineTuningRecord, JobError, Validation
 from lmray.teams.programs.inputs import JobInputs
 from lmray.teams.programs.limits import limit_resources
+
+if TYPE_CHECKING:
+    from lmray.job import TrainJob
 
 NUM_EXAMPLES = 3
 NUM_HELD_OUT = 50
@@ -86,7 +89,7 @@ def _split_lines(lines: list[str]) -> Iterator[tuple[str, str]]:
         yield line[:LABEL_WIDTH].strip(), line[LABEL_WIDTH:]
 
 
-def _redact_tree(value: Any, inputs: JobInputs) -> Any:
+def _redact_tree(value: object, inputs: JobInputs) -> Any:
     if isinstance(value, dict):
         return {inputs.redact(key): _redact_tree(item, inputs) for key, item in value.items()}
     if isinstance(value, list):
@@ -94,7 +97,7 @@ def _redact_tree(value: Any, inputs: JobInputs) -> Any:
     return inputs.redact(value) if isinstance(value, str) else value
 
 
-def _read_held_out(job: Any, inputs: JobInputs) -> Iterator[dict[str, Any]]:
+def _read_held_out(job: TrainJob, inputs: JobInputs) -> Iterator[dict[str, Any]]:
     """The validation rows that can be sent as a chat request."""
     prepare_training = import_module("lmray.train.planning.prepare").prepare_training
     for example in prepare_training(job).examples.eval:
