@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -17,6 +17,9 @@ from lmray.errors import ConfigError, RemoteError
 from lmray.inference.engines._gather import Workload, complete_on, gather_or_cancel
 from lmray.inference.engines.base import Engine, EngineConfig, Request, SamplingParams, TokenEvent
 from lmray.models.vision.image import Image
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 T = TypeVar("T")
 HANDLE = "evaluated"
@@ -28,7 +31,7 @@ class EngineRunner:
     """Evaluates a model and its adapters, one after the other, on one engine. It starts with the first request, so not
     at all if every result is cached. Its methods raise the engine's errors."""
 
-    def __init__(self, config: EngineConfig, load: Callable[[], Any], **start_options: Any):
+    def __init__(self, config: EngineConfig, load: Callable[[], HFModel], **start_options: Any):
         """`load` returns the model, which `config.start` gets with `start_options`."""
 
         def start() -> Engine:
@@ -48,13 +51,13 @@ class EngineRunner:
 
     def generate(
         self,
-        _model: Any,
+        _model: object,
         prompts: Sequence[tuple[int, ...]],
         *,
         images: Sequence[Sequence[Image]],
         max_new_tokens: int,
         progress: Callable[[int], None],
-        **_: Any,
+        **_: object,
     ) -> list[list[int]]:
         """An `EngineFn`: greedy completions."""
         check_engine_length(self._config, max(map(len, prompts)), max_new_tokens)
@@ -66,7 +69,7 @@ class EngineRunner:
         return self._submit_all(inputs, SamplingParams(max_tokens=max_new_tokens), read, progress)
 
     def compute_losses(
-        self, _model: Any, rows: Sequence[PackedSequence], *, progress: Callable[[int], None], **_: Any
+        self, _model: object, rows: Sequence[PackedSequence], *, progress: Callable[[int], None], **_: object
     ) -> list[tuple[float, int]]:
         """A `LossesFn`, from the log-probabilities of each example as a prompt."""
         examples = [example for row in rows for example in row]
@@ -82,12 +85,12 @@ class EngineRunner:
 
     def read_next_logprobs(
         self,
-        _model: Any,
+        _model: object,
         prompts: Sequence[Sequence[int]],
         token_ids: Sequence[int],
         *,
         progress: Callable[[int], None],
-        **_: Any,
+        **_: object,
     ) -> list[list[float]]:
         """A `LogprobsFn`, with the requests of `/v1/decisions`."""
         check_engine_length(self._config, max(map(len, prompts)), 1)
@@ -102,7 +105,7 @@ class EngineRunner:
         sampling = SamplingParams(max_tokens=1, logprob_token_ids=tuple(token_ids))
         return self._submit_all(((prompt, ()) for prompt in prompts), sampling, read, progress)
 
-    def run_workload(self, workload: Workload[T], *, poll: Callable[[], None], **_: Any) -> T:
+    def run_workload(self, workload: Workload[T], *, poll: Callable[[], None], **_: object) -> T:
         """A `WorkloadFn`."""
         engine = self._prepare_engine()
         complete = partial(complete_on, engine, self._loaded[0] if self._loaded else None)
@@ -170,7 +173,7 @@ class EngineRunner:
 
 def generate_on_engine(
     config: EngineConfig,
-    load: Callable[[], Any],
+    load: Callable[[], HFModel],
     adapter_folder: Path | None,
     *inputs: Any,
     stop_token_ids: tuple[int, ...],
@@ -186,7 +189,7 @@ def generate_on_engine(
 
 def run_workload_on_engine(
     config: EngineConfig,
-    load: Callable[[], Any],
+    load: Callable[[], HFModel],
     adapter_folder: Path | None,
     workload: Workload[T],
     *,
@@ -200,7 +203,7 @@ def run_workload_on_engine(
 
 
 def _open_runner(
-    config: EngineConfig, load: Callable[[], Any], adapter_folder: Path | None, **start_options: Any
+    config: EngineConfig, load: Callable[[], HFModel], adapter_folder: Path | None, **start_options: Any
 ) -> closing[EngineRunner]:
     config = config.model_copy(update={"max_adapters": int(adapter_folder is not None)})
     runner = EngineRunner(config, load, **start_options)

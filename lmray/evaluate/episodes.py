@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from lmray.common.logs import get_logger
 from lmray.components.rewards._episodes import check_environment_rewards, list_environment_scorers, score_episodes
@@ -26,6 +26,13 @@ from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import mixed_precision
 from lmray.store.storage.files import sha256_json
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from lmray.inference.engines._gather import Workload
+    from lmray.models.types import HFModel
+
+T = TypeVar("T")
 WorkloadFn = Callable[..., Any]
 """Like `lmray.inference.engines.native.run_workload`, without its model."""
 logger = get_logger(__name__)
@@ -49,7 +56,7 @@ def find_episode_task(tasks: Sequence[Task]) -> Episodes | None:
 
 def check_episode_task(
     task: Episodes,
-    tokenizer: Any,
+    tokenizer: PreTrainedTokenizerBase,
     examples: Sequence[Example],
     target: EpisodeTarget,
     *,
@@ -78,7 +85,7 @@ def check_episode_task(
     check_row_tools(examples, first_turn.tool_names)
 
 
-def _find_special_marker(tokenizer: Any) -> str | None:
+def _find_special_marker(tokenizer: PreTrainedTokenizerBase) -> str | None:
     tool_format = get_tool_format(tokenizer)
     markers = tool_format.make_parser([]).markers if tool_format else ()
     special = {token.content for token in tokenizer.added_tokens_decoder.values() if token.special}
@@ -88,7 +95,7 @@ def _find_special_marker(tokenizer: Any) -> str | None:
 def run_episodes(
     task: Episodes,
     model: Any,
-    tokenizer: Any,
+    tokenizer: PreTrainedTokenizerBase,
     examples: Sequence[Example],
     target: EpisodeTarget,
     *,
@@ -131,7 +138,7 @@ def run_episodes(
     return results
 
 
-def _run_on_model(model: Any, workload: Any, **options: Any) -> Any:
+def _run_on_model(model: HFModel, workload: Workload[T], **options: Any) -> T:
     with mixed_precision(model):
         return run_workload(model, workload, **options)
 

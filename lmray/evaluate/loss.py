@@ -53,7 +53,7 @@ def example_losses(
 
 
 def held_out_batches(
-    model: torch.nn.Module, rows: Sequence[PackedSequence], batch_size: int, *, pad_token_id: int, device: str
+    model: Any, rows: Sequence[PackedSequence], batch_size: int, *, pad_token_id: int, device: str
 ) -> Iterator[tuple[int, Batch]]:
     """Batches of `rows` in order, each with the number of rows finished after it."""
     one_row = is_padding_free(model)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import nsmallest
 from typing import Any
@@ -70,6 +70,7 @@ class PreparedEvaluation:
     models: Mapping[str, ResolvedModel]
     """Each local target's model by label: `model`, or the target's own."""
     tokenizer: Any
+    """None for an embedder or a reranker."""
     held_out: EvalData
     few_shot_pool: Sequence[Example]
     """Training examples, for few-shot prompts."""
@@ -318,7 +319,12 @@ def _warn_of_unread(job: EvaluateJob, examples: DatasetSplits, model: ResolvedMo
 
 
 def _tokenize_held_out(
-    job: EvaluateJob, examples: Sequence[Example], tokenizer: Any, model: ResolvedModel, *, packs: bool
+    job: EvaluateJob,
+    examples: Sequence[Example],
+    tokenizer: PreTrainedTokenizerBase,
+    model: ResolvedModel,
+    *,
+    packs: bool,
 ) -> EvalData:
     """`packs` says whether every model supports packing without cross-example attention."""
     if job.data is None:
@@ -345,7 +351,7 @@ def make_episode_target(job: EvaluateJob, runner: EngineRunner | None = None) ->
     return replace(target, run_workload=runner.run_workload, batch_size=job.engine.max_batch_size)
 
 
-def select_shortest(examples: Any, count: int) -> list[Any]:
+def select_shortest(examples: Iterable[Example], count: int) -> list[Example]:
     """The `count` shortest examples, which are the most likely to fit as few-shot examples."""
     return nsmallest(count, examples, key=lambda item: (*_measure_example(item), item.where))
 

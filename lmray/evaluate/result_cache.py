@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.components.tasks._judge.session import REPLIES
 from lmray.models.vision.processor import get_image_processor
 from lmray.store.storage.files import sha256_json, write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 FILES = "measured-*.json"
 
@@ -24,7 +27,7 @@ def clear_result_cache(folder: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def make_processor_key(tokenizer: Any) -> list[str]:
+def make_processor_key(tokenizer: PreTrainedTokenizerBase) -> list[str]:
     """The part of a cache key for the model's image processor; empty for a text-only model."""
     return [] if (processor := get_image_processor(tokenizer)) is None else [processor.digest]
 
@@ -33,7 +36,7 @@ class ResultCache:
     """Losses, completions and log-likelihoods of one target, each computed once. In memory only if there is no path."""
 
     def __init__(
-        self, path: Path | None = None, key: Any = None, *, write: Callable[[Callable[[], None]], None] | None = None
+        self, path: Path | None = None, key: object = None, *, write: Callable[[Callable[[], None]], None] | None = None
     ):
         """`key` (JSON-serializable) covers everything that the outputs depend on; a different key discards the cache.
         `write` runs each write, for example with retries."""

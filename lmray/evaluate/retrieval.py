@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
@@ -46,7 +46,7 @@ def _count_left_out(held_out: Sequence[Example], queries: Sequence[Query]) -> in
 
 def score_retrieval(
     task: Retrieval,
-    model: Any,
+    model: torch.nn.Module,
     pooler: Pooler,
     held_out: Sequence[Example],
     train: Sequence[Example],
