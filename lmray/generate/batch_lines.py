@@ -146,5 +146,5 @@ def make_output_line(line: RequestLine, response: Mapping[str, Any] | None = Non
     return {**head, "response": response, "error": line.error and line.error._asdict()}
 
 
-def _quote(value: Any) -> str:
+def _quote(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)[:MAX_QUOTED]

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -18,6 +18,9 @@ from lmray.components.tasks._words import split_words, tokenize_answer
 from lmray.data.base import Example
 from lmray.job import SynthesizeJob
 from lmray.store.storage.store import run_folder
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 TOLERANCE = 1e-9
 """Keeps rounding from deciding about a similarity that equals the threshold."""
@@ -38,7 +41,12 @@ class NewRow:
 
 
 def apply_filters(
-    rows: Sequence[NewRow], job: SynthesizeJob, *, train: Sequence[Example], held_out: Sequence[Example], tokenizer: Any
+    rows: Sequence[NewRow],
+    job: SynthesizeJob,
+    *,
+    train: Sequence[Example],
+    held_out: Sequence[Example],
+    tokenizer: PreTrainedTokenizerBase | None,
 ) -> None:
     """Gives each row that fails a filter its reason. Duplicates come last, so that a failing row displaces none."""
     index = SimilarityIndex(held_out)
@@ -68,7 +76,7 @@ def _normalize_prompt(example: Example) -> str:
     return json.dumps([turns, example.tools], sort_keys=True)
 
 
-def _apply_rewards(rows: Sequence[NewRow], job: SynthesizeJob, tokenizer: Any) -> None:
+def _apply_rewards(rows: Sequence[NewRow], job: SynthesizeJob, tokenizer: PreTrainedTokenizerBase | None) -> None:
     if job.filters.min_reward is None or not rows:
         return
     items = list[RewardInput]()

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from lmray.components.recipes._pairs import SCHEMA as PAIR_SCHEMA
 from lmray.components.recipes._pairs import PairRecipe
@@ -17,6 +17,7 @@ from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import PromptDataset, read_prompts
 from lmray.data.responses import check_responses
 from lmray.errors import ArtifactError, ConfigError
+from lmray.generate.facts import AdapterFacts, DataFacts, ModelFacts
 from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts, describe_synthesis
 from lmray.generate.tool_calls import check_tool_format
@@ -44,6 +45,9 @@ from lmray.store.runs.resume_check import check_same_plan, is_same_plan
 from lmray.store.storage.files import check_writable, read_json, sha256_json
 from lmray.store.storage.store import open_store, run_folder
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
 PLAN = "plan.json"
 OWNER = "run.json"
 """Written to the output folder before any shard; names the run that owns it."""
@@ -55,7 +59,7 @@ class PreparedGeneration:
     """A job's model, tokenizer, prompts and adapters, resolved on this machine."""
 
     model: ResolvedModel
-    tokenizer: Any
+    tokenizer: PreTrainedTokenizerBase
     prompts: Prompts
     adapters: Mapping[str, ResolvedAdapter]
     """Keyed by the reference used in the job or its rows."""
@@ -72,17 +76,24 @@ class GeneratePlan:
     run_key: str
     fields: Mapping[str, Any]
     """The job's fields that affect the completions, by dotted path."""
-    model: Mapping[str, Any]
-    """`source` (with the version, for an artifact) and `digest`."""
-    adapters: Mapping[str, Mapping[str, str]]
-    """`name` (with the version, for an artifact) and `digest`, keyed by the reference used in the job or its rows."""
-    data: Mapping[str, Any]
-    """`digest` (of the prompts and, if they have images, the processor's settings), `rows`, `formats`; for a synthesis
-    job also `synthesis`, from `TeacherPrompts.summarize`; for `requests` also `sampling_defaults`, if there are any."""
+    model: ModelFacts
+    adapters: Mapping[str, AdapterFacts]
+    """Keyed by the reference used in the job or its rows."""
+    data: DataFacts
     num_shards: int
 
+    def __post_init__(self) -> None:
+        # A plan that was read from JSON has plain dicts.
+        object.__setattr__(self, "model", ModelFacts(self.model))
+        object.__setattr__(self, "adapters", {text: AdapterFacts(facts) for text, facts in self.adapters.items()})
+        object.__setattr__(self, "data", DataFacts(self.data))
+
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        tree = asdict(self)
+        tree["model"] = dict(tree["model"])
+        tree["adapters"] = {text: dict(facts) for text, facts in tree["adapters"].items()}
+        tree["data"] = dict(tree["data"])
+        return tree
 
     @property
     def owner(self) -> dict[str, str]:
@@ -91,17 +102,18 @@ class GeneratePlan:
 
     def lines(self) -> list[str]:
         """A human-readable summary, one fact per line."""
-        adapters = ", ".join(dict.fromkeys(adapter["name"] for adapter in self.adapters.values())) or "none"
+        adapters = ", ".join(dict.fromkeys(adapter.name for adapter in self.adapters.values())) or "none"
         size = self.fields["output.shard_size"]
-        defaults = self.data.get("sampling_defaults")
+        defaults = self.data.sampling_defaults
+        synthesis = self.data.synthesis
         return [
             f"run        {self.name}, key {self.run_key[:12]}",
-            f"model      {self.model['source']}, digest {self.model['digest'][:12]}",
+            f"model      {self.model.source}, digest {self.model.digest[:12]}",
             f"adapters   {adapters}",
-            *(f"data       {line}" for line in self.data["formats"]),
-            f"rows       {self.data['rows']} in {self.num_shards} shard(s) of {size}",
+            *(f"data       {line}" for line in self.data.formats),
+            f"rows       {self.data.rows} in {self.num_shards} shard(s) of {size}",
             *([describe_sampling_defaults(defaults)] if defaults else ()),
-            *(describe_synthesis(self.data["synthesis"]) if "synthesis" in self.data else ()),
+            *(describe_synthesis(synthesis) if synthesis else ()),
         ]
 
 
@@ -120,7 +132,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     """Resolve the model and adapters (with `plan`, in its pinned versions) and read the prompts. Raises ArtifactError,
     ConfigError, DataError or CapacityError if the job cannot run."""
     if plan is not None:
-        job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model["source"]})})
+        job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model.source})})
     model = find_job_model(job, [job.adapter] if job.adapter else ())
     pooling = _plan_pooling(job, model)
     prompts = _read_input(job, model, plan)
@@ -132,7 +144,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         check_responses(tokenizer, f"model `{job.model.source}`", action="read the answers of")
     if isinstance(prompts, TeacherPrompts) and prompts.first_with_tools is not None:
         check_tool_format(tokenizer, f"model `{job.model.source}`", row=prompts.first_with_tools)
-    pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
+    pinned = {text: adapter.name for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
     trust_remote_code = job.model.trust_remote_code
     scaling = job.model.rope_scaling
@@ -158,21 +170,21 @@ def _choose_sampling_defaults(job: BatchJob, model: ResolvedModel, plan: Generat
     """The model's defaults for the job's `requests`. A run that has begun keeps its own, so that all shards agree."""
     if not isinstance(job, GenerateJob) or job.requests is None:
         return {}
-    begun = _read_begun_plan(job, plan)
+    begun = _read_begun_data(job, plan)
     if begun is not None:
-        return begun["data"].get("sampling_defaults", {})
+        return dict(begun.sampling_defaults or {})
     defaults = read_sampling_defaults(model.folder)
     use = job.requests.generation_config
     return select_sampling_defaults(defaults, use, model=job.model.source, section="requests")
 
 
-def _read_begun_plan(job: BatchJob, plan: GeneratePlan | None) -> dict[str, Any] | None:
-    """`plan` as JSON, or without one, the plan that an earlier attempt of the run has stored."""
+def _read_begun_data(job: BatchJob, plan: GeneratePlan | None) -> DataFacts | None:
+    """The `data` of `plan`, or else of the plan that an earlier attempt of the run has stored."""
     if plan is not None:
-        return plan.to_json()
+        return plan.data
     path = run_folder(job) / PLAN
     stored = read_json(path, hint=RESTART_HINT) if path.is_file() else None
-    return stored if _is_plan(stored) else None
+    return DataFacts(stored["data"]) if _is_plan(stored) else None
 
 
 def _plan_pooling(job: BatchJob, model: ResolvedModel) -> PoolingSpec | None:
@@ -198,9 +210,9 @@ def _asks_for_json(job: SynthesizeJob, model: ResolvedModel, plan: GeneratePlan 
         return False
     if recipe.structured_output is not None:
         return recipe.structured_output
-    begun = _read_begun_plan(job, plan)
+    begun = _read_begun_data(job, plan)
     if begun is not None:
-        return "structured_output" in begun["data"].get("synthesis", {})
+        return begun.synthesis is not None and begun.synthesis.structured_output
     is_default = recipe.prompt == type(recipe).model_fields["prompt"].default
     is_free = job.sampling.json_schema is None and not job.sampling.stop
     is_installed = find_spec("llguidance") is not None and (model.folder / "tokenizer.json").is_file()
@@ -229,11 +241,13 @@ def _read_input(job: BatchJob, model: ResolvedModel, plan: GeneratePlan | None) 
 
 def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     fields = _identity_fields(job)
-    model = {"source": prepared.model.source, "digest": prepared.model.digest}
-    adapters = {text: {"name": item.name, "digest": item.digest} for text, item in sorted(prepared.adapters.items())}
-    digests = {text: adapter["digest"] for text, adapter in adapters.items()}
+    model = ModelFacts(source=prepared.model.source, digest=prepared.model.digest)
+    adapters = {
+        text: AdapterFacts(name=item.name, digest=item.digest) for text, item in sorted(prepared.adapters.items())
+    }
+    digests = {text: adapter.digest for text, adapter in adapters.items()}
     prompts = prepared.prompts
-    data: dict[str, Any] = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
+    data = DataFacts(digest=prompts.digest, rows=len(prompts), formats=list(prompts.formats))
     if isinstance(job, SynthesizeJob) and isinstance(prompts, TeacherPrompts):
         data["synthesis"] = prompts.summarize(job)
     if prepared.sampling_defaults:
@@ -241,7 +255,7 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     if prompts.first_image is not None:
         processor = require_image_processor(prepared.tokenizer, prompts.first_image)
         data["digest"] = sha256_json([prompts.digest, processor.digest])
-    run_key = sha256_json([fields, model["digest"], data["digest"], digests])
+    run_key = sha256_json([fields, model.digest, data.digest, digests])
     num_shards = -(-len(prompts) // job.output.shard_size)
     return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards)
 
@@ -265,14 +279,14 @@ def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePla
     read_server_key(job.server, "teacher")
     fields = _identity_fields(job) | {f"server.{name}": value for name, value in dump_for_run_key(job.server).items()}
     source = f"{job.model.source} at {job.server.base_url}"
-    model = {"source": source, "digest": sha256_json(source)}
-    data = {
-        "digest": prompts.digest,
-        "rows": len(prompts),
-        "formats": list(prompts.formats),
-        "synthesis": prompts.summarize(job) | {"host": job.server.host},
-    }
-    run_key = sha256_json([fields, model["digest"], prompts.digest, {}])
+    model = ModelFacts(source=source, digest=sha256_json(source))
+    data = DataFacts(
+        digest=prompts.digest,
+        rows=len(prompts),
+        formats=list(prompts.formats),
+        synthesis=prompts.summarize(job) | {"host": job.server.host},
+    )
+    run_key = sha256_json([fields, model.digest, prompts.digest, {}])
     num_shards = -(-len(prompts) // job.output.shard_size)
     return GeneratePlan(job.name, run_key, fields, model, {}, data, num_shards)
 
@@ -338,7 +352,7 @@ def _check_run(folder: Path, plan: GeneratePlan) -> None:
     check_same_plan(stored, plan.to_json(), folder, extra_keys=["adapters"])
 
 
-def _is_plan(value: Any) -> TypeGuard[dict[str, Any]]:
+def _is_plan(value: object) -> TypeGuard[dict[str, Any]]:
     return isinstance(value, dict) and {"run_key", "fields", "model", "adapters", "data"} <= value.keys()
 
 
@@ -382,7 +396,7 @@ def _resolve_adapters(
     return adapters
 
 
-def _check_takes_images(job: BatchJob, model: Any, tokenizer: Any, where: str) -> None:
+def _check_takes_images(job: BatchJob, model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, where: str) -> None:
     """Raise DataError, ArtifactError or ConfigError unless model and engine take the image at `where`."""
     _ = require_image_processor(tokenizer, where).placeholder  # loads the processor, which may need a missing package
     if job.engine.needs_weights and (inputs := get_image_inputs(model)) is not None:
@@ -392,7 +406,7 @@ def _check_takes_images(job: BatchJob, model: Any, tokenizer: Any, where: str) -
         raise ConfigError("engine", problem, hint="set `engine.tokens: ids`, or `engine: {name: native}`")
 
 
-def _check_schema(job: BatchJob, tokenizer: Any, schema: dict[str, Any] | None) -> None:
+def _check_schema(job: BatchJob, tokenizer: PreTrainedTokenizerBase, schema: dict[str, Any] | None) -> None:
     """Raise ConfigError for a JSON schema that cannot be enforced."""
     where = "recipe.structured_output" if job.sampling.json_schema is None else "sampling.json_schema"
     if schema is None:

@@ -116,7 +116,7 @@ class _ProgressReporter:
     def __init__(
         self, folder: Path, plan: GeneratePlan, done: Mapping[int, ShardRecord], display: ProgressDisplay | None
     ) -> None:
-        self._total = plan.data["rows"]
+        self._total = plan.data.rows
         self._display = display
         self._log = EventLog(folder / "events.jsonl")
         self._log.begin_attempt(len(done), world_size=1)

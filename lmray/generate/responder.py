@@ -11,7 +11,7 @@ import copy
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import httpx
 
@@ -28,6 +28,9 @@ from lmray.models.loading.adapters import ResolvedAdapter
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.tokenizers import TEMPLATE
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 BACKOFF_S = (1.0, 5.0, 15.0, 45.0)
 """Backoff before each retry against an overloaded server."""
@@ -47,7 +50,7 @@ class Responder:
         job: GenerateJob,
         requests: RequestFile,
         engine: Engine,
-        tokenizer: Any,
+        tokenizer: PreTrainedTokenizerBase,
         adapter: ResolvedAdapter | None,
         *,
         pooling: PoolingSpec | None = None,

@@ -92,7 +92,13 @@ def write_rows(
     details = {"data": str(folder / ROWS), "data_sha256": sha256_file(folder / ROWS), "dropped": reasons}
     if servers:
         details["servers"] = servers
-    return metrics, details | {"selection": plan.data["synthesis"]["selection"]}
+    return metrics, details | {"selection": _get_selection(plan)}
+
+
+def _get_selection(plan: GeneratePlan) -> str:
+    synthesis = plan.data.synthesis
+    assert synthesis is not None
+    return synthesis.selection
 
 
 def _read_prompts(job: SynthesizeJob, plan: GeneratePlan) -> tuple[TeacherPrompts, PreTrainedTokenizerBase | None]:
@@ -110,7 +116,7 @@ def _read_prompts(job: SynthesizeJob, plan: GeneratePlan) -> tuple[TeacherPrompt
 def has_current_rows(job: SynthesizeJob, plan: GeneratePlan, details: Mapping[str, Any]) -> bool:
     """Whether the rows of the result with `details` are intact, and were selected as `plan` says."""
     path = output_folder(job) / ROWS
-    is_current = details.get("selection") == plan.data["synthesis"]["selection"]
+    is_current = details.get("selection") == _get_selection(plan)
     return is_current and path.is_file() and sha256_file(path) == details.get("data_sha256")
 
 
@@ -152,8 +158,8 @@ def _make_rows(
 
 def _name_teacher(job: SynthesizeJob, plan: GeneratePlan) -> str:
     """The model, by its name on the server if it is remote, and its adapter."""
-    model = plan.model["source"] if job.engine.loads_job_model else getattr(job.engine, "model", plan.model["source"])
-    return " + ".join([model, *(adapter["name"] for adapter in plan.adapters.values())])
+    model = plan.model.source if job.engine.loads_job_model else getattr(job.engine, "model", plan.model.source)
+    return " + ".join([model, *(adapter.name for adapter in plan.adapters.values())])
 
 
 def _to_jsonl(rows: Sequence[NewRow]) -> bytes:

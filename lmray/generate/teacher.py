@@ -23,6 +23,7 @@ from lmray.data.group_ids import hash_prompt
 from lmray.data.prompts import PromptRow
 from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
+from lmray.generate.facts import SynthesisFacts
 from lmray.job import SynthesizeJob
 from lmray.models.precision import resolve_dtype
 from lmray.store.storage.files import sha256_file, sha256_json
@@ -69,7 +70,7 @@ class TeacherPrompts(LazySequence[PromptRow]):
         return PromptRow(request.prompt, id=redact_urls(request.prompt.where))
 
     def summarize(self, job: SynthesizeJob) -> dict[str, Any]:
-        """The plan's facts. `selection` is a digest of all that turns the stored completions into the kept rows."""
+        """The plan's `SynthesisFacts`, as JSON."""
         seeds = [request.seed for request in self.requests if request.seed is not None]
         files = [sha256_file(Path(text)) for _, text, _ in list_paths(job.filters) if Path(text).is_file()]
         judges = find_judges(job.filters.rewards)
@@ -96,22 +97,21 @@ class TeacherPrompts(LazySequence[PromptRow]):
         }
 
 
-def describe_synthesis(facts: Mapping[str, Any]) -> list[str]:
-    """The plan's lines for the result of `TeacherPrompts.summarize`."""
-    compared = f"near-duplicates of {facts['held_out']} held-out rows are dropped"
-    form = ", by JSON schema" if facts.get("structured_output") else ""
+def describe_synthesis(facts: SynthesisFacts) -> list[str]:
+    """The lines that the plan of a synthesis job adds."""
+    compared = f"near-duplicates of {facts.held_out} held-out rows are dropped"
+    form = ", by JSON schema" if facts.structured_output else ""
     lines = [
-        *(f"skipped    {line}" for line in facts["skipped_lines"]),
-        f"recipe     {facts['recipe']}{form}: {facts['samples']} samples, "
-        f"at most {facts['max_completion_tokens']} tokens",
-        f"held out   {compared if facts['held_out'] else 'nothing: set `data.eval` to keep new rows away from it'}",
-        *(f"judge      on the driver, {summary}" for summary in facts.get("judges", ())),
+        *(f"skipped    {line}" for line in facts.skipped_lines),
+        f"recipe     {facts.recipe}{form}: {facts.samples} samples, at most {facts.max_completion_tokens} tokens",
+        f"held out   {compared if facts.held_out else 'nothing: set `data.eval` to keep new rows away from it'}",
+        *(f"judge      on the driver, {summary}" for summary in facts.judges),
     ]
-    if "host" in facts:
-        lines.append(f"remote     up to {facts['samples']} requests, with the text of your data, go to {facts['host']}")
-    if facts["remote_teacher"]:
-        lines.append(f"remote     the prompts, with the text of your data, are sent to {facts['remote_teacher']}")
-    return lines + [f"remote     the new rows are sent to {url} for their reward" for url in facts["remote_rewards"]]
+    if facts.host is not None:
+        lines.append(f"remote     up to {facts.samples} requests, with the text of your data, go to {facts.host}")
+    if facts.remote_teacher:
+        lines.append(f"remote     the prompts, with the text of your data, are sent to {facts.remote_teacher}")
+    return lines + [f"remote     the new rows are sent to {url} for their reward" for url in facts.remote_rewards]
 
 
 def describe_skipped(skipped: Mapping[str, Sequence[str]]) -> list[str]:

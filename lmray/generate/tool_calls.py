@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.components.recipes.base import TeacherSample
 from lmray.data.chat.tool_calls import read_calls
@@ -14,18 +14,21 @@ from lmray.inference.protocol.messages import Function
 from lmray.inference.protocol.tool_formats import get_tool_format
 from lmray.inference.protocol.tools import ToolCallParser
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 INVALID_CALL = "invalid tool call"
 Tools = Sequence[dict[str, Any]]
 
 
-def check_tool_format(tokenizer: Any, where: str, *, row: str) -> None:
+def check_tool_format(tokenizer: PreTrainedTokenizerBase, where: str, *, row: str) -> None:
     """Raises ArtifactError if the calls of the model at `where` cannot be read. `row` is a prompt with tools."""
     if get_tool_format(tokenizer) is None:
         found = f"its chat template uses a tool call format that lmray cannot parse, and {row} has tools"
         raise ArtifactError(where, found, hint="use another teacher, or remove the rows with tools")
 
 
-def make_call_parser(tokenizer: Any, tools: Tools) -> ToolCallParser:
+def make_call_parser(tokenizer: PreTrainedTokenizerBase, tools: Tools) -> ToolCallParser:
     """A parser for one completion. The tokenizer has passed `check_tool_format`."""
     tool_format = get_tool_format(tokenizer)
     assert tool_format is not None
@@ -34,7 +37,7 @@ def make_call_parser(tokenizer: Any, tools: Tools) -> ToolCallParser:
     return tool_format.make_parser(functions)
 
 
-def split_calls(sample: TeacherSample, tokenizer: Any, tools: Tools) -> TeacherSample:
+def split_calls(sample: TeacherSample, tokenizer: PreTrainedTokenizerBase, tools: Tools) -> TeacherSample:
     """`sample` with its calls taken out of its text, or with a failure if one is malformed or does not fit `tools`."""
     parser = make_call_parser(tokenizer, tools)
     text, parsed = parser.push(sample.text)

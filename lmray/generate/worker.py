@@ -205,7 +205,7 @@ def start_worker(
 
 
 def open_shard_store(job: BatchJob, plan: GeneratePlan) -> ShardStore:
-    sizes = {"num_rows": plan.data["rows"], "size": job.output.shard_size}
+    sizes = {"num_rows": plan.data.rows, "size": job.output.shard_size}
     return ShardStore(run_folder(job), output_folder(job), **sizes, suffixes=job.output.suffixes)
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import pickle
 import shutil
 from contextlib import closing
 
 import pytest
 
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, LmrayError
-from lmray.generate.plan import check_can_start, make_plan, output_folder, prepare_generation
+from lmray.generate.plan import GeneratePlan, check_can_start, make_plan, output_folder, prepare_generation
 from lmray.generate.program import generate_in_process
 from lmray.generate.worker import GenerateWorker
 from lmray.models.loading.source import find_model
@@ -42,6 +43,9 @@ def test_plan_lists_versions_and_counts(job, artifacts):
     text = "\n".join(plan.lines())
     assert version.ref in text and "10 in 3 shard(s) of 4" in text
     assert json.loads(json.dumps(plan.to_json())) == plan.to_json()
+    assert list(plan.to_json()["data"]) == ["digest", "rows", "formats"]  # no default is stored
+    for restored in (GeneratePlan(**plan.to_json()), pickle.loads(pickle.dumps(plan))):
+        assert restored == plan and restored.lines() == plan.lines()
 
 
 OPENAI = {"name": "openai", "url": "http://x", "model": "m", "max_length": 128}
