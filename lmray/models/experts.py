@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from lmray.models.kinds import find_parts, unwrap_peft
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 _ROUTERS = ("router", "gate")
 """Attribute names of a router, which is a sibling of `experts`."""
@@ -26,7 +29,7 @@ class ExpertLayer:
     is_quantized: bool = False
 
 
-def find_expert_layers(model: Any) -> list[ExpertLayer]:
+def find_expert_layers(model: torch.nn.Module) -> list[ExpertLayer]:
     """The language model's layers with stacked experts. `model` may be on the meta device or wrapped by PEFT."""
     base = unwrap_peft(model)
     layers = []
@@ -46,7 +49,7 @@ def find_expert_layers(model: Any) -> list[ExpertLayer]:
     return layers
 
 
-def get_top_k(config: Any) -> int | None:
+def get_top_k(config: PreTrainedConfig) -> int | None:
     """The number of experts per token; None if `config` does not state one."""
     values = (getattr(config.get_text_config(), name, None) for name in _TOP_K)
     return next((value for value in values if isinstance(value, int)), None)

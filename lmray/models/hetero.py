@@ -14,10 +14,13 @@ import json
 from collections.abc import Sequence
 from copy import deepcopy
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from huggingface_hub.dataclasses import strict
 from transformers import AutoModelForCausalLM, MistralConfig, MistralForCausalLM
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 MODEL_TYPE = "nemotron-nas"
 SUPPORTED_VARIANT = "MLPs of different widths"
@@ -32,7 +35,7 @@ class HeteroConfig(MistralConfig):
     sliding_window: int | None = None
     block_configs: list | None = None
 
-    def __post_init__(self, **kwargs: Any) -> None:
+    def __post_init__(self, **kwargs: object) -> None:
         super().__post_init__(**kwargs)
         if self.block_configs is not None:  # transformers builds a default config to compare with
             _check_block_configs(self)
@@ -78,7 +81,7 @@ def make_block_configs(widths: Sequence[int], heads_per_group: int) -> list[dict
     ]
 
 
-def _check_block_configs(config: Any) -> None:
+def _check_block_configs(config: PreTrainedConfig) -> None:
     blocks = config.block_configs
     if len(blocks) != config.num_hidden_layers:
         raise ValueError(f"`block_configs` has {len(blocks)} layers instead of {config.num_hidden_layers}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 import transformers
@@ -28,6 +28,11 @@ from lmray.models.vision.feature_cache import FeatureCache
 from lmray.models.vision.inputs import ImageInputs
 from lmray.models.vision.processor import ImageProcessor
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+    from lmray.models.types import HFModel
+
 
 class CausalLm:
     """A decoder-only language model."""
@@ -36,14 +41,14 @@ class CausalLm:
     takes_images: ClassVar[bool] = False
     generates: ClassVar[bool] = True
 
-    def supports(self, config: Any) -> bool:
+    def supports(self, config: PreTrainedConfig) -> bool:
         return type(config) in MODEL_FOR_CAUSAL_LM_MAPPING
 
-    def find_parts(self, model: Any) -> ModelParts:
+    def find_parts(self, model: HFModel) -> ModelParts:
         """The parts of `model`, which may be on the meta device or wrapped by PEFT."""
         return ModelParts()
 
-    def prepare(self, model: Any, *, trust_remote_code: bool = False) -> None:
+    def prepare(self, model: PreTrainedModel, *, trust_remote_code: bool = False) -> None:
         """Makes a newly built `model` accept lmray's inputs."""
 
 
@@ -53,11 +58,11 @@ class ImageTextToText(CausalLm):
     auto_class: ClassVar[Any] = AutoModelForImageTextToText
     takes_images: ClassVar[bool] = True
 
-    def supports(self, config: Any) -> bool:
+    def supports(self, config: PreTrainedConfig) -> bool:
         is_decoder_only = not getattr(config, "is_encoder_decoder", False) and config.get_text_config() is not config
         return is_decoder_only and type(config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 
-    def find_parts(self, model: Any) -> ModelParts:
+    def find_parts(self, model: HFModel) -> ModelParts:
         model = unwrap_peft(model)
         names = {module: name for name, module in model.named_modules()}
         body = model.base_model
@@ -83,7 +88,7 @@ class Embedder(CausalLm):
     auto_class: ClassVar[Any] = AutoModel
     generates: ClassVar[bool] = False
 
-    def prepare(self, model: Any, *, trust_remote_code: bool = False) -> None:
+    def prepare(self, model: PreTrainedModel, *, trust_remote_code: bool = False) -> None:
         """Turns dropout off: its masks would differ with the split of a step over micro-batches and workers."""
         model.config.use_cache = False
         for module in model.modules():
@@ -116,13 +121,13 @@ def unwrap_peft(model: Any) -> Any:
     return model.get_base_model() if hasattr(model, "get_base_model") else model
 
 
-def get_image_inputs(model: Any) -> ImageInputs | None:
+def get_image_inputs(model: torch.nn.Module) -> ImageInputs | None:
     """What feeds images to a model from `load_model`; None if it has no vision tower or no processor."""
     inputs = ImageInputs.find(unwrap_peft(model).base_model)
     return inputs if inputs is not None and inputs.processor is not None else None
 
 
-def enable_feature_cache(model: Any, *identity: object, trained_parts: Collection[str] = ()) -> None:
+def enable_feature_cache(model: torch.nn.Module, *identity: object, trained_parts: Collection[str] = ()) -> None:
     """Caches image features on disk, if `model` has a tower that is not among `trained_parts`. `identity`: JSON values
     that determine its weights, such as digest, dtype and quantization. A part with an adapter is never cached."""
     inputs = get_image_inputs(model)

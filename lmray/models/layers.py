@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from peft import PeftModel
@@ -18,6 +18,10 @@ from transformers import GradientCheckpointingLayer
 from lmray.models.kinds import get_model_kind, unwrap_peft
 from lmray.models.patches import Patches
 from lmray.torch_internals import get_eager_call, replace_calls
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
 
 BACKEND = "inductor"
 
@@ -34,7 +38,7 @@ def find_decoder_layers(model: torch.nn.Module) -> list[Any]:
 
 
 @contextmanager
-def use_attention(config: Any, name: str) -> Iterator[None]:
+def use_attention(config: PreTrainedConfig, name: str) -> Iterator[None]:
     """Within the block, the language model of `config` uses the implementation `name`; a vision tower keeps its own."""
     text_config = config.get_text_config()
     before = text_config._attn_implementation
@@ -46,7 +50,7 @@ def use_attention(config: Any, name: str) -> Iterator[None]:
 
 
 def enable_gradient_checkpointing(
-    model: Any,
+    model: torch.nn.Module,
     recompute_context: Callable[[], AbstractContextManager[object]] | None,
     patches: Sequence[Patches] = (),
 ) -> None:
@@ -77,7 +81,7 @@ def enable_gradient_checkpointing(
         layer._gradient_checkpointing_func = partial(layer._gradient_checkpointing_func, context_fn=context_fn)
 
 
-def enable_activation_offloading(model: Any) -> None:
+def enable_activation_offloading(model: torch.nn.Module) -> None:
     """Makes the checkpointed decoder layers save their input in host memory. The copies are queued on the compute
     stream, from and to pinned memory, so the host does not wait for them."""
 
@@ -87,7 +91,7 @@ def enable_activation_offloading(model: Any) -> None:
     def unpack(packed: tuple[torch.Tensor, torch.device]) -> torch.Tensor:
         return packed[0].to(packed[1], non_blocking=True)
 
-    def run(checkpoint: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def run(checkpoint: Callable[..., Any], *args: object, **kwargs: object) -> Any:
         with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
             return checkpoint(*args, **kwargs)
 

@@ -105,7 +105,7 @@ def _make_delta_hook(delta: LowRank, device: torch.device) -> Callable[..., torc
     b_Or = delta.b_Or.to(device)
     a_rI = delta.a_rI.to(device)
 
-    def add_delta(module: Any, inputs: Sequence[torch.Tensor], output: torch.Tensor) -> torch.Tensor:
+    def add_delta(module: torch.nn.Module, inputs: Sequence[torch.Tensor], output: torch.Tensor) -> torch.Tensor:
         return output + linear(linear(inputs[0].to(a_rI.dtype), a_rI), b_Or).to(output.dtype)
 
     return add_delta

@@ -7,7 +7,7 @@ and the merged model has `tie_word_embeddings: false`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -16,6 +16,11 @@ from lmray.models.layers import find_decoder_layers
 from lmray.models.peft_internals import AuxiliaryTrainingWrapper, BaseTunerLayer, LoraLinear
 from lmray.models.pooling.spec import get_pooling_task
 from lmray.models.precision import cast_weights
+
+if TYPE_CHECKING:
+    from peft import PeftModel
+
+    from lmray.models.types import HFModel
 
 PEFT_WRAPPERS = (BaseTunerLayer, AuxiliaryTrainingWrapper)
 NUM_PROBE_TOKENS = 24
@@ -27,7 +32,7 @@ class MergeMismatchError(ValueError):
     """The merged model's logits differ from the unmerged model's."""
 
 
-def merge_and_verify(attached: Any) -> Any:
+def merge_and_verify(attached: PeftModel) -> Any:
     """`merge_adapter`, verified. Raises MergeMismatchError if the logits change."""
     expected = compute_probe_logits(attached.eval())
     model = merge_adapter(attached)
@@ -48,7 +53,7 @@ def compute_probe_logits(model: Any) -> torch.Tensor:
     return output.last_hidden_state if task == "embed" else output.logits
 
 
-def check_probe_logits(merged: Any, expected: torch.Tensor) -> None:
+def check_probe_logits(merged: HFModel, expected: torch.Tensor) -> None:
     """Raises MergeMismatchError unless `merged` gives the unmerged model's `compute_probe_logits`."""
     min_scale = 1.0 if expected.numel() == 1 else 1e-6  # a reranker's only logit may be near zero by chance
     error = float((compute_probe_logits(merged) - expected).abs().max() / expected.abs().max().clamp(min=min_scale))
@@ -56,7 +61,7 @@ def check_probe_logits(merged: Any, expected: torch.Tensor) -> None:
         raise MergeMismatchError(f"its logits differ by {error:.1%} from the unmerged model's")
 
 
-def merge_adapter(attached: Any) -> Any:
+def merge_adapter(attached: PeftModel) -> Any:
     """Merges the adapter of a float32 PEFT model and returns the base model. Raises what `peft` raises."""
     base = attached.get_base_model()
     was_tied = has_tied_weights(base)
@@ -68,7 +73,7 @@ def merge_adapter(attached: Any) -> Any:
     return model
 
 
-def merge_and_round(attached: Any, dtype: torch.dtype) -> Any:
+def merge_and_round(attached: PeftModel, dtype: torch.dtype) -> Any:
     """`merge_adapter` for the finalizers of plug-ins, unverified: merges in float32 and rounds once, to `dtype`. A LoRA
     layer is float32 only while it is merged, since the whole model would not fit on its GPU."""
     for layer in find_decoder_layers(attached):
@@ -82,7 +87,7 @@ def merge_and_round(attached: Any, dtype: torch.dtype) -> Any:
     return cast_weights(merge_adapter(attached), dtype)
 
 
-def has_tied_weights(model: Any) -> bool:
+def has_tied_weights(model: nn.Module) -> bool:
     return bool(getattr(model, "all_tied_weights_keys", None))
 
 
@@ -103,7 +108,7 @@ def untie_embeddings(model: Any, copy: Callable[[torch.Tensor], nn.Parameter] = 
         _set_tied_flag(model, False)
 
 
-def _unwrap(module: Any) -> Any:
+def _unwrap(module: nn.Module) -> Any:
     while isinstance(module, PEFT_WRAPPERS):
         module = module.get_base_layer() if isinstance(module, BaseTunerLayer) else module.original_module
     return module
@@ -123,6 +128,6 @@ def _retie_if_equal(model: Any) -> None:
     _set_tied_flag(model, tied)
 
 
-def _set_tied_flag(model: Any, tied: bool) -> None:
+def _set_tied_flag(model: HFModel, tied: bool) -> None:
     for config in (model.config, model.config.get_text_config()):
         config.tie_word_embeddings = tied

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from lmray.models.experts import find_expert_layers, get_top_k
 from lmray.models.kinds import find_parts, unwrap_peft
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+    from lmray.models.types import HFModel
 
 _MERGE_SIZES = ("spatial_merge_size", "scale_factor", "pooling_kernel_size")
 """Config fields for the side, in patches, of the square that becomes one image token."""
@@ -60,7 +65,7 @@ class VisionShape:
     """Patches that attend to each other; 0 if those of a whole image do."""
 
 
-def read_expert_shape(model: Any) -> ExpertShape | None:
+def read_expert_shape(model: torch.nn.Module) -> ExpertShape | None:
     """The shape of the experts of `model` with its adapter; None if it has no stacked experts."""
     base = unwrap_peft(model)
     layers = [layer for layer in find_expert_layers(model) if layer.weights]
@@ -86,7 +91,7 @@ def read_expert_shape(model: Any) -> ExpertShape | None:
     )
 
 
-def count_by_part(model: Any) -> dict[str, int]:
+def count_by_part(model: HFModel) -> dict[str, int]:
     """Parameters of `model` in `language`, `tower`, `projector` and `other`."""
     parts = find_parts(model)
     counts = {"language": 0, "tower": 0, "projector": 0, "other": 0}
@@ -95,7 +100,7 @@ def count_by_part(model: Any) -> dict[str, int]:
     return counts
 
 
-def read_vision_shape(model: Any, base_counts: dict[str, int]) -> VisionShape | None:
+def read_vision_shape(model: HFModel, base_counts: dict[str, int]) -> VisionShape | None:
     """The shape of the vision tower of `model` with its adapter; None for a text model. `base_counts` is the result of
     `count_by_part` without the adapter."""
     parts = find_parts(model)
@@ -121,7 +126,7 @@ def read_vision_shape(model: Any, base_counts: dict[str, int]) -> VisionShape | 
     )
 
 
-def _count_patches_per_token(config: Any, tower: Any) -> int:
+def _count_patches_per_token(config: PreTrainedConfig, tower: Any) -> int:
     if tokens := _get_size((config,), ("mm_tokens_per_image",)):  # Gemma 3 pools every image to this many
         return max(1, (tower.image_size // tower.patch_size) ** 2 // tokens)
     return (_get_size((config, tower), _MERGE_SIZES) or 1) ** 2

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import accelerate.utils.other
 from peft.tuners import adalora, ia3, lora
@@ -27,6 +27,9 @@ from peft.utils.integrations import dequantize_bnb_weight
 from peft.utils.other import AuxiliaryTrainingWrapper, TrainableTokensWrapper, get_pattern_key
 from peft.utils.transformers_weight_conversion import convert_peft_adapter_state_dict_for_transformers as convert_keys
 
+if TYPE_CHECKING:
+    import torch
+
 # To test a layer's type, PEFT imports bitsandbytes and Accelerate imports DeepSpeed wherever they are installed. That
 # takes seconds and prints warnings. No layer has a type from a library that nothing has imported.
 for _module in (lora.model, adalora.model, ia3.model, quantization_utils):
@@ -35,7 +38,7 @@ for _module in (lora.model, adalora.model, ia3.model, quantization_utils):
 accelerate.utils.other.is_deepspeed_available = lambda: "deepspeed" in sys.modules
 
 
-def is_plain_lora(module: Any) -> bool:
+def is_plain_lora(module: torch.nn.Module) -> bool:
     """Whether `module` computes `base_layer(x) + lora_B(lora_A(lora_dropout(x))) * scaling`, also on bitsandbytes."""
     is_quantized = type(module).__module__ == "peft.tuners.lora.bnb"
     return (type(module) is LoraLinear or is_quantized) and not module.lora_variant and not module.merged

@@ -6,13 +6,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.distributed.tensor import DTensor
 
 from lmray.models.patches import Patches
 from lmray.scheduling.resources.hardware import Machine, get_local_machine, measure_flops
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 
 def resolve_dtype(dtype: str, device: str) -> tuple[str, str]:
@@ -97,7 +100,7 @@ def get_stored_dtype(config: Any) -> torch.dtype:
     return config.get_text_config().dtype or torch.float32
 
 
-def cast_weights(model: Any, dtype: torch.dtype) -> Any:
+def cast_weights(model: HFModel, dtype: torch.dtype) -> Any:
     """Casts the parameters to `dtype`, in place. Buffers are unchanged, as in `from_pretrained`: RoPE frequencies in
     bfloat16 would give wrong angles at far positions."""
     for parameter in model.parameters():

@@ -11,7 +11,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 
@@ -22,6 +22,11 @@ from lmray.models.ops.cross_entropy import cross_entropy_per_token
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.vision.image import Image, read_image
 from lmray.store.storage.files import read_json, write_atomic
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+    from lmray.models.types import HFModel
 
 ProbeTask = Literal["generate", "reward", "embed", "rerank"]
 CHUNK_TOKENS = 8
@@ -81,7 +86,7 @@ class Probe:
 
 @torch.no_grad()
 def compute_outputs(
-    model: Any, task: ProbeTask, rows: Sequence[ProbeRow], *, pooler: Pooler | None = None, device: str = "cpu"
+    model: HFModel, task: ProbeTask, rows: Sequence[ProbeRow], *, pooler: Pooler | None = None, device: str = "cpu"
 ) -> torch.Tensor:
     """(N,) the outputs of `model`, on the host. It is one forward pass, so each weight is gathered or read once."""
     width = max(len(row.ids) for row in rows)
@@ -110,7 +115,7 @@ def compute_outputs(
     return -losses_N.float().cpu()
 
 
-def describe_rope(config: Any) -> str:
+def describe_rope(config: PreTrainedConfig) -> str:
     """The type and factor of a model's RoPE scaling. Some types change no output of a short row."""
     parameters = getattr(config.get_text_config(), "rope_parameters", None) or {}
     factor = parameters.get("factor")

@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 from transformers import Conv1D
@@ -178,7 +177,9 @@ def _read_as_nf4(read: Reader, dtype: str, device: str, is_transposed: bool) -> 
     return rounded.T if is_transposed else rounded
 
 
-def _measure(model: Any, run: Callable[[], torch.Tensor], probe: Probe, tolerance: Tolerance) -> tuple[float, float]:
+def _measure(
+    model: torch.nn.Module, run: Callable[[], torch.Tensor], probe: Probe, tolerance: Tolerance
+) -> tuple[float, float]:
     """The difference and its limit. Noisy passes are made only as long as the limit is exceeded."""
     trained_N = torch.tensor(probe.outputs)
     saved_N = run()
@@ -198,7 +199,7 @@ def _measure(model: Any, run: Callable[[], torch.Tensor], probe: Probe, toleranc
 
 
 @contextmanager
-def _adding_noise(model: Any, noise: float, dtype: torch.dtype, seed: int) -> Iterator[None]:
+def _adding_noise(model: torch.nn.Module, noise: float, dtype: torch.dtype, seed: int) -> Iterator[None]:
     """Within the block, linear layers scale each input feature at random, and round their outputs to `dtype`."""
     generator = torch.Generator().manual_seed(seed)
 

@@ -16,13 +16,16 @@ import math
 from collections.abc import Mapping
 from copy import deepcopy
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from lmray.config import Config
 from lmray.errors import ArtifactError, ConfigError
 from lmray.store.storage.files import write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 # The RoPE types whose frequencies depend on the length of a sequence.
 DYNAMIC = "dynamic"
@@ -64,7 +67,7 @@ class RopeScaling(Config):
 
     @field_validator("rope_type", mode="before")
     @classmethod
-    def _reject_longrope(cls, value: Any):
+    def _reject_longrope(cls, value: object):
         if value == LONGROPE:
             raise ValueError(
                 f"`{value}` derives its frequencies from the longest example of a batch, so results would depend on "
@@ -74,7 +77,7 @@ class RopeScaling(Config):
 
     @field_validator(*{name: 0 for fields in FIELDS_BY_TYPE.values() for name in fields})
     @classmethod
-    def _check_field_applies(cls, value: Any, info: ValidationInfo):
+    def _check_field_applies(cls, value: object, info: ValidationInfo):
         rope_type = info.data.get("rope_type")
         if value is not None and rope_type is not None and info.field_name not in FIELDS_BY_TYPE[rope_type]:
             takes = ", ".join(["factor", *FIELDS_BY_TYPE[rope_type]])
@@ -95,7 +98,7 @@ class RopeScaling(Config):
         filled = defaults | {name: value for name in defaults if (value := getattr(self, name)) is not None}
         return {"rope_type": self.rope_type, "factor": self.factor, **filled}
 
-    def apply(self, config: Any) -> None:
+    def apply(self, config: PreTrainedConfig) -> None:
         """Applies the scaling to a `transformers` config, in place. Raises ConfigError if that is not possible."""
         text = config.get_text_config()
         before = _get_rope_parameters(text)
@@ -118,7 +121,7 @@ class RopeScaling(Config):
         if type(text).__module__.startswith("transformers.models.phi3.") and self.rope_type != DYNAMIC:
             _restate_as_longrope(text, unchanged)
 
-    def check_savable(self, config: Any) -> None:
+    def check_savable(self, config: PreTrainedConfig) -> None:
         """Raises ConfigError unless `config`, which is not scaled yet, could be saved with the scaling and read back.
         `transformers` validates a config only then, and some architectures allow no scaling but their own."""
         scaled = deepcopy(config)
@@ -162,7 +165,7 @@ def check_same_scaling(adapter: str, trained: RopeScaling | None, scaling: RopeS
     raise ArtifactError(adapter, found, allowed=f"RoPE scaling {scaling or 'off'}, as set by the job", hint=hint)
 
 
-def _restate_as_longrope(text: Any, unscaled: Mapping[str, Any]) -> None:
+def _restate_as_longrope(text: PreTrainedConfig, unscaled: Mapping[str, Any]) -> None:
     """States the frequencies of the scaled config `text` as `longrope`, the only type that Phi-3's config can hold.
     Its short and long factors are equal, so no frequency depends on the length of a sequence."""
     import torch
@@ -189,7 +192,7 @@ def _restate_as_longrope(text: Any, unscaled: Mapping[str, Any]) -> None:
         text.rope_parameters |= {"short_mscale": attention_factor, "long_mscale": attention_factor}
 
 
-def _find_save_problem(config: Any) -> str | None:
+def _find_save_problem(config: PreTrainedConfig) -> str | None:
     try:
         if hasattr(config, "validate"):
             config.validate()
@@ -202,7 +205,7 @@ def _find_save_problem(config: Any) -> str | None:
     return None if restored_type == saved_type else f"it would be read back as `{restored_type}`"
 
 
-def _get_rope_parameters(text: Any) -> Mapping[str, Any]:
+def _get_rope_parameters(text: PreTrainedConfig) -> Mapping[str, Any]:
     return getattr(text, "rope_parameters", None) or {}
 
 
@@ -223,7 +226,7 @@ def uses_dynamic_rope(config: Any) -> bool:
     return _get_rope_parameters(config.get_text_config()).get("rope_type") == DYNAMIC
 
 
-def check_positions(config: Any, max_length: int, scaling: RopeScaling | None = None) -> None:
+def check_positions(config: PreTrainedConfig, max_length: int, scaling: RopeScaling | None = None) -> None:
     """Raises ConfigError if `max_length` exceeds the context length of `config`, which already has `scaling`."""
     limit = get_max_positions(config)
     rope = _get_rope_parameters(config.get_text_config())

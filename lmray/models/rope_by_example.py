@@ -12,12 +12,15 @@ Shapes: B batch, T tokens, N tokens of the examples of one length, D head size.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
 from lmray.errors import ConfigError
 from lmray.models.rope import DYNAMIC, uses_dynamic_rope
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 
 def compute_example_lengths(position_ids_BT: torch.Tensor) -> torch.Tensor:
@@ -56,7 +59,7 @@ class _PerExampleRope(torch.nn.Module):
         return super().forward(x, position_ids)  # type: ignore[misc]
 
 
-def enable_per_example_rope(model: Any) -> None:
+def enable_per_example_rope(model: HFModel) -> None:
     """Makes `dynamic` RoPE per-example, if the model has it. Raises ConfigError for a nonstandard rotary embedding."""
     if not uses_dynamic_rope(model.config):
         return

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -24,6 +24,11 @@ from lmray.models.peft_internals import ParamWrapper
 from lmray.models.pooling.spec import PoolingTask, get_pooling_task
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling, uses_dynamic_rope
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+    from lmray.models.types import HFModel
 
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
 _LAYER_TYPES_WITHOUT_ATTENTION = ("linear_attention", "mamba", "conv", "mlp", "moe")
@@ -188,7 +193,7 @@ class _BaseSizes:
     full_load_reason: str | None
 
 
-def _measure_base(model: Any, quantization: str | None, full_load_reason: str | None) -> _BaseSizes:
+def _measure_base(model: HFModel, quantization: str | None, full_load_reason: str | None) -> _BaseSizes:
     counts = count_by_part(model)
     dense_width = _get_dense_width(model)
     embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
@@ -198,7 +203,7 @@ def _measure_base(model: Any, quantization: str | None, full_load_reason: str | 
 
 
 def _measure_shape(
-    model: Any, config: Any, base: _BaseSizes, *, quantization: str | None, pooling: PoolingTask | None
+    model: HFModel, config: PreTrainedConfig, base: _BaseSizes, *, quantization: str | None, pooling: PoolingTask | None
 ) -> ModelShape:
     """The shape of `model`, which has its head and adapter."""
     text_config = config.get_text_config()
@@ -241,7 +246,7 @@ def _measure_shape(
     )
 
 
-def _find_unsupported_reasons(model: Any, quantization: str | None) -> dict[str, Any]:
+def _find_unsupported_reasons(model: HFModel, quantization: str | None) -> dict[str, Any]:
     """The fields of `ModelShape` that say which kernels it cannot use."""
     if get_pooling_task(model.config):
         names = ("fused_unsupported_reason", "liger_unsupported_reason", "prefix_unsupported_reason")
@@ -253,7 +258,7 @@ def _find_unsupported_reasons(model: Any, quantization: str | None) -> dict[str,
     }
 
 
-def _group_adapted(model: Any, embeddings: Container[int]) -> dict[str, Any]:
+def _group_adapted(model: HFModel, embeddings: Container[int]) -> dict[str, Any]:
     """The `adapted` fields of `ModelShape`."""
     layers = _list_adapted_layers(model, embeddings)
     parts = find_parts(model)
@@ -264,7 +269,7 @@ def _group_adapted(model: Any, embeddings: Container[int]) -> dict[str, Any]:
     }
 
 
-def _describe_attention(text_config: Any) -> dict[str, Any]:
+def _describe_attention(text_config: PreTrainedConfig) -> dict[str, Any]:
     heads, query_width, key_value_width = _get_attention_sizes(text_config)
     return {
         "heads": heads,
@@ -274,7 +279,7 @@ def _describe_attention(text_config: Any) -> dict[str, Any]:
     }
 
 
-def _get_attention_sizes(text_config: Any) -> tuple[int, int, int]:
+def _get_attention_sizes(text_config: PreTrainedConfig) -> tuple[int, int, int]:
     """Heads, query width and key-value width; the means if layers differ."""
     layers = list(text_config.per_layer_config) if getattr(text_config, "is_heterogeneous", False) else [text_config]
     sizes = []
@@ -286,7 +291,7 @@ def _get_attention_sizes(text_config: Any) -> tuple[int, int, int]:
     return heads, queries, keys
 
 
-def _get_recurrent_widths(model: Any) -> tuple[int, int]:
+def _get_recurrent_widths(model: HFModel) -> tuple[int, int]:
     for module in get_language_model(model).modules():
         width = getattr(module, "conv_dim", None)
         if isinstance(width, int) and hasattr(module, "out_proj"):
@@ -295,21 +300,21 @@ def _get_recurrent_widths(model: Any) -> tuple[int, int]:
     return 0, 0
 
 
-def _get_mlp_width(text_config: Any) -> int:
+def _get_mlp_width(text_config: PreTrainedConfig) -> int:
     """The intermediate size; the mean if layers differ."""
     if widths := getattr(text_config, "mlp_widths", None):
         return -(-sum(widths) // len(widths))
     return getattr(text_config, "intermediate_size", None) or 4 * text_config.hidden_size
 
 
-def _get_dense_width(model: Any) -> int:
+def _get_dense_width(model: HFModel) -> int:
     """The mean intermediate size of the MLPs that all tokens pass through: dense layers and shared experts."""
     modules = get_language_model(model).named_modules()
     total = sum(getattr(module, "in_features", 0) for name, module in modules if name.endswith(".down_proj"))
     return total // model.config.get_text_config().num_hidden_layers
 
 
-def _check_weights(folder: Path, model: Any) -> None:
+def _check_weights(folder: Path, model: HFModel) -> None:
     """Raises ArtifactError if a saved shape contradicts the config. Skips pre-quantized weights, which are packed."""
     if getattr(model.config, "quantization_config", None) is not None:
         return
@@ -322,11 +327,11 @@ def _check_weights(folder: Path, model: Any) -> None:
                 raise ArtifactError(str(folder / file), problem, hint=hint)
 
 
-def _list_embeddings(model: Any) -> list[Any]:
+def _list_embeddings(model: HFModel) -> list[Any]:
     return [module for module in (model.get_input_embeddings(), model.get_output_embeddings()) if module is not None]
 
 
-def _count_trained_norms(model: Any) -> int:
+def _count_trained_norms(model: HFModel) -> int:
     norms = (weight for name, weight in get_language_model(model).named_parameters() if name.endswith("norm.weight"))
     return sum(weight.numel() for weight in norms if weight.requires_grad and weight.dim() == 1)
 

@@ -37,13 +37,13 @@ def check_same_shapes(path: Path, found: Mapping[str, torch.Tensor], expected: M
         raise CheckpointError(str(path), f"does not match the job's adapter, first at {name} {list(shape)}", hint=hint)
 
 
-def save_tree(tree: Any, stem: Path) -> None:
+def save_tree(tree: object, stem: Path) -> None:
     """Writes `tree` as `STEM.safetensors` and `STEM.json`: nested dicts (string or integer keys), lists and tuples of
     tensors and JSON scalars. A repeated tensor is written once. Raises CheckpointError for any other type."""
     tensors: dict[str, torch.Tensor] = {}
     names: dict[int, str] = {}
 
-    def encode(value: Any, where: str) -> Any:
+    def encode(value: object, where: str) -> object:
         if isinstance(value, torch.Tensor):
             name = names.setdefault(id(value), where)
             tensors[name] = value
@@ -67,7 +67,7 @@ def load_tree(stem: Path) -> Any:
     """Loads a tree written by `save_tree`, with its tensors on the CPU."""
     tensors = load_file(stem.with_suffix(".safetensors"))
 
-    def decode(value: Any) -> Any:
+    def decode(value: object) -> object:
         if not isinstance(value, dict):
             return value
         ((kind, content),) = value.items()
@@ -80,7 +80,7 @@ def load_tree(stem: Path) -> Any:
     return decode(json.loads(stem.with_suffix(".json").read_text(encoding="utf-8")))
 
 
-def copy_buffers(model: Any, other: Any) -> None:
+def copy_buffers(model: torch.nn.Module, other: torch.nn.Module) -> None:
     """Copies all buffers of `model` to `other` on the CPU, also non-persistent ones such as RoPE frequencies."""
     for name, buffer in model.named_buffers():
         owner, _, last = name.rpartition(".")

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
 from lmray.config import Config
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 FLAGS = ("special", "lstrip", "rstrip", "normalized", "single_word")
 
@@ -40,7 +43,7 @@ class Vocabulary(Config):
     vocab_size: Annotated[int, Field(ge=1)] | None = None
     """Number of rows that the input and output embeddings were resized to."""
 
-    def apply(self, tokenizer: Any) -> list[str]:
+    def apply(self, tokenizer: PreTrainedTokenizerBase) -> list[str]:
         """Modifies `tokenizer`; returns the tokens that are missing or got another id."""
         from tokenizers import AddedToken
 
@@ -54,7 +57,9 @@ class Vocabulary(Config):
         return wrong + [token for token in (self.eos_token,) if token is not None and token not in ids]
 
 
-def compare_vocabularies(tokenizer: Any, base: Any, *, stop_token_ids: tuple[int, ...], rows: int) -> Vocabulary:
+def compare_vocabularies(
+    tokenizer: PreTrainedTokenizerBase, base: PreTrainedTokenizerBase, *, stop_token_ids: tuple[int, ...], rows: int
+) -> Vocabulary:
     """The additions of `tokenizer` over `base`, among ids below `rows`. `stop_token_ids`: the base model's."""
     known = base.get_vocab()
     added = tuple(

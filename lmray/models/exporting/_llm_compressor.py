@@ -11,13 +11,17 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import AutoModelForCausalLM
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 SMOOTHING_STRENGTH = 0.8
 SMOOTHING_MAPPINGS = [
@@ -43,7 +47,7 @@ def make_modifier(scheme: str, group_size: int, head: str) -> Any:
     return gptq(config_groups={"group_0": {"targets": ["Linear"], "weights": weights}}, ignore=[head])
 
 
-def apply_modifier(model: Any, modifier: Any, rows: Any) -> None:
+def apply_modifier(model: PreTrainedModel, modifier: object, rows: Any) -> None:
     import_module("llmcompressor").oneshot(
         model=model,
         processor=SimpleNamespace(),  # the rows are tokenized
@@ -53,12 +57,12 @@ def apply_modifier(model: Any, modifier: Any, rows: Any) -> None:
 
 
 @torch.no_grad()
-def compute_logits(model: Any, ids: torch.Tensor) -> torch.Tensor:
+def compute_logits(model: PreTrainedModel, ids: torch.Tensor) -> torch.Tensor:
     # Once llm-compressor has run, the model's device is the GPU to which it moves each layer in turn.
     return model(input_ids=ids[None].to(model.device), use_cache=False).logits.float().cpu()
 
 
-def smooth(model: Any, rows: Any) -> None:
+def smooth(model: PreTrainedModel, rows: Sequence[Mapping[str, torch.Tensor]]) -> None:
     """Moves the outliers of activations into the weights, which must leave the logits as they are. Exits otherwise."""
     probe = rows[0]["input_ids"][:NUM_PROBE_TOKENS]
     before = compute_logits(model, probe)

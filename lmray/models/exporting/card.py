@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path, PurePath
@@ -234,12 +234,12 @@ def format_data_name(source: str) -> str:
     return re.split(r"[?#]", source)[0].replace("\\", "/").rstrip("/").rpartition("/")[2]
 
 
-def _render_table(head: tuple[str, ...], rows: Any) -> str:
+def _render_table(head: tuple[str, ...], rows: Iterable[Iterable[object]]) -> str:
     lines = [head, tuple("---" for _ in head), *rows]
     return "\n".join("| " + " | ".join(str(cell).replace("|", "\\|") for cell in line) + " |" for line in lines)
 
 
-def _format_value(value: Any) -> str:
+def _format_value(value: object) -> str:
     """Lists of modules are reduced to their distinct names, which repeat in every layer."""
     if not isinstance(value, list):
         return str(value)

@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -31,6 +31,9 @@ from lmray.models.loading.stored_weights import read_stored_headers
 from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.store.storage.files import MANIFEST, write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 SCHEMES = ("fp8", "w8a8", "w4a16")
 CALIBRATED_SCHEMES = ("w8a8", "w4a16")
@@ -65,7 +68,7 @@ def find_quantizer() -> str:
     return found
 
 
-def check_quantizer_environment(config: Any, *, where: str) -> None:
+def check_quantizer_environment(config: PreTrainedConfig, *, where: str) -> None:
     """Raises CapacityError if this machine has no llm-compressor, and ConfigError if the release of `transformers` that
     it pins does not have the model of `config`."""
     python = find_quantizer()
@@ -79,12 +82,12 @@ def check_quantizer_environment(config: Any, *, where: str) -> None:
         raise ConfigError(where, found, hint="keep it unquantized")
 
 
-def is_smoothed(scheme: str, config: Any) -> bool:
+def is_smoothed(scheme: str, config: PreTrainedConfig) -> bool:
     """Whether SmoothQuant comes before GPTQ. With a wrong idea of the model's layout, it would ruin the model."""
     return scheme == "w8a8" and get_architecture(config.model_type).smoothquant
 
 
-def list_input_widths(model: Any, *, where: str) -> set[int]:
+def list_input_widths(model: PreTrainedModel, *, where: str) -> set[int]:
     """The input widths of the layers to quantize. Raises ConfigError for a model that the format cannot hold here."""
     layers = list_quantized_layers(model, get_embedding_ids(model)).values()
     for applies, what in (
@@ -151,7 +154,7 @@ def write_compressed(
     unloaded.report(target)
 
 
-def _restore_metadata(model: Any, source: Path, target: Path) -> None:
+def _restore_metadata(model: PreTrainedModel, source: Path, target: Path) -> None:
     """Gives `target` the other files of `source`, as this release of `transformers` wrote them. Of what llm-compressor
     wrote there, only the `quantization_config` stays."""
     quantization = json.loads((target / "config.json").read_text(encoding="utf-8"))["quantization_config"]

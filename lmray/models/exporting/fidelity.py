@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -25,6 +25,9 @@ from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.quantization import get_embedding_ids, list_quantized_layers
 from lmray.models.quiet import quiet
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 Sequences = Sequence[Sequence[int]]
 GENERAL_TEXTS = (
@@ -199,7 +202,7 @@ def _read_with_noise(read: Reader, noise: float, seed: int) -> torch.Tensor:
 
 
 @torch.no_grad()
-def load_dequantized(model: Any, file: Path, *, lazy: LazyModel | None = None) -> None:
+def load_dequantized(model: HFModel, file: Path, *, lazy: LazyModel | None = None) -> None:
     """Replaces the weights of `model` by those of its GGUF `file`; with `lazy`, they are read when they are used."""
     for name, read in make_weight_readers(model, file).items():
         parameter = model.get_parameter(name)

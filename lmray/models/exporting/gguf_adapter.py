@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import gguf
 import numpy as np
@@ -23,6 +23,8 @@ from lmray.models.lora_format import PREFIX, get_scale
 
 if TYPE_CHECKING:
     import torch
+
+    from lmray.models.types import HFModel
 
 ADAPTER_TYPES = ("f32", "f16", "bf16")
 _MERGE_HINT = "merge it: `merged: true` in a serve job, or `--format gguf` in an export"
@@ -40,7 +42,7 @@ class GgufBase:
     tie_word_embeddings: bool
 
 
-def describe_gguf_base(model: Any) -> GgufBase:
+def describe_gguf_base(model: HFModel | GgufBase) -> GgufBase:
     """`model` is of an architecture that GGUF export supports, and needs no weights. A description stays as it is."""
     if isinstance(model, GgufBase):
         return model
@@ -55,7 +57,7 @@ def describe_gguf_base(model: Any) -> GgufBase:
     )
 
 
-def convert_adapter(folder: Path, model: Any) -> dict[str, torch.Tensor]:
+def convert_adapter(folder: Path, model: HFModel | GgufBase) -> dict[str, torch.Tensor]:
     """The factors of the PEFT adapter in `folder` under their GGUF names. `model` is its base, or that one's
     `GgufBase`. Raises ArtifactError for all but plain LoRA on linear layers."""
     import torch
@@ -90,7 +92,7 @@ def _convert_factors(folder: Path, base: GgufBase) -> dict[str, np.ndarray]:
     return tensors
 
 
-def write_gguf_adapter(folder: Path, model: Any, target: Path, *, name: str, type: str = "f32") -> None:
+def write_gguf_adapter(folder: Path, model: HFModel | GgufBase, target: Path, *, name: str, type: str = "f32") -> None:
     """Writes the adapter in `folder` to the file `target`, in one of ADAPTER_TYPES. Raises as `convert_adapter`."""
     base = describe_gguf_base(model)
     tensors = _convert_factors(folder, base)

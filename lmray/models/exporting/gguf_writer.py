@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import gguf
 import numpy as np
@@ -34,6 +34,9 @@ from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.models.transformers_internals import GGUF_PRE_TOKENIZER_SPLITS
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
 
 ROPE_TYPES = ("default", "linear", "llama3", "yarn")
 """Values of `rope_type` that GGUF can express."""
@@ -138,7 +141,7 @@ def read_weights_dtype(folder: Path) -> str:
     return dtype if dtype in ("float32", "float16", "bfloat16") else "float32"
 
 
-def _add_hyperparameters(writer: GGUFWriter, config: Any, folder: Path) -> None:
+def _add_hyperparameters(writer: GGUFWriter, config: PreTrainedConfig, folder: Path) -> None:
     heads = config.num_attention_heads
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
     writer.add_context_length(get_context_length(config))
@@ -156,7 +159,7 @@ def _add_hyperparameters(writer: GGUFWriter, config: Any, folder: Path) -> None:
     _add_rope_scaling(writer, config, folder)
 
 
-def check_rope(config: Any, folder: Path) -> None:
+def check_rope(config: PreTrainedConfig, folder: Path) -> None:
     """Raises ArtifactError if GGUF cannot express the RoPE scaling of `config`."""
     rope = config.rope_parameters
     architecture = get_architecture(config.model_type).gguf
@@ -170,7 +173,7 @@ def check_rope(config: Any, folder: Path) -> None:
         raise ArtifactError(f"model folder {folder}", found, allowed=", ".join(allowed), hint=_HF_HINT)
 
 
-def find_shape_problem(config: Any) -> str | None:
+def find_shape_problem(config: PreTrainedConfig) -> str | None:
     """Why llama.cpp would not load the GGUF file of a model of `config`, as after pruning; None if it would."""
     width = config.num_attention_heads * (getattr(config, "head_dim", None) or 0)
     if config.model_type != "qwen2" or width in (0, config.hidden_size):
@@ -178,14 +181,14 @@ def find_shape_problem(config: Any) -> str | None:
     return f"llama.cpp loads a `qwen2` only if its heads add up to its hidden size {config.hidden_size}, not {width}"
 
 
-def get_context_length(config: Any) -> int:
+def get_context_length(config: PreTrainedConfig) -> int:
     """The context length in GGUF: at most the sliding window, within which it has no effect."""
     return min(
         config.max_position_embeddings, getattr(config, "sliding_window", None) or config.max_position_embeddings
     )
 
 
-def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
+def _add_rope_scaling(writer: GGUFWriter, config: PreTrainedConfig, folder: Path) -> None:
     check_rope(config, folder)
     rope = config.rope_parameters
     kind = rope["rope_type"]
@@ -282,7 +285,7 @@ def add_vocabulary(writer: GGUFWriter, folder: Path, *, rows: int) -> None:
     writer.add_add_space_prefix(False)
 
 
-def check_tokenizer(tokenizer: Any, folder: Path) -> dict[str, Any]:
+def check_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> dict[str, Any]:
     """The `tokenizer.json` of `tokenizer`, which is from `folder`. Raises ArtifactError if GGUF cannot hold it."""
     if not hasattr(tokenizer, "backend_tokenizer"):
         found = f"is a `{type(tokenizer).__name__}`, which cannot be written as GGUF"
@@ -296,7 +299,7 @@ def check_tokenizer(tokenizer: Any, folder: Path) -> dict[str, Any]:
     return spec
 
 
-def _list_tokens(tokenizer: Any, rows: int) -> tuple[list[str], list[TokenType]]:
+def _list_tokens(tokenizer: PreTrainedTokenizerBase, rows: int) -> tuple[list[str], list[TokenType]]:
     """One token per embedding row; rows without a token are marked unused."""
     by_id = {index: token for token, index in tokenizer.get_vocab().items()}
     added = tokenizer.added_tokens_decoder
@@ -311,7 +314,7 @@ def _list_tokens(tokenizer: Any, rows: int) -> tuple[list[str], list[TokenType]]
     return tokens, types
 
 
-def _detect_added_tokens(tokenizer: Any) -> dict[str, bool]:
+def _detect_added_tokens(tokenizer: PreTrainedTokenizerBase) -> dict[str, bool]:
     """Whether the tokenizer actually adds BOS and EOS when encoding."""
     with_special, plain = (tokenizer("a", add_special_tokens=on)["input_ids"] for on in (True, False))
     adds_tokens = len(with_special) > len(plain)

@@ -10,12 +10,15 @@ import json
 import re
 from itertools import pairwise, product
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from jinja2 import TemplateError
 
 from lmray.common.logs import get_logger
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 MODELFILE = "Modelfile"
 START = "start"
@@ -56,7 +59,7 @@ def render_modelfile(folder: Path, gguf_name: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def make_go_template(tokenizer: Any) -> str | None:
+def make_go_template(tokenizer: PreTrainedTokenizerBase) -> str | None:
     """None unless the chat template writes the same text between messages wherever they are in a conversation."""
     if (separators := find_separators(tokenizer)) is None:
         return None
@@ -67,7 +70,7 @@ def make_go_template(tokenizer: Any) -> str | None:
     return '{{ define "separator" }}{{ ' + cases + "{{ else }}" + _REFUSAL + "{{ end }}{{ end }}" + _MESSAGES
 
 
-def find_separators(tokenizer: Any) -> dict[tuple[str, str], str] | None:
+def find_separators(tokenizer: PreTrainedTokenizerBase) -> dict[tuple[str, str], str] | None:
     """The text between each two roles that the chat template allows in a row; None if it differs between ordinary
     conversations."""
     orders = (roles for length in range(1, 5) for roles in product(_ROLES, repeat=length) if roles[-1] != "assistant")
@@ -84,7 +87,7 @@ def find_separators(tokenizer: Any) -> dict[tuple[str, str], str] | None:
     return separators
 
 
-def _split(tokenizer: Any, roles: tuple[str, ...]) -> list[tuple[tuple[str, str], str]]:
+def _split(tokenizer: PreTrainedTokenizerBase, roles: tuple[str, ...]) -> list[tuple[tuple[str, str], str]]:
     """What the chat template writes before, between and after messages of `roles`, each with the roles around it; empty
     if it refuses, drops, moves or repeats one."""
     messages = [{"role": role, "content": f"LMRAY{index}CONTENT"} for index, role in enumerate(roles)]

@@ -162,6 +162,6 @@ class ExternalAdapter:
         return ArtifactError(f"adapter in {self.folder}", problem, allowed=f"{rows} tokens", hint=hint)
 
 
-def _get_saved_shapes(model: Any) -> dict[str, tuple[int, ...]]:
+def _get_saved_shapes(model: torch.nn.Module) -> dict[str, tuple[int, ...]]:
     state = get_peft_model_state_dict(model, save_embedding_layers=False)
     return {name: tuple(tensor.shape) for name, tensor in state.items()}

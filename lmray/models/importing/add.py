@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from safetensors import safe_open
 from torch import nn
@@ -36,6 +36,9 @@ from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.storage.bucket_store import is_bucket_url
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 CheckServed = Callable[[Path, nn.Module], object]
 _TEMPLATE_FILE = "chat_template.jinja"
@@ -246,7 +249,7 @@ def read_changed_template(adapter: Path, base: Path) -> str | None:
     return text
 
 
-def _render_probes(tokenizer: Any, template: Any) -> list[str | None]:
+def _render_probes(tokenizer: PreTrainedTokenizerBase, template: object) -> list[str | None]:
     """Renders the probe conversations; None for those that the template rejects."""
 
     def render(conversation: list[dict[str, str]]) -> str | None:

@@ -75,7 +75,7 @@ def list_known_bases(artifacts: Artifacts) -> Iterator[str]:
     yield from (name for name in BUILTIN_MODELS if (cached / name / "config.json").is_file())
 
 
-def _parse_base_name(named: str, revision: Any, folder: Path) -> BaseReference:
+def _parse_base_name(named: str, revision: object, folder: Path) -> BaseReference:
     """Resolves `named` on this machine. A path into another machine's cache still identifies the model."""
     path = PurePath(named)
     if path.parent.name == CONVERTED and path.name in BUILTIN_MODELS:

@@ -7,7 +7,7 @@ import re
 import shutil
 import warnings
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from peft import PeftConfig, get_peft_model
@@ -23,6 +23,9 @@ from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.models.peft_internals import convert_keys
 from lmray.models.tensors import save_tensors
 from lmray.store.storage.files import build_once, folder_digests, sha256_json, write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 VERSION = "stacked-1"
 """Cache subfolder; bump the number when the content of entries changes."""
@@ -55,7 +58,7 @@ def stack_expert_factors(adapter: Path, base: Path) -> Path:
     return build_once(cache_root() / "adapters" / VERSION / key, write)
 
 
-def _convert(adapter: Path, model: Any) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+def _convert(adapter: Path, model: PreTrainedModel) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
     """The config and the weights, as PEFT converts them on loading."""
     with warnings.catch_warnings(action="ignore"), torch.device("meta"):
         attached: Any = get_peft_model(model, PeftConfig.from_pretrained(str(adapter)))

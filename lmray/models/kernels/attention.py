@@ -50,7 +50,7 @@ def _import_varlen() -> Any:
     return import_module("torch.nn.attention.varlen").varlen_attn
 
 
-def set_packed_attention(model: Any, name: str | None) -> None:
+def set_packed_attention(model: torch.nn.Module, name: str | None) -> None:
     """Makes `forward_packed` use `name`, one of PACKED_ATTENTION; None: the model's own implementation."""
     if name == VARLEN:
         _import_varlen()
@@ -59,11 +59,11 @@ def set_packed_attention(model: Any, name: str | None) -> None:
     setattr(unwrap_peft(model), _ATTRIBUTE, name)
 
 
-def get_packed_attention(model: Any) -> str | None:
+def get_packed_attention(model: torch.nn.Module) -> str | None:
     return getattr(unwrap_peft(model), _ATTRIBUTE, None)
 
 
-def forward_packed(model: Any, inputs: Mapping[str, Any]) -> Any:
+def forward_packed(model: torch.nn.Module, inputs: Mapping[str, Any]) -> Any:
     """The output of `model` without a KV cache, with its packed attention if `inputs` has the example boundaries."""
     with use_packed_attention(model) if "cu_seq_lens_q" in inputs else nullcontext():
         return model(**inputs, use_cache=False)
@@ -88,7 +88,7 @@ def attend_varlen(
     key_indices: torch.Tensor | None = None,
     scaling: float | None = None,
     sliding_window: int | None = None,
-    **options: Any,
+    **options: object,
 ) -> tuple[torch.Tensor, None]:
     """Causal attention within each example, (1, N, H, D), as an attention function of `transformers`.
 
@@ -132,7 +132,7 @@ def attend_sdpa(
     dropout: float = 0.0,
     scaling: float | None = None,
     is_causal: bool | None = None,
-    **options: Any,
+    **options: object,
 ) -> tuple[torch.Tensor, None]:
     """The `sdpa` of `transformers`, (B, T, H, D), but never on a GPU's math kernel. `query` is (B, H, T, D), `key` and
     `value` are (B, K, L, D); some models pass them by these names."""
@@ -145,7 +145,9 @@ def attend_sdpa(
         kernel = partial(_STOCK_SDPA, module, query, key, value, attention_mask, dropout, scaling, is_causal, **options)
         return call_kernel(kernel, dropout=dropout)
 
-    def attend(q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, mask: Any, scale: float) -> torch.Tensor:
+    def attend(
+        q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, mask: torch.Tensor | None, scale: float
+    ) -> torch.Tensor:
         # From the module it would read that the heads are grouped, which they no longer are.
         kernel = partial(_STOCK_SDPA, None, q, k, v, mask, dropout, scale, is_causal, **options)
         return call_kernel(kernel, dropout=dropout)[0]

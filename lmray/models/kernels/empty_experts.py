@@ -9,7 +9,6 @@ Shapes: N tokens, E experts, I inputs, O outputs.
 from __future__ import annotations
 
 from itertools import accumulate
-from typing import Any
 
 import torch
 
@@ -27,7 +26,7 @@ WIDTHS = (2048, 768)
 """An expert's inputs and outputs. As in the report, there are more tiles than the GPU computes at a time."""
 
 
-def guard_empty_experts(model: Any, device: str) -> None:
+def guard_empty_experts(model: torch.nn.Module, device: str) -> None:
     """Makes `model` compute its experts one by one, with a warning, if `device` fails the check. Ranks need not agree:
     either way a stack of experts gets one gradient."""
     if not device.startswith("cuda") or not find_expert_layers(model):

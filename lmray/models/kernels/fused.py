@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from peft import PeftModel, PeftType
@@ -30,6 +30,9 @@ from lmray.models.ops.prefix_tree import PrefixTree
 from lmray.models.ops.rms_norm import rms_norm
 from lmray.models.ops.swiglu import swiglu
 from lmray.models.peft_internals import LoraLinear
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 CLASS_PREFIXES = list_class_prefixes("fused_kernels")
 MASKLESS = "lmray_packed"
@@ -68,7 +71,7 @@ def find_unsupported_reason(model: torch.nn.Module) -> str | None:
     return None
 
 
-def _get_language_model(base: Any) -> Any:
+def _get_language_model(base: HFModel) -> Any:
     return base.get_submodule(find_parts(base).decoder)
 
 
@@ -135,7 +138,9 @@ class FusedKernels:
         width = module.head_dim
         heads = HeadLayout(module.q_proj.out_features // width, module.k_proj.out_features // width, module.scaling)
 
-        def forward(hidden_states: torch.Tensor, position_embeddings: Any, **_: Any) -> tuple[torch.Tensor, None]:
+        def forward(
+            hidden_states: torch.Tensor, position_embeddings: tuple[torch.Tensor, torch.Tensor], **_: object
+        ) -> tuple[torch.Tensor, None]:
             cos_1ND, sin_1ND = position_embeddings
             attended_NE = packed_attention(qkv(hidden_states[0]), (cos_1ND[0], sin_1ND[0]), self.length_groups, heads)
             return out(attended_NE)[None], None

@@ -43,11 +43,11 @@ def _get_active_module(outer: Any) -> Any:
 
 
 class _Stub(torch.nn.Module):
-    def __init__(self, value: Any):
+    def __init__(self, value: object):
         super().__init__()
         self.value = value
 
-    def forward(self, *_: Any, **__: Any) -> Any:
+    def forward(self, *_: object, **__: object) -> object:
         return self.value
 
 

@@ -15,13 +15,16 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch.utils.checkpoint import CheckpointPolicy, create_selective_checkpoint_contexts
 
 from lmray.models.layers import find_decoder_layers
 from lmray.torch_internals import ATTENTION_OPERATORS
+
+if TYPE_CHECKING:
+    from torch.utils.checkpoint import SelectiveCheckpointContext
 
 T = TypeVar("T")
 Context = AbstractContextManager[Any]
@@ -33,7 +36,7 @@ _KERNEL_CONTEXT: ContextVar[Callable[[], Context]] = ContextVar("kernel_context"
 """Makes the context of the next attention kernel that this thread calls."""
 
 
-def keep_attention_outputs(model: Any) -> None:
+def keep_attention_outputs(model: torch.nn.Module) -> None:
     """Makes the decoder layers of `model` keep the outputs of `call_kernel`. Call it right after
     `enable_gradient_checkpointing`, which must have been given a context for the recomputation."""
     for layer in find_decoder_layers(model):
@@ -77,7 +80,9 @@ def _enter(context: Context, make_kernel_context: Callable[[], Context]) -> Iter
         _KERNEL_CONTEXT.reset(token)
 
 
-def _choose_policy(_context: Any, operator: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:
+def _choose_policy(
+    _context: SelectiveCheckpointContext, operator: Any, *_args: object, **_kwargs: object
+) -> CheckpointPolicy:
     if operator.name() in KEPT_OPERATORS:
         return CheckpointPolicy.MUST_SAVE
     return CheckpointPolicy.PREFER_RECOMPUTE

@@ -11,7 +11,7 @@ import logging
 import sys
 from contextlib import AbstractContextManager
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from peft import PeftModel
@@ -19,6 +19,9 @@ from peft import PeftModel
 from lmray.errors import ConfigError
 from lmray.models.architectures import get_architecture
 from lmray.models.patches import Patches
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 ACTIVATIONS = {"silu": "swiglu", "swish": "swiglu", "gelu_pytorch_tanh": "geglu"}
 """Liger's gated MLP kernel for each activation function."""
@@ -34,12 +37,12 @@ def find_unsupported_reason(model: torch.nn.Module) -> str | None:
     return None if activation in ACTIVATIONS else f"they do not support the activation `{activation}`"
 
 
-def _get_activation(config: Any) -> str | None:
+def _get_activation(config: PreTrainedConfig) -> str | None:
     config = config.get_text_config()
     return getattr(config, "hidden_activation", None) or getattr(config, "hidden_act", None)
 
 
-def _find_modeling_module(base: Any) -> str | None:
+def _find_modeling_module(base: PreTrainedModel) -> str | None:
     """The `transformers` module that defines the architecture. Searches the MRO, as sharding may subclass the model."""
     modules = (kind.__module__ for kind in type(base).__mro__)
     return next((name for name in modules if name.startswith("transformers.models.")), None)
@@ -62,7 +65,7 @@ class LigerKernels:
         functions = {(modeling, name): function for name, function in self.functions.items()}
         self.patches = Patches(functions | {(module, "forward"): forward for module, forward in self.forwards.items()})
 
-    def _capture_patches(self, base: Any) -> dict[str, Any]:
+    def _capture_patches(self, base: PreTrainedModel) -> dict[str, Any]:
         """Lets the package patch the model and its Python module, records the patches, and reverts them."""
         logging.getLogger("liger_kernel.backends.registry").setLevel(logging.ERROR)  # it lists other vendors' backends
         apply = import_module("liger_kernel.transformers")._apply_liger_kernel_to_instance

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import torch
 
@@ -158,7 +157,9 @@ def _split(model: torch.nn.Module, loss: Callable[..., torch.Tensor]) -> Callabl
     if split is None:
         return loss
 
-    def compute(hidden_ND: torch.Tensor, weight: torch.Tensor, ids_N: torch.Tensor, bias: Any) -> torch.Tensor:
+    def compute(
+        hidden_ND: torch.Tensor, weight: torch.Tensor, ids_N: torch.Tensor, bias: torch.Tensor | None
+    ) -> torch.Tensor:
         return split(len(ids_N), lambda rows: loss(hidden_ND[rows], weight, ids_N[rows], bias))
 
     return compute

@@ -39,7 +39,13 @@ class GuardedSdpa:
     stock: Callable[..., Any]
 
     def __call__(
-        self, module: Any, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *args: Any, **kwargs: Any
+        self,
+        module: torch.nn.Module,
+        query: torch.Tensor,
+        key: torch.Tensor,
+        value: torch.Tensor,
+        *args: Any,
+        **kwargs: Any,
     ) -> Any:
         mask = args[0] if args else kwargs.get("attention_mask")
         if mask is None or query.is_cpu or query.shape[2] == 1:
@@ -51,12 +57,12 @@ class GuardedSdpa:
 
     def attend_in_parts(
         self,
-        module: Any,
+        module: torch.nn.Module,
         query_BHQD: torch.Tensor,
         key_BKLD: torch.Tensor,
         value_BKLD: torch.Tensor,
         mask_B1QL: torch.Tensor,
-        *args: Any,
+        *args: object,
         **kwargs: Any,
     ) -> Any:
         """The (B, Q, H, D) output, and no attention weights. Nearly always there is one part."""

@@ -21,7 +21,7 @@ import torch
 def add_embedding_noise(model: Any, alpha: float, lengths_BT: torch.Tensor) -> Iterator[None]:
     """Adds noise from the global RNG within the block, in training mode. `lengths_BT`: each token's example length."""
 
-    def add(_embedding: torch.nn.Module, _args: Any, embedded_BTD: torch.Tensor) -> torch.Tensor:
+    def add(_embedding: torch.nn.Module, _args: object, embedded_BTD: torch.Tensor) -> torch.Tensor:
         if not model.training:
             return embedded_BTD
         scale_BT = alpha / torch.sqrt(lengths_BT * float(embedded_BTD.shape[-1]))

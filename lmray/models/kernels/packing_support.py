@@ -11,7 +11,7 @@ import re
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import AttentionInterface, AttentionMaskInterface
@@ -24,6 +24,11 @@ from lmray.models.layers import find_decoder_layers, get_language_model, use_att
 from lmray.models.quiet import quiet
 from lmray.models.transformers_internals import is_flash_attention_requested
 from lmray.torch_internals import FakeTensorMode
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+    from lmray.models.types import HFModel
 
 FLASH = "flash_attention_2"
 INSTALL_FLASH = "pip install flash-attn --no-build-isolation"
@@ -110,12 +115,23 @@ class _AttentionProbe:
         self.has_window = False
         self.value_dim = 0
 
-    def mask(self, *, batch_size: int, q_length: int, kv_length: int, device: Any, **kwargs: Any) -> Any:
+    def mask(
+        self, *, batch_size: int, q_length: int, kv_length: int, device: torch.device | str, **kwargs: object
+    ) -> torch.Tensor | None:
         self.masks.append(not kwargs.get("allow_is_causal_skip", True))
         self.has_window |= kwargs.get("local_size") is not None
         return torch.ones(batch_size, 1, q_length, kv_length, device=device) > 0 if self.masks[-1] else None
 
-    def attend(self, _module: Any, q: Any, k: Any, v: Any, attention_mask: Any = None, *_: Any, **kwargs: Any) -> Any:
+    def attend(
+        self,
+        _module: torch.nn.Module,
+        q: torch.Tensor,
+        k: torch.Tensor,
+        v: torch.Tensor,
+        attention_mask: torch.Tensor | None = None,
+        *_: object,
+        **kwargs: Any,
+    ) -> Any:
         starts = kwargs.get("cu_seq_lens_q") is not None or kwargs.get("position_ids") is not None
         self.received = attention_mask is not None, starts
         has_sinks = kwargs.get("s_aux") is not None
@@ -125,7 +141,7 @@ class _AttentionProbe:
         raise _ProbeDoneError
 
 
-def probe_packing_support(config: Any, *, trust_remote_code: bool = False) -> PackingSupport:
+def probe_packing_support(config: PreTrainedConfig, *, trust_remote_code: bool = False) -> PackingSupport:
     """Probes the model of `config` on the meta device."""
     with quiet(), torch.device("meta"):
         auto_class = get_model_kind(config).auto_class
@@ -159,7 +175,7 @@ def probe_packing_support(config: Any, *, trust_remote_code: bool = False) -> Pa
     )
 
 
-def _find_varlen_limitation(model: Any, probe: _AttentionProbe) -> str | None:
+def _find_varlen_limitation(model: HFModel, probe: _AttentionProbe) -> str | None:
     text_config = model.config.get_text_config()
     traits = probe.traits
     assert traits is not None
@@ -179,7 +195,7 @@ def _find_varlen_limitation(model: Any, probe: _AttentionProbe) -> str | None:
     return None
 
 
-def _find_flash_limitation(model: Any, head_dim: int) -> str | None:
+def _find_flash_limitation(model: HFModel, head_dim: int) -> str | None:
     if FLASH not in (getattr(model, "_compatible_flash_implementations", None) or [FLASH]):
         return "the model's attention needs another version of it"
     if (widest := _get_widest_head(model, head_dim)) > MAX_FLASH_HEAD_DIM:
@@ -187,7 +203,7 @@ def _find_flash_limitation(model: Any, head_dim: int) -> str | None:
     return None
 
 
-def _get_widest_head(model: Any, first_head_dim: int) -> int:
+def _get_widest_head(model: HFModel, first_head_dim: int) -> int:
     return max(first_head_dim, getattr(model.config.get_text_config(), "global_head_dim", None) or 0)
 
 
@@ -210,7 +226,7 @@ def _run_probe(model: Any) -> _AttentionProbe:
     return probe
 
 
-def has_recurrent_layers(model: Any) -> bool:
+def has_recurrent_layers(model: HFModel) -> bool:
     """Whether layers other than attention mix the tokens of a sequence."""
     if kinds := getattr(model.config.get_text_config(), "layer_types", None):
         return not _ATTENTION_LAYER_TYPES.issuperset(kinds)
@@ -220,7 +236,7 @@ def has_recurrent_layers(model: Any) -> bool:
     return any(isinstance(module, torch.nn.Conv1d) for module in layers.modules())
 
 
-def _leaks_state(model: Any) -> bool:
+def _leaks_state(model: HFModel) -> bool:
     return has_recurrent_layers(model) and not can_isolate(unwrap_peft(model))
 
 

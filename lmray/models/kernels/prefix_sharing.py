@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -23,13 +23,16 @@ from lmray.models.layers import get_language_model
 from lmray.models.ops.prefix_tree import PrefixTree
 from lmray.models.transformers_internals import ALL_MASK_ATTENTION_FUNCTIONS
 
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
+
 MASKED_ATTENTION = ("eager", "sdpa")
 """The attention implementations that are verified with a tree's mask."""
 _NOISE_FIELD = re.compile(r"(attention_dropout|jitter_noise)$")
 """Config fields of noise that has no `Dropout` module."""
 
 
-def find_unsupported_reason(model: Any) -> str | None:
+def find_unsupported_reason(model: HFModel) -> str | None:
     """The reason `model` with its adapter would give other results on a prefix tree, or None. Needs no weights."""
     base = unwrap_peft(model)
     text = model.config.get_text_config()
@@ -57,7 +60,7 @@ def share_prefixes(model: Any, tree: PrefixTree | None) -> Iterator[None]:
     stock = body.forward
     patched = vars(body).get("forward")
 
-    def forward(input_ids: Any = None, **kwargs: Any) -> Any:
+    def forward(input_ids: torch.Tensor | None = None, **kwargs: object) -> Any:
         kwargs["position_ids"] = tree.position_ids_RS
         # With a padding mask, `transformers` does not take jumps in the positions for the ends of packed examples.
         kwargs["attention_mask"] = torch.ones_like(tree.input_ids_RS, dtype=torch.bool)
@@ -87,8 +90,8 @@ def _use_tree_masks(attention: str, tree: PrefixTree) -> Iterator[None]:
     stock = ALL_MASK_ATTENTION_FUNCTIONS[attention]
     positions_RS = tree.position_ids_RS
 
-    def make_mask(*, mask_function: Callable[..., Any], **kwargs: Any) -> Any:
-        def attends(row: Any, head: Any, query: Any, key: Any) -> Any:
+    def make_mask(*, mask_function: Callable[..., Any], **kwargs: object) -> Any:
+        def attends(row: torch.Tensor, head: torch.Tensor, query: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
             is_ancestor = (key <= query) & (query < tree.ends_RS[row, key])
             return is_ancestor & mask_function(row, head, positions_RS[row, query], positions_RS[row, key])
 

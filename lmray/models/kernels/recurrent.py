@@ -23,12 +23,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from lmray.models.architectures import get_architecture
 from lmray.models.ops.transfer import copy_to_device
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 FLA = "fla"
 CONVOLUTION = "causal_conv1d"
@@ -88,7 +91,7 @@ class Boundaries:
         return self.cu_seqlens_E.tolist()
 
 
-def isolate_recurrent_layers(model: Any) -> None:
+def isolate_recurrent_layers(model: HFModel) -> None:
     """Makes a hybrid `model` of the table of architectures keep examples apart where its `position_ids` restart. Leaves
     any other model as it is."""
     if not can_isolate(model):
@@ -103,14 +106,16 @@ def isolate_recurrent_layers(model: Any) -> None:
     decoder.register_forward_pre_hook(_pass_boundaries, with_kwargs=True)
 
 
-def can_isolate(model: Any) -> bool:
+def can_isolate(model: HFModel) -> bool:
     """Whether `isolate_recurrent_layers` knows the recurrent layers of `model`. A model's own code may have others."""
     if get_architecture(model.config.model_type).recurrence is None:
         return False
     return type(model.config).__module__.startswith("transformers.") and not model.is_remote_code()
 
 
-def _pass_boundaries(decoder: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+def _pass_boundaries(
+    decoder: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[Any, dict[str, Any]]:
     positions = kwargs.get("position_ids")
     # Generation has a cache, and left padding a mask. Their positions say nothing about examples.
     is_generating = any(kwargs.get(name) is not None for name in ("cache", "past_key_values"))
@@ -155,7 +160,7 @@ class _Replacement:
             function = inspect.getclosurevars(inspect.unwrap(type(function).forward)).nonlocals["func"]
         return inspect.unwrap(function)
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, *args: object, **kwargs: object) -> Any:
         function = self.stock if _kernels.uses_packages else self.plain
         boundaries = kwargs.pop(_BOUNDARIES, None)
         if boundaries is None or self._isolate is None:
@@ -170,7 +175,7 @@ def _convolve_apart(
     boundaries: Boundaries,
     hidden_BCT: torch.Tensor,
     weight: torch.Tensor,
-    *args: Any,
+    *args: object,
     **kwargs: Any,
 ) -> torch.Tensor:
     """A causal convolution pads with zeros, so enough zeros before an example hide the one before it."""
@@ -195,7 +200,7 @@ def _apply_delta_rule_apart(
     *,
     g: torch.Tensor,
     beta: torch.Tensor,
-    **kwargs: Any,
+    **kwargs: object,
 ) -> tuple[torch.Tensor, None]:
     def run(q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, g: torch.Tensor, beta: torch.Tensor) -> torch.Tensor:
         return scan(q, k, v, g=g, beta=beta, **kwargs)[0]
@@ -215,7 +220,7 @@ def _scan_mamba_apart(
     A: torch.Tensor,
     B: torch.Tensor,
     C: torch.Tensor,
-    **kwargs: Any,
+    **kwargs: object,
 ) -> torch.Tensor:
     def run(hidden: torch.Tensor, dt: torch.Tensor, B: torch.Tensor, C: torch.Tensor) -> torch.Tensor:
         return scan(hidden, dt, A, B, C, **kwargs)
@@ -223,7 +228,7 @@ def _scan_mamba_apart(
     return _run_each_example(run, boundaries, (hidden, dt, B, C))
 
 
-def _skip_fused_mamba(*_args: Any, **_kwargs: Any) -> None:
+def _skip_fused_mamba(*_args: object, **_kwargs: object) -> None:
     """None makes the layer run its convolution and its scan one after the other."""
 
 
@@ -238,7 +243,7 @@ def _run_each_example(
 
 
 def _count_tokens_by_sequence(
-    create_mask: Callable[..., torch.Tensor], boundaries: Boundaries, *, inputs_embeds: torch.Tensor, **kwargs: Any
+    create_mask: Callable[..., torch.Tensor], boundaries: Boundaries, *, inputs_embeds: torch.Tensor, **kwargs: object
 ) -> torch.Tensor:
     """The masks of Qwen4's indexer for each sequence, stacked. Empty examples make them equally long."""
     batch_size, length = inputs_embeds.shape[:2]
@@ -256,7 +261,7 @@ def _count_tokens_by_sequence(
 
 
 def _group_tokens_by_sequence(
-    group: Callable[..., Any], _boundaries: Boundaries, states: torch.Tensor, masks: torch.Tensor, **kwargs: Any
+    group: Callable[..., Any], _boundaries: Boundaries, states: torch.Tensor, masks: torch.Tensor, **kwargs: object
 ) -> tuple[torch.Tensor, None]:
     groups = [group(row[None], mask, **kwargs)[0] for row, mask in zip(states, masks, strict=True)]
     return torch.cat(groups), None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
@@ -18,6 +18,11 @@ from lmray.models.kernels.packing_support import AttentionTraits
 from lmray.models.kernels.recurrent import isolate_recurrent_layers
 from lmray.models.precision import cast_weights, mixed_precision
 from lmray.models.quiet import quiet
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+    from lmray.models.types import HFModel
 
 VOCAB_SIZE = 256
 WINDOW = 5
@@ -63,7 +68,7 @@ def make_attention_config(traits: AttentionTraits) -> Any:
     )
 
 
-def make_recurrent_config(config: Any, recurrence: str) -> Any:
+def make_recurrent_config(config: PreTrainedConfig, recurrence: str) -> PreTrainedConfig:
     """One recurrent layer with the heads of the text model `config`, which its kernels are compiled for."""
     model_type, names = _RECURRENT_SIZES[recurrence]
     layer = {"num_hidden_layers": 1, "layer_types": ["linear_attention"]}
@@ -72,7 +77,7 @@ def make_recurrent_config(config: Any, recurrence: str) -> Any:
     return small
 
 
-def make_one_layer_config(config: Any) -> Any:
+def make_one_layer_config(config: PreTrainedConfig) -> PreTrainedConfig:
     """The decoder of `config` with one layer and a small vocabulary. Its widths stay: kernels are compiled for them."""
     config = config.get_text_config()
     changes = {**_TOKENS, "num_hidden_layers": 1}
@@ -87,7 +92,7 @@ def make_one_layer_config(config: Any) -> Any:
 
 
 def find_mismatch(
-    config: Any,
+    config: PreTrainedConfig,
     compute_plain: ComputeLosses,
     compute_fast: ComputeLosses,
     *,
@@ -109,7 +114,7 @@ def find_mismatch(
     return f"{name} differs by {wrong[name]:.2g} of its norm, where rounding explains {allowed:.2g}"
 
 
-def _make_random_model(config: Any, dtype: torch.dtype, device: str) -> Any:
+def _make_random_model(config: PreTrainedConfig, dtype: torch.dtype, device: str) -> PreTrainedModel:
     """A model with random weights whose activations are of order one, so that attention is far from uniform."""
     with quiet(), torch.device(device):
         model: Any = AutoModelForCausalLM.from_config(config, dtype=dtype, attn_implementation="eager")
@@ -123,7 +128,7 @@ def _make_random_model(config: Any, dtype: torch.dtype, device: str) -> Any:
     return model.eval()
 
 
-def _run(model: Any, compute: ComputeLosses) -> Results:
+def _run(model: HFModel, compute: ComputeLosses) -> Results:
     weights = {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
     with mixed_precision(model):
         losses_N = compute(model)

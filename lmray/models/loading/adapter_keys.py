@@ -15,7 +15,7 @@ import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError, safe_open
 
@@ -24,6 +24,10 @@ from lmray.errors import ArtifactError
 from lmray.models.lora_format import CONFIG, PREFIX, WEIGHTS, find_pattern_key
 from lmray.scheduling.resources.torch_process import open_torch_process
 from lmray.store.storage.files import build_once, folder_digests, sha256_json, write_json
+
+if TYPE_CHECKING:
+    import torch
+
 
 VERSION = "renamed-1"
 """Cache subfolder; bump the number when the content of entries changes."""
@@ -43,7 +47,7 @@ def match_adapter_to_base(adapter: Path, base: Path) -> Path:
     return match_adapter_keys(adapter, load_empty_model(base)) if is_multimodal else adapter
 
 
-def match_adapter_keys(adapter: Path, model: Any) -> Path:
+def match_adapter_keys(adapter: Path, model: torch.nn.Module) -> Path:
     """A folder with the adapter in `adapter` under the module names of `model`; usually that folder itself. Raises
     ArtifactError if a multimodal `model` lacks an adapted layer. Unreadable files are left to the loader."""
     return match_adapter_to_layout(adapter, find_multimodal_layout(model))
@@ -103,7 +107,7 @@ def _read_keys_and_config(adapter: Path) -> tuple[set[str], dict[str, Any]]:
 class MultimodalLayout:
     """The module names of a multimodal model, as they are without the adapters that it may have."""
 
-    def __init__(self, model: Any):
+    def __init__(self, model: torch.nn.Module):
         import torch
 
         from lmray.models.kinds import find_parts, unwrap_peft

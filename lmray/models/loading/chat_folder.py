@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError, did_you_mean
@@ -24,6 +24,9 @@ from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.models.transformers_internals import LEGACY_PROCESSOR_CHAT_TEMPLATE_FILE
 from lmray.models.vision.processor import get_image_processor
 from lmray.store.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 VERSION = "chat-4"
 """Cache subfolder; bump the number when the content of these folders changes."""
@@ -120,7 +123,7 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
             (target / path.name).symlink_to(path.resolve())
 
 
-def _fit_eos_template(tokenizer: Any, text_tokens: Sequence[str]) -> str:
+def _fit_eos_template(tokenizer: PreTrainedTokenizerBase, text_tokens: Sequence[str]) -> str:
     """The tokenizer's `chatml_eos`, in which a control token ends every turn, so that no message can end one."""
     template = tokenizer.chat_template
     if Chatml.stop not in tokenizer.get_added_vocab() or Chatml.stop in text_tokens:
@@ -129,7 +132,7 @@ def _fit_eos_template(tokenizer: Any, text_tokens: Sequence[str]) -> str:
     return f"{{% set eos_token = {tokenizer.eos_token!r} %}}{template}"
 
 
-def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:
+def _with_defaults(template: str | dict[str, str], kwargs: Mapping[str, Any]) -> str | dict[str, str]:
     """The template, or each of several, with `kwargs` as defaults. Raises ConfigError for an unused variable."""
     words = set(re.findall(r"\w+", str(template or "")))
     for name in kwargs.keys() - words:
@@ -143,7 +146,7 @@ def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:
     return defaults + template
 
 
-def _find_missing_tokens(tokenizer: Any, chat: ChatSettings) -> Sequence[str]:
+def _find_missing_tokens(tokenizer: PreTrainedTokenizerBase, chat: ChatSettings) -> Sequence[str]:
     template = chat.named_template
     vocabulary = tokenizer.get_vocab()
     if template is None:
@@ -152,7 +155,7 @@ def _find_missing_tokens(tokenizer: Any, chat: ChatSettings) -> Sequence[str]:
     return [token for token in needed if token not in vocabulary]
 
 
-def _find_end_of_turn(tokenizer: Any, chat: ChatSettings) -> str | None:
+def _find_end_of_turn(tokenizer: PreTrainedTokenizerBase, chat: ChatSettings) -> str | None:
     """The end-of-turn token; for a custom template, the first special token after an assistant message. Other template
     errors are reported when the first example is rendered. Raises ConfigError if the tokenizer lacks the token."""
     if chat.named_template is not None:

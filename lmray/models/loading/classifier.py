@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from copy import deepcopy
 from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import AutoModelForSequenceClassification
@@ -25,11 +25,15 @@ from lmray.models.precision import resolve_dtype
 from lmray.models.quiet import quiet
 from lmray.models.tensors import copy_buffers
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+
 HEAD = "lm_head"
 """Attribute name of a causal LM's output head."""
 
 
-def add_score_head(model: Any) -> Any:
+def add_score_head(model: PreTrainedModel) -> Any:
     """Replaces the causal LM's head with a score head. Raises ConfigError if there is no matching classifier class."""
     name = type(model).__name__
     head = find_linear_head(model)
@@ -52,7 +56,7 @@ def add_score_head(model: Any) -> Any:
     return model
 
 
-def get_classifier_pad_id(config: Any) -> int:
+def get_classifier_pad_id(config: PreTrainedConfig) -> int:
     """The padding token id; EOS if the model has none."""
     config = config.get_text_config()
     token_id = config.eos_token_id if config.pad_token_id is None else config.pad_token_id
@@ -70,7 +74,7 @@ def score_sequences(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequen
     head = model.get_output_embeddings()
     *_, weight = head.parameters()  # the trainable one, if PEFT also has a frozen copy
 
-    def pick(_head: Any, args: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+    def pick(_head: torch.nn.Module, args: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
         hidden_BTD = args[0][:, -ids_BT.shape[1] :]  # skips an adapter's virtual tokens
         return (hidden_BTD.flatten(0, 1).index_select(0, indices_E).unsqueeze(0).to(weight.dtype), *args[1:])
 
@@ -102,7 +106,7 @@ def to_classifier(model: Any) -> Any:
     return classifier
 
 
-def _make_config(config: Any) -> Any:
+def _make_config(config: PreTrainedConfig) -> PreTrainedConfig:
     changed = deepcopy(config)
     changed.num_labels = 1
     changed.pad_token_id = get_classifier_pad_id(config)

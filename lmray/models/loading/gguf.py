@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -37,6 +37,11 @@ from lmray.models.quiet import quiet
 from lmray.models.saved import BFLOAT16_DIGESTS, CONFIG, GGUF_CONFIGS
 from lmray.store.artifacts.artifact import GGUF_FILE
 from lmray.store.storage.files import replace_folder, sha256_file, write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+    from lmray.models.types import HFModel
 
 logger = get_logger(__name__)
 
@@ -86,7 +91,7 @@ def load_gguf(folder: Path, dtype: str, *, device: str) -> Any:
     return lazy.model.to(device)
 
 
-def make_weight_readers(model: Any, file: Path) -> dict[str, Reader]:
+def make_weight_readers(model: HFModel, file: Path) -> dict[str, Reader]:
     """For each weight of `model`, by name, a function that reads it from the GGUF `file`, dequantized. Raises
     ArtifactError unless the file has exactly the model's weights."""
     stored = {tensor.name: tensor for tensor in GGUFReader(file).tensors if not tensor.name.startswith("rope_")}
@@ -126,7 +131,7 @@ def _find_described_model(gguf: Path) -> Any | None:
     return model
 
 
-def _write_described_model(model: Any, gguf: Path, target: Path) -> None:
+def _write_described_model(model: PreTrainedModel, gguf: Path, target: Path) -> None:
     """Writes the empty `model` with the weights in `gguf`, and with the generation config beside that file."""
     dtype = model.dtype
     readers = make_weight_readers(model, gguf)
@@ -174,7 +179,7 @@ def _load_from_metadata(gguf: Path) -> Any:
     return model
 
 
-def _correct_config(config: Any, gguf: Path) -> Any:
+def _correct_config(config: PreTrainedConfig, gguf: Path) -> PreTrainedConfig:
     """The `config` that `transformers` has read from `gguf`, unquantized and with the file's RoPE scaling."""
     config_fields = config.to_dict()
     config_fields.pop("quantization_config", None)

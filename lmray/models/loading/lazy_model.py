@@ -6,7 +6,7 @@ A lazy weight is a placeholder, one NaN expanded to its shape, with a function t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
@@ -53,7 +53,7 @@ class LazyModel:
     def has_lazy_weights(self) -> bool:
         return bool(self._readers)
 
-    def is_lazy(self, value: Any) -> bool:
+    def is_lazy(self, value: object) -> bool:
         if not isinstance(value, torch.Tensor) or value.layout != torch.strided:
             return False
         return value.untyped_storage() in self._readers
@@ -120,7 +120,9 @@ class _ReadOnUse(TorchDispatchMode):
         self._lazy = lazy
         self._recent: dict[Reader, torch.Tensor] = {}
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: Any, types: Collection[type], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
         if func.overloadpacket in _ALIASING:
             return func(*args, **(kwargs or {}))
         values = self._substitute(args, func)
@@ -130,7 +132,7 @@ class _ReadOnUse(TorchDispatchMode):
             return args[0]
         return result
 
-    def _substitute(self, value: Any, func: Any) -> Any:
+    def _substitute(self, value: Any, func: object) -> Any:
         if type(value) in (list, tuple):
             return [self._substitute(item, func) for item in value]
         if not self._lazy.is_lazy(value):
@@ -151,7 +153,9 @@ class _UpcastInChunks(TorchFunctionMode):
         self._lazy = lazy
         self._device = device
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_function__(
+        self, func: Any, types: Collection[type], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
         is_known = func in (torch.nn.functional.embedding, torch.nn.functional.linear) and len(args) > 1
         if not is_known or not self._lazy.is_lazy(args[1]):
             return func(*args, **(kwargs or {}))
@@ -236,5 +240,5 @@ def load_lazy_compressed(folder: Path) -> LazyModel:
     return lazy
 
 
-def _read_decompressed(compressor: Any, stored: dict[str, torch.Tensor], scheme: Any) -> torch.Tensor:
+def _read_decompressed(compressor: Any, stored: dict[str, torch.Tensor], scheme: object) -> torch.Tensor:
     return compressor.decompress(stored, scheme)["weight"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from safetensors import SafetensorError
@@ -45,6 +45,9 @@ from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.models.vision.processor import get_image_processor
 from lmray.scheduling.resources.hardware import is_out_of_memory
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 guard_sdpa()  # after the imports, one of which registers the function that it wraps
 
@@ -110,7 +113,13 @@ def load_model(
 
 
 def _load_pretrained(
-    folder: Path, config: Any, dtype: str, *, attn_implementation: str | None, trust_remote_code: bool, **kwargs: Any
+    folder: Path,
+    config: PreTrainedConfig,
+    dtype: str,
+    *,
+    attn_implementation: str | None,
+    trust_remote_code: bool,
+    **kwargs: object,
 ) -> Any:
     """Calls `from_pretrained` with `kwargs`, and turns its errors into ArtifactError or ConfigError."""
     with quiet():
@@ -135,7 +144,7 @@ def _load_pretrained(
             raise make_load_error(folder, error) from None
 
 
-def _prepare(model: Any, *, trust_remote_code: bool) -> Any:
+def _prepare(model: PreTrainedModel, *, trust_remote_code: bool) -> Any:
     """Makes `dynamic` RoPE and recurrent layers per-example, and lets the model's kind adapt it, all in place."""
     enable_per_example_rope(model)
     isolate_recurrent_layers(model)
@@ -179,7 +188,7 @@ def load_config(
     return config
 
 
-def _check_causal(config: Any, folder: Path) -> None:
+def _check_causal(config: PreTrainedConfig, folder: Path) -> None:
     """Raises ArtifactError, which says what the model is instead, unless `config` is a causal language model's."""
     # The tables of `transformers` say nothing about a model that brings its own code.
     has_own_code = not type(config).__module__.startswith("transformers.")
@@ -209,7 +218,7 @@ def _check_causal(config: Any, folder: Path) -> None:
     raise ArtifactError(where, found, hint="use a model such as Llama, Qwen, Mistral or SmolLM2")
 
 
-def is_classifier(config: Any) -> bool:
+def is_classifier(config: PreTrainedConfig) -> bool:
     """Whether a model of `config` was saved as a sequence classifier."""
     architectures = getattr(config, "architectures", None) or ()
     return any(name.endswith("ForSequenceClassification") for name in architectures)
@@ -247,7 +256,7 @@ def load_empty_model(
 
 
 def make_model(
-    config: Any, dtype: str, *, attn_implementation: str | None = None, trust_remote_code: bool = False
+    config: PreTrainedConfig, dtype: str, *, attn_implementation: str | None = None, trust_remote_code: bool = False
 ) -> Any:
     """Builds a model without loading weights. Raises ConfigError for unsupported attention or RoPE scaling."""
     try:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from peft import PeftModel
@@ -43,6 +43,9 @@ from lmray.models.rope import RopeScaling
 from lmray.models.vision.processor import ImageProcessor
 from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 WEIGHTS = "adapter_model.safetensors"
 LAYER_INDEX = re.compile(r"\.\d+\.")
@@ -258,7 +261,7 @@ def _read_merged(
     return merged
 
 
-def _attach(model: Any, adapter: Path) -> Any:
+def _attach(model: PreTrainedModel, adapter: Path) -> Any:
     attached = PeftModel.from_pretrained(model, str(match_adapter_keys(adapter, model)), torch_device="cpu")
     if attached.active_peft_config.is_prompt_learning:
         found = "cannot be merged: its virtual tokens are not weights of the model"

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from peft import LoraConfig
     from transformers import PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
+    from lmray.models.types import HFModel
+
 
 @dataclass(frozen=True)
 class OpenedModel:
@@ -139,7 +141,7 @@ class OpenedModel:
         )
 
 
-def attach_adapter(model: Any, folder: Path, name: str = "default") -> Any:
+def attach_adapter(model: HFModel, folder: Path, name: str = "default") -> Any:
     """`model`, which may have other adapters, with the one in `folder`. Raises ArtifactError if they do not match."""
     import torch
     from peft import PeftModel

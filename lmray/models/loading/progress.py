@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from transformers import logging
 
 from lmray.models.peft_internals import BaseTunerLayer
 from lmray.store.metrics.polling import polling
 from lmray.store.metrics.progress_state import ProgressCallback
+
+if TYPE_CHECKING:
+    import torch
 
 POLL_INTERVAL_S = 0.5
 MIB = 2**20
@@ -40,7 +43,7 @@ def _count_weights(weights: Any, progress: ProgressCallback) -> Iterator[Any]:
     progress("reading weights", len(weights), len(weights))
 
 
-def track_merging(attached: Any, progress: ProgressCallback) -> AbstractContextManager[None]:
+def track_merging(attached: torch.nn.Module, progress: ProgressCallback) -> AbstractContextManager[None]:
     """Reports the number of layers that `peft` has merged, within the block."""
     layers = [module for module in attached.modules() if isinstance(module, BaseTunerLayer)]
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import BitsAndBytesConfig, PreTrainedModel
@@ -26,6 +26,11 @@ from lmray.models.loading.hub_models import list_shards, read_headers
 from lmray.models.loading.weight_files import choose_stored_dtypes
 from lmray.models.quiet import quiet
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+    from lmray.models.types import HFModel
+
 NF4_BLOCK_SIZE = 64
 """Weights that share one scale in NF4."""
 DEQUANTIZED_METHODS = ("mxfp4", "fp8")
@@ -34,7 +39,9 @@ NF4_BLOCKS_PER_SCALE = 256
 """Blocks whose scales share one second-level scale."""
 
 
-def make_quantization_config(quantization: str, dtype: str, config: Any = None) -> BitsAndBytesConfig:
+def make_quantization_config(
+    quantization: str, dtype: str, config: PreTrainedConfig | None = None
+) -> BitsAndBytesConfig:
     """The quantization config for the model of `config`, which computes in `dtype`. Raises ConfigError without
     `bitsandbytes`."""
     check_bitsandbytes()
@@ -53,7 +60,7 @@ def make_quantization_config(quantization: str, dtype: str, config: Any = None) 
     )
 
 
-def _list_skipped_modules(config: Any) -> list[str] | None:
+def _list_skipped_modules(config: PreTrainedConfig) -> list[str] | None:
     """The modules of a multimodal model or a reranker that are not quantized. None: the default, the last layer."""
     kind = get_model_kind(config)
     if isinstance(kind, Reranker):  # its head may have several layers, which `modules_to_save` trains in full
@@ -113,13 +120,13 @@ def check_compressed_tensors(where: str) -> None:
         raise ConfigError(where, found, hint="pip install 'lmray[quant]'")
 
 
-def is_compressed(config: Any) -> bool:
+def is_compressed(config: PreTrainedConfig) -> bool:
     """Whether the weights are stored in the compressed-tensors format. `load_model` dequantizes them, to evaluate."""
     return get_stored_settings(config).get("quant_method") == "compressed-tensors"
 
 
 def check_not_prequantized(
-    config: Any,
+    config: PreTrainedConfig,
     folder: Path,
     *,
     where: str = "model.source",
@@ -144,7 +151,7 @@ def check_not_prequantized(
     raise ConfigError(where, found, hint=f"{hint}; `engine: vllm` serves it as it is")
 
 
-def get_bnb_type(config: Any) -> str | None:
+def get_bnb_type(config: PreTrainedConfig) -> str | None:
     """`nf4` or `fp4`, if the weights are stored in bitsandbytes' 4 bits."""
     settings = get_stored_settings(config)
     is_4bit = settings.get("quant_method") == "bitsandbytes" and settings.get("load_in_4bit")
@@ -157,7 +164,7 @@ def _has_bnb_experts(folder: Path) -> bool:
     return any(".experts." in key and key.endswith(".absmax") for tensors in headers for key in tensors)
 
 
-def keep_stored_quantization(config: Any, dtype: str) -> None:
+def keep_stored_quantization(config: PreTrainedConfig, dtype: str) -> None:
     """Makes `from_pretrained` load the 4-bit weights of `config` as they are, to compute in `dtype`."""
     import_bitsandbytes()
     config.quantization_config = get_stored_settings(config) | {"bnb_4bit_compute_dtype": dtype}
@@ -173,13 +180,13 @@ def cast_unpacked_weights(model: PreTrainedModel, dtype: str) -> None:
             weight.data = weight.data.to(dtypes[name])
 
 
-def request_dequantization(config: Any) -> None:
+def request_dequantization(config: PreTrainedConfig) -> None:
     """Makes `from_pretrained` dequantize the weights of `config`. By itself it does so only where it lacks kernels."""
     if (settings := get_stored_settings(config)).get("quant_method") in DEQUANTIZED_METHODS:
         config.quantization_config = {**settings, "dequantize": True}
 
 
-def get_stored_settings(config: Any) -> dict[str, Any]:
+def get_stored_settings(config: PreTrainedConfig) -> dict[str, Any]:
     inner = getattr(config.get_text_config(), "quantization_config", None)
     given = getattr(config, "quantization_config", None) or inner or {}
     return given if isinstance(given, dict) else given.to_dict()
@@ -191,7 +198,7 @@ def check_quantizable(model: PreTrainedModel, quantization: str) -> None:
     count_saved_bytes(model, quantization, get_embedding_ids(model))
 
 
-def get_embedding_ids(model: Any) -> set[int]:
+def get_embedding_ids(model: HFModel) -> set[int]:
     embeddings = (model.get_input_embeddings(), model.get_output_embeddings())
     return {id(embedding.weight) for embedding in embeddings if embedding is not None}
 

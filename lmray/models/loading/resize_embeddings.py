@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from safetensors import safe_open
@@ -20,6 +20,9 @@ from lmray.models.loading.hub_models import fetch_weights, read_weight_map
 from lmray.models.loading.load import load_empty_model
 from lmray.models.transformers_internals import revert_weight_conversion
 from lmray.store.storage.files import write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 
 def write_resized_embeddings(
@@ -54,7 +57,7 @@ def write_resized_embeddings(
     _write_config(source, target, count)
 
 
-def _find_stored_names(model: Any, names: set[str]) -> set[str]:
+def _find_stored_names(model: PreTrainedModel, names: set[str]) -> set[str]:
     """The names under which `transformers` saves the weights `names`, as in `language_model.model.embed_tokens`."""
     state = {name: tensor for name, tensor in model.state_dict().items() if name in names}
     return set(revert_weight_conversion(model, state))

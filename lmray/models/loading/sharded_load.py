@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from safetensors import SafetensorError
@@ -27,10 +27,13 @@ from lmray.models.pooling.spec import PoolingTask
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
+
 HEADER_ERRORS = (SafetensorError, OSError, ValueError, KeyError)
 
 
-def find_full_load_reason(model: Any, folder: Path) -> str | None:
+def find_full_load_reason(model: HFModel, folder: Path) -> str | None:
     """The reason the weights of `model`, on the meta device, cannot be read one by one from `folder`, or None."""
     try:
         return _find_mismatch(model, StoredWeights(model, folder))
@@ -38,7 +41,7 @@ def find_full_load_reason(model: Any, folder: Path) -> str | None:
         return f"its weight headers cannot be read: {error}".splitlines()[0]
 
 
-def _find_mismatch(model: Any, stored: StoredWeights) -> str | None:
+def _find_mismatch(model: torch.nn.Module, stored: StoredWeights) -> str | None:
     tied = _get_tied_weights(model)
     for name in model.state_dict():
         if name in tied and name in stored:
@@ -156,12 +159,12 @@ def weights_on_meta() -> Iterator[None]:
         handle.remove()
 
 
-def _get_tied_weights(model: Any) -> Mapping[str, str]:
+def _get_tied_weights(model: torch.nn.Module) -> Mapping[str, str]:
     """Maps the name of each tied weight to the name of its source."""
     return getattr(model, "all_tied_weights_keys", {})
 
 
-def _map_tensor_names(model: Any) -> dict[torch.nn.Module, dict[str, str]]:
+def _map_tensor_names(model: torch.nn.Module) -> dict[torch.nn.Module, dict[str, str]]:
     """Tensor names on disk, by module and parameter name: modules survive both adapter wrapping and sharding."""
     names: dict[torch.nn.Module, dict[str, str]] = {}
     for path, module in model.named_modules():

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from safetensors import safe_open
@@ -22,6 +22,9 @@ from transformers import Concatenate, MergeModulelist, WeightConverter
 from lmray.common.libraries import import_bitsandbytes
 from lmray.models import transformers_internals
 from lmray.models.loading.hub_models import TensorHeader, fetch_weights, list_shards, read_headers
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 WEIGHTS = "model.safetensors"
 FLOATS = ("F32", "F16", "BF16")
@@ -47,7 +50,7 @@ class StoredWeights:
     """The weights in `folder` under the names of `model`, which may be on the meta device. Only headers are read until
     `read` is called. Raises what `read_headers` raises."""
 
-    def __init__(self, model: Any, folder: Path):
+    def __init__(self, model: HFModel, folder: Path):
         self._folder = folder
         self._config = model.config
         self._expected = {name: torch.empty(item.shape, device="meta") for name, item in model.state_dict().items()}
@@ -190,7 +193,7 @@ def _find_sources(
     return sources
 
 
-def list_loaded_keys(model: Any, keys: Iterable[str]) -> set[str]:
+def list_loaded_keys(model: HFModel, keys: Iterable[str]) -> set[str]:
     """Those of the stored `keys` that `transformers` loads into `model`."""
     conversions = transformers_internals.get_model_conversion_mapping(model)
     sources = _find_sources(keys, model.state_dict(keep_vars=True), conversions, model.base_model_prefix)
@@ -203,7 +206,7 @@ def read_stored_headers(folder: Path) -> dict[str, TensorHeader]:
     return {key: header for tensors in headers for key, header in tensors.items()}
 
 
-def _keeps_rows_apart(converter: Any) -> bool:
+def _keeps_rows_apart(converter: WeightConverter) -> bool:
     """Whether row i of the result depends only on row i of each tensor, or on the tensors of expert i."""
 
     def keeps(operation: Any) -> bool:

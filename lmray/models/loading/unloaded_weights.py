@@ -11,12 +11,17 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
 from lmray.models.loading.hub_models import TensorHeader, list_weight_files
 from lmray.models.loading.stored_weights import FLOATS, list_loaded_keys, read_stored_headers
 from lmray.store.storage.files import write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+    from lmray.models.types import HFModel
 
 MTP_FIELDS = ("mtp_num_hidden_layers", "num_mtp_layers", "num_nextn_predict_layers")
 """The names under which configs state their number of MTP layers."""
@@ -89,7 +94,7 @@ def find_unloaded_weights(model: Any) -> UnloadedWeights:
     return UnloadedWeights(folder, kept=unloaded, has_mtp=has_mtp)
 
 
-def _list_unloaded(model: Any, folder: Path, *, is_quantized: bool) -> dict[str, TensorHeader]:
+def _list_unloaded(model: HFModel, folder: Path, *, is_quantized: bool) -> dict[str, TensorHeader]:
     headers = read_stored_headers(folder)
     loaded = list_loaded_keys(model, headers)
     unloaded = {key: header for key, header in headers.items() if key not in loaded and not _COMPUTED.search(key)}
@@ -101,7 +106,7 @@ def _list_unloaded(model: Any, folder: Path, *, is_quantized: bool) -> dict[str,
     return {key: header for key, header in unloaded.items() if _TENSOR_NAME.sub("", key) not in modules}
 
 
-def _is_pruned(text_config: Any, base_sizes: Mapping[str, Any]) -> bool:
+def _is_pruned(text_config: PreTrainedConfig, base_sizes: Mapping[str, Any]) -> bool:
     if hasattr(text_config, "block_configs") and "block_configs" not in base_sizes:
         return True
     stated = {name: base_sizes[name] for name in _SIZE_FIELDS if base_sizes.get(name) is not None}
@@ -115,7 +120,7 @@ def _is_mtp(key: str, num_layers: int) -> bool:
     return bool(_MTP_NAME.search(key)) or (layer is not None and int(layer[1]) >= num_layers)
 
 
-def _find_obstacle(unloaded: Mapping[str, TensorHeader], text_config: Any) -> str | None:
+def _find_obstacle(unloaded: Mapping[str, TensorHeader], text_config: PreTrainedConfig) -> str | None:
     """Why the tensors cannot be copied, or None. They are copied together, since half of a layer is of no use."""
     for key, header in unloaded.items():
         if header.dtype not in COPIED_DTYPES:

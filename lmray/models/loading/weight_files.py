@@ -15,9 +15,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
+from safetensors import safe_open
 
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.models import transformers_internals
@@ -26,6 +27,9 @@ from lmray.models.loading.stored_weights import open_weights
 from lmray.models.loading.unloaded_weights import find_unloaded_weights
 from lmray.models.quiet import quiet
 from lmray.store.storage.files import fsync, write_json
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 MAX_FILE_BYTES = 5 * 10**9
 DTYPE_NAMES = {
@@ -173,7 +177,9 @@ def save_model(model: Any, folder: Path) -> None:
     ModelWriter(model, model.dtype).write(folder, lambda name, _rank: state[name])
 
 
-def choose_stored_dtypes(model: Any, dtype: torch.dtype, in_float32: Collection[str] = ()) -> dict[str, torch.dtype]:
+def choose_stored_dtypes(
+    model: HFModel, dtype: torch.dtype, in_float32: Collection[str] = ()
+) -> dict[str, torch.dtype]:
     """The dtype of each weight and buffer of `model` when it is written in `dtype`. Those that the architecture loads
     in float32 stay so: rounding a router's bias would send tokens to other experts. So do those named `in_float32`."""
     patterns = [pattern.replace("*", ".*") for pattern in model._get_dtype_plan(dtype)]
@@ -188,7 +194,7 @@ def choose_stored_dtypes(model: Any, dtype: torch.dtype, in_float32: Collection[
     return dtypes
 
 
-def _describe_weights(model: Any, dtype: torch.dtype, in_float32: Collection[str]) -> dict[str, torch.Tensor]:
+def _describe_weights(model: HFModel, dtype: torch.dtype, in_float32: Collection[str]) -> dict[str, torch.Tensor]:
     """The weights and buffers that are saved, as meta tensors. A tied weight is saved under its source's name only."""
     state = model.state_dict(keep_vars=True)
     tied = getattr(model, "all_tied_weights_keys", {})
@@ -221,7 +227,7 @@ class _TensorFile:
         text += b" " * (-len(text) % 8)
         self._header = struct.pack("<Q", len(text)) + text
 
-    def copy(self, key: str, source: Any) -> None:
+    def copy(self, key: str, source: safe_open) -> None:
         """Writes the tensor `key` of the open safetensors file `source`."""
         self.write({key: source.get_tensor(key)})
 

@@ -171,7 +171,13 @@ def _compute_gradients(
 
 class _PackedAttention(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, qkv_NE: torch.Tensor, angles_ND: Any, blocks: tuple[LengthGroup, ...], heads: HeadLayout):
+    def forward(
+        ctx: Any,
+        qkv_NE: torch.Tensor,
+        angles_ND: tuple[torch.Tensor, torch.Tensor],
+        blocks: tuple[LengthGroup, ...],
+        heads: HeadLayout,
+    ):
         cos, sin = (tensor[:, None, : tensor.shape[-1] // 2] for tensor in angles_ND)
         num_rotated = heads.num_heads + heads.num_kv_heads
         heads_NHD = qkv_NE.unflatten(-1, (num_rotated + heads.num_kv_heads, -1))

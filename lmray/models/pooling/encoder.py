@@ -16,6 +16,7 @@ from lmray.models.spec import Role
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
+    from transformers import PreTrainedTokenizerBase
 
 Ids = list[int]
 
@@ -50,7 +51,7 @@ class _Template:
 class TextEncoder:
     """Thread-safe."""
 
-    def __init__(self, spec: PoolingSpec, tokenizer: Any):
+    def __init__(self, spec: PoolingSpec, tokenizer: PreTrainedTokenizerBase):
         """Raises ArtifactError for a tokenizer whose inputs this class cannot reproduce."""
         self.spec = replace(spec, truncates_left=tokenizer.truncation_side == "left")
         self.tokenizer = tokenizer
@@ -148,7 +149,7 @@ def _copy_with_lowercasing(backend: Tokenizer) -> Tokenizer:
     return copy
 
 
-def _probe_template(tokenizer: Any, *, is_pair: bool) -> _Template:
+def _probe_template(tokenizer: PreTrainedTokenizerBase, *, is_pair: bool) -> _Template:
     encoding = tokenizer.backend_tokenizer.encode("a", "a" if is_pair else None)
     ids = encoding.ids
     owners = encoding.sequence_ids

@@ -32,7 +32,7 @@ class _Section(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _drop_unset(cls, saved: Any) -> Any:
+    def _drop_unset(cls, saved: object) -> object:
         if not isinstance(saved, dict):
             return saved
         return {key: value for key, value in saved.items() if value not in (None, {}, [])}
@@ -286,7 +286,7 @@ def _read_section(section: type[SectionT], folder: Path, name: str, where: str) 
     return _validate(section, read_file(folder, name), name, where)
 
 
-def _validate(section: type[SectionT], saved: Any, name: str, where: str) -> SectionT:
+def _validate(section: type[SectionT], saved: object, name: str, where: str) -> SectionT:
     """Raises ArtifactError that names the first key of the file `name` that `section` does not allow."""
     try:
         return section.model_validate(saved)

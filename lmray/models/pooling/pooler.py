@@ -46,7 +46,7 @@ class Pooler:
             self._heads.append(head.load(str(folder), subfolder=path, local_files_only=True))
 
     def pool(
-        self, model: Any, ids_N: torch.Tensor, spans: Sequence[tuple[int, int, int]], *, splits: bool = True
+        self, model: torch.nn.Module, ids_N: torch.Tensor, spans: Sequence[tuple[int, int, int]], *, splits: bool = True
     ) -> torch.Tensor:
         """(E, D) float32 embeddings, or logits. `spans`: each input's start in `ids_N`, length, and first length.
         Without `splits` there is exactly one forward pass, as ranks that gather sharded weights need."""
@@ -58,7 +58,7 @@ class Pooler:
     @torch.no_grad()
     def pool_inputs(
         self,
-        model: Any,
+        model: torch.nn.Module,
         inputs: Sequence[EncodedInput],
         *,
         batch_size: int,

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.pooling.layout import (
@@ -26,6 +26,9 @@ from lmray.models.pooling.layout import (
 )
 from lmray.models.spec import ModelSpec, Role
 from lmray.store.storage.files import write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 PoolingTask = Literal["embed", "rerank"]
 LABELS = {"embed": "an embedder", "rerank": "a reranker"}
@@ -77,7 +80,7 @@ class PoolingSpec:
         return f"PoolingSpec({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
 
 
-def get_pooling_task(config: Any) -> PoolingTask | None:
+def get_pooling_task(config: PreTrainedConfig) -> PoolingTask | None:
     return getattr(config, CONFIG_KEY, None)
 
 

@@ -30,13 +30,13 @@ class FeatureCache(TensorCache):
         return cls(data_cache_root() / "images" / VERSION / sha256_json(list(identity)))
 
     @contextmanager
-    def wrap_tower(self, tower: Any, digest: str, layers: Collection[int]) -> Iterator[None]:
+    def wrap_tower(self, tower: torch.nn.Module, digest: str, layers: Collection[int]) -> Iterator[None]:
         """Within the block, `tower` runs on the image `digest` only if its output is not cached. That is the input
         of a projector that is trained. `layers`: the hidden states that the projector reads besides the last."""
         key = f"{digest}-tower"
         run = tower.forward
 
-        def forward(*args: Any, **kwargs: Any) -> Any:
+        def forward(*args: object, **kwargs: object) -> Any:
             if (entry := self.get(key)) is None:
                 output = run(*args, **kwargs)
                 entry = {_LAST: output.last_hidden_state} | {str(at): output.hidden_states[at] for at in layers}

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import PIL.Image
 import torch
@@ -26,6 +26,9 @@ from lmray.models.transformers_internals import ModelOutput
 from lmray.models.vision.feature_cache import FeatureCache, Features
 from lmray.models.vision.image import Image
 from lmray.models.vision.processor import ImageProcessor
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 _ATTRIBUTE = "lmray_image_inputs"
 _TOKEN_TYPES = ("mm_token_type_ids", "token_type_ids")
@@ -61,7 +64,7 @@ class ImageInputs:
     def find(cls, body: torch.nn.Module) -> ImageInputs | None:
         return body.__dict__.get(_ATTRIBUTE)
 
-    def install(self, body: Any) -> None:
+    def install(self, body: PreTrainedModel) -> None:
         body.__dict__[_ATTRIBUTE] = self
         body.register_forward_pre_hook(self._replace_images, with_kwargs=True)
         body.get_decoder().register_forward_pre_hook(self._attach_dummies, with_kwargs=True)
@@ -72,7 +75,7 @@ class ImageInputs:
             found = f"`{body.config.model_type}` takes no precomputed image features, so it works with text only"
             raise ConfigError("model.source", found, hint="see the table of architectures in docs/models.md")
 
-    def count_positions(self, body: Any, ids: Sequence[int], images: Sequence[Image]) -> int:
+    def count_positions(self, body: torch.nn.Module, ids: Sequence[int], images: Sequence[Image]) -> int:
         """The position of the token after the prompt `ids`. With M-RoPE an image has fewer positions than tokens."""
         if not images or not hasattr(body, "get_rope_index"):
             return len(ids)
@@ -80,7 +83,9 @@ class ImageInputs:
         grids = torch.cat([self.processor.process(image)[_GRID] for image in images])
         return int(_compute_mrope(body, torch.tensor([ids]), grids).max()) + 1
 
-    def _replace_images(self, body: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    def _replace_images(
+        self, body: PreTrainedModel, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[Any, dict[str, Any]]:
         images: Sequence[Image] = kwargs.pop("images", ())
         if images or self.max_over_ranks is not None:
             self.check(body)
@@ -89,7 +94,7 @@ class ImageInputs:
                 kwargs |= _make_inputs(body, kwargs, [features[image] for image in images])
         return args, kwargs
 
-    def encode_all(self, body: Any, images: Sequence[Image]) -> dict[Image, Features]:
+    def encode_all(self, body: PreTrainedModel, images: Sequence[Image]) -> dict[Image, Features]:
         """The features of each of `images`, from the cache or from tower and projector of `body`."""
         modules = [module for module in body.children() if module is not body.get_decoder()]
         cache = self.cache if self.caches_projector and _are_frozen(modules) else None
@@ -108,7 +113,7 @@ class ImageInputs:
         self._dummy_sum = torch.stack(sums).sum() if sums else None
         return features
 
-    def _cache_tower(self, body: Any, image: Image) -> AbstractContextManager[None]:
+    def _cache_tower(self, body: PreTrainedModel, image: Image) -> AbstractContextManager[None]:
         """Caches the output of a frozen tower before a trained projector, unless ranks must run it in step."""
         tower = body.get_encoder(modality="image")
         if self.cache is None or self.max_over_ranks is not None or not _are_frozen([tower]):
@@ -134,7 +139,9 @@ class ImageInputs:
             features[f"{_DEEPSTACK}{index}"] = torch.cat(list(layer))
         return features | ({_GRID: processed[_GRID]} if _GRID in processed else {})
 
-    def _attach_dummies(self, _decoder: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+    def _attach_dummies(
+        self, _decoder: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[Any, Any]:
         """Adds the dummy images' features times zero to the embeddings, so that the backward pass reaches the tower.
         It also reaches the embeddings of a batch without images, because all ranks must pass the same layers."""
         dummy_sum = self._dummy_sum
@@ -167,7 +174,7 @@ def _as_frozen(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
             module.train(training)
 
 
-def _make_inputs(body: Any, kwargs: dict[str, Any], features: Sequence[Features]) -> dict[str, Any]:
+def _make_inputs(body: PreTrainedModel, kwargs: dict[str, Any], features: Sequence[Features]) -> dict[str, Any]:
     """The model's arguments for the images with `features`, in the order of their tokens."""
     ids_BT = kwargs["input_ids"]
     arguments = _list_arguments(body.forward)
@@ -213,7 +220,7 @@ def _make_packed_masks(body: Any, ids_BT: torch.Tensor, positions_BT: torch.Tens
 
 
 def _make_mrope_positions(
-    body: Any, ids_BT: torch.Tensor, positions_BT: torch.Tensor | None, grids: Sequence[torch.Tensor]
+    body: PreTrainedModel, ids_BT: torch.Tensor, positions_BT: torch.Tensor | None, grids: Sequence[torch.Tensor]
 ) -> torch.Tensor:
     """(4, B, T) positions in the text, then in time, height and width. They restart with every packed example.
     Computed on the host, since it takes many reads for each."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from threading import Lock
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import PIL.Image
 import transformers
@@ -22,6 +22,9 @@ from lmray.errors import ArtifactError, ConfigError, DataError, did_you_mean
 from lmray.models.quiet import quiet
 from lmray.models.vision.image import Image
 from lmray.store.storage.files import sha256_json, write_json
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 PROCESSOR_FILE = "processor_config.json"
 IMAGE_PROCESSOR_FILE = "preprocessor_config.json"
@@ -129,16 +132,16 @@ class ImageProcessor:
         write_json(folder / IMAGE_PROCESSOR_FILE, image_settings)
 
 
-def set_image_processor(tokenizer: Any, processor: ImageProcessor | None) -> None:
+def set_image_processor(tokenizer: PreTrainedTokenizerBase, processor: ImageProcessor | None) -> None:
     tokenizer.__dict__[_ATTRIBUTE] = processor
 
 
-def get_image_processor(tokenizer: Any) -> ImageProcessor | None:
+def get_image_processor(tokenizer: PreTrainedTokenizerBase) -> ImageProcessor | None:
     """The processor beside a tokenizer from `load_tokenizer`; None for a text-only model."""
     return tokenizer.__dict__.get(_ATTRIBUTE)
 
 
-def require_image_processor(tokenizer: Any, where: str) -> ImageProcessor:
+def require_image_processor(tokenizer: PreTrainedTokenizerBase, where: str) -> ImageProcessor:
     """`get_image_processor` for input at `where` that has an image. Raises DataError for a text-only model."""
     if (processor := get_image_processor(tokenizer)) is None:
         hint = "use a vision-language model, such as `HuggingFaceTB/SmolVLM-256M-Instruct`"
