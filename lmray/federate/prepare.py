@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.config import dump
 from lmray.errors import ConfigError, LmrayError
@@ -25,6 +25,9 @@ from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.shape import read_job_shape, resolve_adapter
 from lmray.train.program import BASE_MODEL_FIELDS
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 
 @dataclass(frozen=True)
 class SiteInfo:
@@ -35,7 +38,7 @@ class SiteInfo:
     """The base-model record of the artifact."""
     digest: str
     """See `compute_base_digest`."""
-    tokenizer: Any
+    tokenizer: PreTrainedTokenizerBase
     plan: TrainPlan
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
 from lmray.federate.messages import SecureMean, TrainRequest
 from lmray.federate.plan import SiteCapacity
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 logger = get_logger(__name__)
 
@@ -22,7 +25,7 @@ class FederationSetup:
     """The base-model record of the artifact."""
     config: Mapping[str, Any]
     """PEFT config of the job's adapter."""
-    tokenizer: Any
+    tokenizer: PreTrainedTokenizerBase
     """Saved with the final adapter."""
     layers: Mapping[str, tuple[int, int]]
     """Output and input features of the adapted layers."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 import shutil
 import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.errors import RemoteError
@@ -32,6 +33,11 @@ from lmray.train.model import free_memory
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from lmray.components.tasks.base import Task
 
 NUM_RETAINED_ADAPTERS = 2
 
@@ -109,7 +115,7 @@ class SiteWorker:
             freeze_gc()
         return self._cached
 
-    def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Any = ()) -> dict[str, float]:
+    def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Sequence[Task] = ()) -> dict[str, float]:
         """Held-out metrics of the request's adapter, and the number of examples as `rows`. `tasks` and the job's engine
         run only in the final evaluation, on the base model too."""
         if job.engine is not None and not request.is_last:
@@ -135,7 +141,7 @@ class SiteWorker:
         return reply
 
 
-def load_plain_tokenizer(job: TrainJob, model: ResolvedModel) -> Any:
+def load_plain_tokenizer(job: TrainJob, model: ResolvedModel) -> PreTrainedTokenizerBase:
     """The tokenizer as saved with the weights, without the job's changes to the chat template."""
     return load_tokenizer(model.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
 

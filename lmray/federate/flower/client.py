@@ -10,7 +10,7 @@ import gc
 import os
 from collections.abc import Mapping
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
 from lmray.federate.flower.error_codes import encode_error
@@ -23,7 +23,11 @@ from lmray.federate.flower.masks import (
 )
 from lmray.federate.flower.policy import POLICY_VARIABLE, SitePolicy, read_policy
 from lmray.federate.flower.site_log import SiteLog
+from lmray.federate.flower.types import Context, Message
 from lmray.federate.flower.wire import from_record, to_record
+
+if TYPE_CHECKING:
+    from lmray.federate.flower.site import SiteHandler
 
 logger = get_logger(__name__)
 # Not `import_flower`: whoever imports this module without `flwr` expects an ImportError.
@@ -33,7 +37,7 @@ ClientApp: Any = import_module("flwr.clientapp").ClientApp
 class SiteApp(ClientApp):
     """A ClientApp that never raises, because Flower would send the exception's text to the server."""
 
-    def __call__(self, message: Any, context: Any) -> Any:
+    def __call__(self, message: Message, context: Context) -> Message:
         try:
             log = SiteLog(_read_own_policy())
         except Exception:
@@ -48,7 +52,7 @@ class SiteApp(ClientApp):
             return _make_error_reply(message, {"error": "storage_failed", "final": False})
         return reply
 
-    def _reply(self, message: Any, context: Any, log: SiteLog) -> Any:
+    def _reply(self, message: Message, context: Context, log: SiteLog) -> Message:
         try:
             return super().__call__(message, context)
         except Exception as error:
@@ -61,7 +65,7 @@ class SiteApp(ClientApp):
 app = SiteApp()
 
 
-def _make_error_reply(message: Any, head: Mapping[str, Any]) -> Any:
+def _make_error_reply(message: Message, head: Mapping[str, Any]) -> Message:
     flower = import_flower("app")
     if is_secure_message(message):  # Flower's protocol takes only its own kind of error for a dropout
         code = import_flower("common.constant").ErrorCode.CLIENT_APP_RAISED_EXCEPTION
@@ -73,14 +77,14 @@ def _read_own_policy() -> SitePolicy:
     return read_policy(os.environ[POLICY_VARIABLE])
 
 
-def _handle(message: Any, handler: str) -> Any:
+def _handle(message: Message, handler: str) -> Message:
     """Replies to `message` with the result of the site's method `handler`."""
     head, body = from_record(message.content)
     reply, content = getattr(_make_handler(head), handler)(head.get("asked", {}), body)
     return import_flower("app").Message(to_record(reply, content), reply_to=message)
 
 
-def _make_handler(head: Mapping[str, Any]) -> Any:
+def _make_handler(head: Mapping[str, Any]) -> SiteHandler:
     """This site's handler for the federation in `head`. Raises ConfigError if the site's policy rejects the request."""
     policy = _read_own_policy()
     gc.disable()  # every message imports torch again: keep the collector off its objects, now and at exit
@@ -96,17 +100,17 @@ def _make_handler(head: Mapping[str, Any]) -> Any:
 
 
 @app.query()
-def name(message: Any, context: Any) -> Any:
+def name(message: Message, context: Context) -> Message:
     return import_flower("app").Message(to_record({"name": _read_own_policy().site.name}), reply_to=message)
 
 
 @app.query("means")
-def means(message: Any, context: Any) -> Any:
+def means(message: Message, context: Context) -> Message:
     return _handle(message, "describe")
 
 
 @app.train(mods=[secure_aggregation_mod])
-def train(message: Any, context: Any) -> Any:
+def train(message: Message, context: Context) -> Message:
     head = read_secure_request(message)
     if head is None:
         return _handle(message, "train")
@@ -114,5 +118,5 @@ def train(message: Any, context: Any) -> Any:
 
 
 @app.evaluate()
-def evaluate(message: Any, context: Any) -> Any:
+def evaluate(message: Message, context: Context) -> Message:
     return _handle(message, "evaluate")

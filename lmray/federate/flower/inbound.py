@@ -26,7 +26,7 @@ def redact_for_sites(tree: dict[str, Any]) -> dict[str, Any]:
     return redacted
 
 
-def _redact_unused(rule: Rule | None, value: Any) -> Any:
+def _redact_unused(rule: Rule | None, value: object) -> Any:
     if rule is Simple.UNUSED or isinstance(rule, Replaced):
         return redact_urls(value)
     if isinstance(value, list):
@@ -52,7 +52,7 @@ class InboundFilter:
         self._site = site
         self._agrees = agrees
 
-    def filter_job(self, tree: Any) -> dict[str, Any]:
+    def filter_job(self, tree: object) -> dict[str, Any]:
         """The federation's job, without the fields that a site does not use."""
         if not isinstance(tree, dict):
             raise self._refuse("", "is not a job")
@@ -64,7 +64,7 @@ class InboundFilter:
 
         return self._filter(allowlist.FEDERATION, tree, "")
 
-    def check_overrides(self, overrides: Any) -> None:
+    def check_overrides(self, overrides: object) -> None:
         """Checks the keys and the values with which a plan changes the training job."""
         if not isinstance(overrides, Mapping):
             raise self._refuse("plan", "is not a mapping of overrides")
@@ -77,7 +77,7 @@ class InboundFilter:
             fields = {"name": "lora", name: value} if section == "adapter" else {name: value}
             self._filter(allowlist.TRAINING, {section: fields}, "job")
 
-    def filter_adapter_config(self, config: Any) -> dict[str, Any]:
+    def filter_adapter_config(self, config: object) -> dict[str, Any]:
         """The PEFT config of a plain LoRA adapter, with the layers, ranks and scales of `config`."""
         if not isinstance(config, dict):
             raise self._refuse("request.config", "is not a PEFT config")
@@ -86,7 +86,7 @@ class InboundFilter:
         checked = self._filter(allowlist.ADAPTER_CONFIG, known, "request.config")
         return {**checked, "peft_type": "LORA", "task_type": "CAUSAL_LM", "inference_mode": True}
 
-    def _filter(self, rule: Rule, value: Any, field: str) -> Any:
+    def _filter(self, rule: Rule, value: object, field: str) -> Any:
         """`value` as the site decodes it."""
         if value is None:
             return None
@@ -110,7 +110,7 @@ class InboundFilter:
                 return self._filter_section(rule, value, field)
         return value
 
-    def _filter_section(self, rules: Mapping[str, Rule], section: Any, field: str) -> dict[str, Any]:
+    def _filter_section(self, rules: Mapping[str, Rule], section: object, field: str) -> dict[str, Any]:
         if not isinstance(section, dict):
             raise self._refuse(field, "is not a mapping")
 
@@ -124,7 +124,7 @@ class InboundFilter:
                 kept[key] = self._filter(rules[name], value, f"{field}.{name}".removeprefix("."))
         return kept
 
-    def _filter_component(self, rule: Implementations, value: Any, field: str) -> Any:
+    def _filter_component(self, rule: Implementations, value: object, field: str) -> Any:
         fields = {"name": value} if isinstance(value, str) else value
         name = fields.get("name", rule.default) if isinstance(fields, dict) else None
         if not isinstance(name, str):
@@ -141,7 +141,7 @@ class InboundFilter:
             raise self._refuse(field, f"is the {rule.kind.label} `{name}`, which no site runs")
         return self._filter_section({"name": Simple.PLAIN, **own_rule}, fields, field)
 
-    def _check_consent(self, rule: Consent, value: Any, field: str) -> None:
+    def _check_consent(self, rule: Consent, value: object, field: str) -> None:
         for item in _as_list(value):
             if not isinstance(item, str):
                 raise self._refuse(field, "is not text")
@@ -149,7 +149,7 @@ class InboundFilter:
                 found = f"{_quote(item)} is not in `agrees.{rule.setting}`"
                 raise self._refuse(field, found, setting=rule.setting)
 
-    def _check_simple(self, rule: Simple, value: Any, field: str) -> None:
+    def _check_simple(self, rule: Simple, value: object, field: str) -> None:
         if rule is Simple.REFUSED:
             if value:
                 raise self._refuse(field, "is set, which no site allows")
@@ -170,11 +170,11 @@ class InboundFilter:
         return f"site `{self._site}`: {field or 'the federation'}"
 
 
-def _as_list(value: Any) -> list[Any]:
+def _as_list(value: object) -> list[Any]:
     return list(value) if isinstance(value, list | tuple) else [value]
 
 
-def _list_texts(value: Any) -> list[str]:
+def _list_texts(value: object) -> list[str]:
     """The values at any depth of `value` that are text."""
     if isinstance(value, str):
         return [value]
@@ -185,7 +185,7 @@ def _list_texts(value: Any) -> list[str]:
     return []
 
 
-def _quote(text: Any) -> str:
+def _quote(text: object) -> str:
     """A server's text for the site's log: on one line, and cut in the middle if it is long."""
     line = repr(str(text))[1:-1]
     if len(line) > 2 * MAX_QUOTED_CHARS:

@@ -20,6 +20,7 @@ from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
 from lmray.federate.flower.error_codes import SAME_RELEASE, PolicyError
 from lmray.federate.flower.library import import_flower
+from lmray.federate.flower.types import Context, Message
 from lmray.federate.flower.wire import BODY
 
 logger = get_logger(__name__)
@@ -45,12 +46,14 @@ def generate_masks(seed: bytes, num_range: int, shapes: Iterable[tuple[int, ...]
     return masks
 
 
-def is_secure_message(message: Any) -> bool:
+def is_secure_message(message: Message) -> bool:
     """Whether `message` belongs to the SecAgg+ protocol."""
     return message.has_content() and import_flower(CONSTANTS_MODULE).RECORD_KEY_CONFIGS in message.content
 
 
-def secure_aggregation_mod(message: Any, context: Any, call_next: Callable[..., Any]) -> Any:
+def secure_aggregation_mod(
+    message: Message, context: Context, call_next: Callable[[Message, Context], Message]
+) -> Message:
     """Flower mod at a site: handles the messages of the SecAgg+ protocol and passes on all others. Raises PolicyError
     for a message that would get the site's update without its masks."""
     if is_secure_message(message):
@@ -87,13 +90,13 @@ def _refuse(found: str) -> PolicyError:
     return PolicyError("secure aggregation", f"the server {found}", field="protect.secure_aggregation")
 
 
-def read_secure_request(message: Any) -> dict[str, Any] | None:
+def read_secure_request(message: Message) -> dict[str, Any] | None:
     """The header that `SecureSum` sends to request a site's update; None for any other message."""
     config = message.content.get("fitins.config")
     return None if config is None else json.loads(config[HEAD])
 
 
-def make_secure_reply(message: Any, tensors: Sequence[np.ndarray], weight: int) -> Any:
+def make_secure_reply(message: Message, tensors: Sequence[np.ndarray], weight: int) -> Message:
     """The reply that carries a site's update, which `secure_aggregation_mod` masks."""
     common = import_flower("common")
     result = common.FitRes(common.Status(common.Code.OK, ""), common.ndarrays_to_parameters(list(tensors)), weight, {})
@@ -140,7 +143,7 @@ class SecureSum:
     def num_available(self) -> int:
         return len(self._heads)
 
-    def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> list[tuple[Any, Any]]:
+    def configure_fit(self, server_round: int, parameters: object, client_manager: object) -> list[tuple[Any, Any]]:
         common = import_flower("common")
         empty = common.Parameters([], "numpy.ndarray")
         return [
@@ -148,8 +151,8 @@ class SecureSum:
             for node, head in self._heads.items()
         ]
 
-    def send_and_receive(self, messages: Sequence[Any], *, timeout: float | None = None) -> list[Any]:
-        def reply(message: Any) -> Any:
+    def send_and_receive(self, messages: Sequence[Message], *, timeout: float | None = None) -> list[Message]:
+        def reply(message: Message) -> Message | None:
             try:
                 return self._exchange(message)
             except RemoteError as error:
@@ -159,7 +162,9 @@ class SecureSum:
         with ThreadPoolExecutor(max(1, len(messages))) as pool:
             return [received for received in pool.map(reply, messages) if received is not None]
 
-    def aggregate_fit(self, server_round: int, results: Sequence[Any], failures: Any) -> tuple[None, dict[str, Any]]:
+    def aggregate_fit(
+        self, server_round: int, results: Sequence[Any], failures: Sequence[object]
+    ) -> tuple[None, dict[str, Any]]:
         for proxy, result in results:
             if result.num_examples != self._heads[proxy.node_id]["weight"]:
                 found = "did not give its update the weight that it was sent"

@@ -75,7 +75,7 @@ class SitePolicy(Job):
     def inbound_filter(self) -> InboundFilter:
         return InboundFilter(self.site.name, dict(self.agrees))
 
-    def decode_job(self, tree: Any) -> FederateJob:
+    def decode_job(self, tree: object) -> FederateJob:
         """The job in a message of the server. Raises PolicyError for what the allowlist refuses, before decoding reads
         a template or imports a plug-in, and ConfigError for an invalid job."""
         filtered = self.inbound_filter.filter_job(tree)
@@ -112,7 +112,7 @@ class SitePolicy(Job):
             found = "the federation sends a request outside the site's hours"
             raise PolicyError(f"site `{self.site.name}`", found, code="outside_hours")
 
-    def _check_request(self, request: Any) -> None:
+    def _check_request(self, request: object) -> None:
         if not isinstance(request, Mapping) or not request.keys() <= set(REQUEST_FIELDS):
             found = f"the federation sends a request with other fields than {', '.join(REQUEST_FIELDS)}"
             raise PolicyError(f"site `{self.site.name}`", found, code="unknown_field", field="request")

@@ -23,6 +23,7 @@ from lmray.federate.flower.error_codes import decode_error
 from lmray.federate.flower.inbound import redact_for_sites
 from lmray.federate.flower.library import import_flower
 from lmray.federate.flower.masks import SecureSum
+from lmray.federate.flower.types import Context, Grid, Message
 from lmray.federate.flower.wire import from_record, to_record
 from lmray.federate.jobs import evaluate_at_sites, get_site_place, has_per_site_eval, make_eval_job
 from lmray.federate.messages import EvalRequest, SecureMean, TrainRequest, TrainResult
@@ -51,7 +52,7 @@ app = import_module("flwr.serverapp").ServerApp()
 class Nodes:
     """Implements `lmray.federate.program.Sites` by mapping site names to Flower node ids."""
 
-    def __init__(self, grid: Any, job: FederateJob):
+    def __init__(self, grid: Grid, job: FederateJob):
         self._grid = grid
         self._job = job
         self._lock = threading.RLock()
@@ -89,7 +90,7 @@ class Nodes:
         nodes, tensors = SecureSum(self._exchange, heads, max(weights.values())).run()
         return SecureMean([self._nodes[node] for node in nodes], tensors)
 
-    def _exchange(self, message: Any) -> Any:
+    def _exchange(self, message: Message) -> Message:
         """Sends `message` and waits for the reply. Raises RemoteError if there is none."""
         with self._lock:
             message_id = next(iter(self._grid.push_messages([message])))
@@ -194,7 +195,7 @@ def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Federati
 
 
 @app.main()
-def main(grid: Any, context: Any) -> None:
+def main(grid: Grid, context: Context) -> None:
     with allow_plugins():  # the job is from whoever started this app, and so could run any code here
         job = decode(FederateJob, Document("the federation", json.loads(context.run_config[JOB])))
     storage = open_run_storage(job)

@@ -54,7 +54,7 @@ class SiteHandler:
         self._check_update(tensors, request["changes"])
         return head, save(tensors)  # a new header, without the file's metadata
 
-    def get_update(self, request: dict[str, Any], weight: Any) -> tuple[list[Any], int]:
+    def get_update(self, request: dict[str, Any], weight: object) -> tuple[list[Any], int]:
         """The factors that `train` saved, as arrays sorted by name, and the `weight` that the coordinator gives them.
         Raises PolicyError if that is not a valid weight."""
         if weight is not None and (type(weight) is not int or not 1 <= weight <= MAX_SECURE_WEIGHT):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import secrets
 import traceback
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any
 
 from lmray.common.redaction import redact_urls
 from lmray.federate.flower.policy import SitePolicy
+from lmray.federate.flower.types import Message
 from lmray.federate.flower.wire import HEAD
 from lmray.store.storage.store import open_store
 
@@ -28,7 +30,7 @@ class SiteLog:
         text = redact_urls("".join(traceback.format_exception(error)))
         self._store.put(f"{self._prefix}/errors/{self._stem}.txt", text.encode(errors="backslashreplace"))
 
-    def write_reply(self, request: Any, reply: Any) -> None:
+    def write_reply(self, request: Message, reply: Message) -> None:
         """Records the Flower message `reply` in full, but binary values by their size and digest."""
         entry = {
             "received": self._time.isoformat(),
@@ -40,7 +42,7 @@ class SiteLog:
         self._store.put(f"{self._prefix}/sent/{self._stem}.json", (json.dumps(entry) + "\n").encode())
 
 
-def _describe_content(content: Any) -> dict[str, Any]:
+def _describe_content(content: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     described = {}
     for name, record in content.items():
         if name == HEAD:
@@ -50,7 +52,7 @@ def _describe_content(content: Any) -> dict[str, Any]:
     return described
 
 
-def _describe_value(value: Any) -> Any:
+def _describe_value(value: object) -> object:
     value = getattr(value, "data", value)  # of a Flower array
     if isinstance(value, list) and value and isinstance(value[0], bytes):
         value = b"".join(value)

@@ -22,7 +22,7 @@ def to_record(head: Mapping[str, Any], body: bytes = b"") -> Any:
     return app.RecordDict(content)
 
 
-def from_record(content: Any) -> tuple[dict[str, Any], bytes]:
+def from_record(content: Mapping[str, Mapping[str, Any]]) -> tuple[dict[str, Any], bytes]:
     """The inverse of `to_record`."""
     head = json.loads(content[HEAD][HEAD])
     return head, content[BODY][BODY].data if BODY in content else b""
