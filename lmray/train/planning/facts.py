@@ -10,7 +10,6 @@ from lmray.common.facts import Facts
 if TYPE_CHECKING:
     from lmray.components.adapters.base import TargetRule
     from lmray.data.spec import ConcatMode
-    from lmray.train.planning.generation import GenerationWork
 
 
 class TeacherFacts(TypedDict):
@@ -61,6 +60,15 @@ class LabelFacts(TypedDict):
     eval: int
     scored: int
     """The validation rows that `evaluate.max_examples` leaves."""
+
+
+class GenerationWork(TypedDict):
+    """What one target's completions cost. The keys are stored in a training plan."""
+
+    completions: int
+    flops: float
+    read_bytes: float
+    layer_passes: float
 
 
 class EosFacts(TypedDict):

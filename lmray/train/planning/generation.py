@@ -8,13 +8,13 @@ FLOP/s are measured; the memory bandwidth follows from a ratio that is typical o
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypedDict
 
 from lmray.evaluate.lengths import Lengths
 from lmray.inference.engines.base import EngineConfig
 from lmray.job import EvaluateArgs
 from lmray.models.shape import ModelShape
 from lmray.train.planning.duration import VECTOR_EFFICIENCY, Efficiency, count_forward_flops, estimate_seconds
+from lmray.train.planning.facts import GenerationWork
 
 UNTUNED_EXTRA_TOKENS = 256
 """What a model is assumed to write beyond the reference if it has seen no example of an answer."""
@@ -28,15 +28,6 @@ EAGER_LAYER_S = 4e-4
 """The assumed time in which Python launches a layer's kernels."""
 SERVER_LAYER_S = 5e-5
 """The same for an engine with CUDA graphs or compiled code, with the all-reduces of tensor parallelism."""
-
-
-class GenerationWork(TypedDict):
-    """What one target's completions cost. The keys are stored in a training plan."""
-
-    completions: int
-    flops: float
-    read_bytes: float
-    layer_passes: float
 
 
 def count_generation_work(
