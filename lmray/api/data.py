@@ -82,7 +82,11 @@ def is_table(value: object) -> bool:
 
 
 def iterate_rows(rows: object) -> Iterator[object]:
-    """The rows of a table, or the items of any other collection. Raises DataError for anything else."""
+    """Iterates over the rows of a pandas DataFrame, a `datasets.Dataset` or a Ray Dataset, or over a plain iterable.
+
+    Raises:
+        DataError: `rows` is a string, a dict, a set, a streaming dataset, another library's table, or not iterable.
+    """
     if _is_instance(rows, "pandas", "DataFrame"):
         return _iterate_frame(cast("pandas.DataFrame", rows))
     if _is_instance(rows, "ray.data", "Dataset"):
@@ -177,7 +181,10 @@ def _iterate_frame(frame: pandas.DataFrame) -> Iterator[dict[str, Any]]:
 
 
 def _iterate_dataset(rows: datasets.Dataset) -> Iterator[dict[str, Any]]:
-    """The rows as a training reads their snapshot: images stay encoded, and no object has the keys of another."""
+    """Yields the rows as a training would read them from their snapshot.
+
+    Images stay encoded. Nested nulls are dropped, since Arrow gives each object the keys of all objects in its column.
+    """
     from lmray.data.readers.files import drop_nested_nulls
 
     for batch in _iterate_batches(_select_shown_columns(rows)):

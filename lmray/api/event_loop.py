@@ -10,7 +10,8 @@ from contextlib import contextmanager
 @contextmanager
 def suspend_event_loop() -> Iterator[None]:
     """Lets the block run event loops of its own, as Ray's clients and asynchronous rewards do. The caller's loop gets
-    no turn during a blocking call anyway. Another thread would not do, since only the main one receives interrupts."""
+    no turn during a blocking call anyway. Another thread would not do, since only the main thread receives
+    interrupts."""
     loop = asyncio._get_running_loop()  # both names are in `asyncio.__all__`
     asyncio._set_running_loop(None)
     try:

@@ -50,8 +50,10 @@ logger = get_logger(__name__)
 
 
 class LocalModel:
-    """`origin` is what the model's artifact records of its training data. The weights are loaded once the
-    first prompts have proved valid."""
+    """Prompts a saved model in this process. The weights are loaded once the first prompts have proved valid.
+
+    `origin` is what the model's artifact records of its training data.
+    """
 
     def __init__(self, opened: OpenedModel, origin: Mapping[str, Any], *, device: str | None):
         self._opened = opened
@@ -66,7 +68,10 @@ class LocalModel:
 
     @cached_property
     def _mappings(self) -> list[RowMapping]:
-        """Raises ConfigError for a plug-in that this program has not loaded: a stored file never imports one."""
+        """The mappings of the model's training data, as its artifact records them.
+
+        Raises ConfigError for a plug-in that this program has not loaded, since a stored file must never import code.
+        """
         where = f"the training data of {self._opened.saved}"
         recorded = self._origin.get("mappings", ())
         documents = [Document(where, {"source": "rows", "mapping": fields}) for fields in recorded]
@@ -166,7 +171,7 @@ class LocalModel:
         return dataset
 
     def _make_rows(self, items: Sequence[object]) -> tuple[list[dict[str, Any]], RowMapping | None]:
-        """The rows, and their mapping; None has their format detected."""
+        """Returns `items` as rows, and the mapping that reads the rows. None leaves the format to be detected."""
         if all(isinstance(item, list | tuple) for item in items):
             return [{"messages": item} for item in items], None
 
@@ -191,7 +196,11 @@ class LocalModel:
         return rows, self._choose_mapping(DataRow("prompt 1", rows[0]))
 
     def _choose_mapping(self, row: DataRow) -> RowMapping | None:
-        """The first trained mapping that reads `row`. Raises the first one's DataError if none does."""
+        """Returns the first mapping of the training data that can read `row`.
+
+        If no mapping can, this raises the first mapping's DataError. It returns None instead if the row has `messages`,
+        or if the artifact records no mappings.
+        """
         errors = []
         for mapping in self._mappings:
             try:
@@ -224,7 +233,10 @@ class LocalModel:
 
 
 def _seed_prompt(sampling: SamplingParams, number: int) -> SamplingParams:
-    """With one seed for all prompts, a repeated prompt would get the same sample each time."""
+    """Returns `sampling` with a separate seed for the prompt `number`, or unchanged if `sampling` has no seed.
+
+    With one seed for all prompts, a repeated prompt would get the same sample each time.
+    """
     if sampling.seed is None:
         return sampling
     digest = sha256_json([int(sampling.seed), number])
@@ -232,7 +244,10 @@ def _seed_prompt(sampling: SamplingParams, number: int) -> SamplingParams:
 
 
 def _complete_pair(row: dict[str, Any], mapping: Preference) -> dict[str, Any]:
-    """`mapping` reads a prompt only beside its completions, so a row without any gets placeholders."""
+    """Adds placeholders for the chosen and rejected completions, which `mapping` needs in order to read a prompt.
+
+    A row that has the mapping's `chosen` or `completion` column is returned unchanged.
+    """
     if has_field(row, mapping.chosen) or has_field(row, mapping.completion):
         return row
     return row | {mapping.chosen: "unused", mapping.rejected: "unused"}

@@ -65,7 +65,8 @@ def new_job(
         header_row: The row with the column names. By default it is detected.
         encoding: The encoding of the files, if it is not UTF-8.
         address: The dashboard URL of the cluster that reads the data. The default is the cluster that `lmray connect`
-            saved, else this machine.
+            saved, else this machine. The saved cluster is skipped inside a job, if `$LMRAY_STORE` is set, or if Ray's
+            environment variables name another cluster.
         local: Work on this machine, even if a cluster is saved.
     """
     location = Location.choose(address=address, local=local)
@@ -117,7 +118,8 @@ def check(
         examples: How many training examples the plan shows, with their loss masks.
         full: Prepare all of large training data, as a run does, instead of a sample.
         address: The dashboard URL of the cluster that checks the job. The default is the cluster that `lmray connect`
-            saved, else this machine.
+            saved, else this machine. The saved cluster is skipped inside a job, if `$LMRAY_STORE` is set, or if Ray's
+            environment variables name another cluster.
         local: Work on this machine, even if a cluster is saved.
 
     Raises:

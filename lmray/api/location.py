@@ -1,4 +1,4 @@
-"""The store that a call works on, and the way to one that only a cluster can open."""
+"""The store that a call works on, and remote commands for a store that only a cluster can open."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ logger = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Location:
-    """A store. Results and models keep theirs, whatever folder, variables or saved cluster the program has later."""
+    """Where a store is, and through which cluster it is reached.
+
+    A result or a model keeps its location, even if the working directory, the environment or the saved cluster changes.
+    """
 
     address: str | None
     """The dashboard of the cluster that opens the store; None if this machine does."""
@@ -32,7 +35,7 @@ class Location:
 
     @classmethod
     def choose(cls, *, address: str | None, store: str | None = None, local: bool) -> Location:
-        """By the rule of the commands: the arguments, then the variables, then the saved cluster."""
+        """Chooses the store as the command line does: arguments first, then the environment, then the saved cluster."""
         target = find_target("store", address=address, store=store, local=local)
         if target.address is None:
             return cls.here(target.store)
@@ -48,8 +51,10 @@ class Location:
     def run_command(
         self, command: Sequence[str], arguments: Sequence[str], files: Mapping[str, Path | bytes] | None = None
     ) -> str:
-        """Runs `lmray COMMAND -- ARGUMENTS` on the cluster, beside `files`. Logs its messages, and returns its stdout.
-        Raises RemoteError with its error."""
+        """Runs `lmray COMMAND -- ARGUMENTS` on the cluster, logs the command's messages, and returns its stdout.
+
+        `files` are uploaded into the command's working directory. Raises RemoteError if the command fails.
+        """
         from lmray.on_ray.jobs.command import execute_command
         from lmray.on_ray.jobs.data_upload import copy_uploads
 

@@ -65,7 +65,7 @@ class JobLog:
 
 
 def find_log_file(submission_id: str) -> Path | None:
-    """The file into which Ray writes the output of this submission."""
+    """Returns the file into which Ray writes this submission's output, or None if the output goes elsewhere."""
     # The log file is the stderr of this process or, if stderr is redirected, of the session's leader.
     for pid in (os.getpid(), os.getsid(0)):
         with suppress(OSError):
@@ -76,7 +76,7 @@ def find_log_file(submission_id: str) -> Path | None:
 
 
 def read_log_file(path: Path) -> str:
-    """The beginning and the end of the file, however long it is."""
+    """Returns the text of a log file. A long log is cut to its first HEAD_BYTES and its last TAIL_BYTES."""
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size <= HEAD_BYTES + TAIL_BYTES:

@@ -193,7 +193,7 @@ def _combine(record: JobRecord, info: SubmissionInfo) -> JobRecord:
 
 
 def _get_submitter(info: SubmissionInfo | None) -> str | None:
-    """The user that `lmray submit` has named in Ray's entry, for a job that has no record yet."""
+    """Returns the user that `lmray submit` has named in Ray's entry, if any, for a job that has no record yet."""
     runtime_env = getattr(info, "runtime_env", None) or {}
     return (runtime_env.get("env_vars") or {}).get(ACTOR_VARIABLE) or None
 

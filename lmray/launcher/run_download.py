@@ -109,7 +109,10 @@ def find_job_inputs(store: Store, run: str, files: Mapping[str, StoredFile], job
 
 
 def _find_writer(store: Store, run: str, key: str) -> JobRecord | None:
-    """The job that ran when the run's file `key` was written. Another job of this name may have had other data."""
+    """Returns the job that ran when the run's file `key` was written, or None if the file or the job's record is gone.
+
+    Another job of the same name may have had other data.
+    """
     stamp = store.stamp(key)
     if stamp is None:
         return None

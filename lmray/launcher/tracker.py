@@ -341,7 +341,10 @@ def report_job(job: Job, report: Reporter, *, is_update: bool = False) -> None:
 
 @contextmanager
 def observing_messages(observe: Callable[[logging.LogRecord], bool]) -> Iterator[None]:
-    """Calls `observe` with each message that this process logs within the block. `observe` must return True."""
+    """Calls `observe` with each message that the `lmray` logger's first handler gets within the block.
+
+    `observe` must return True, or the handler drops the message.
+    """
     # `observe` is added as a filter. A further handler would count as the program's own handler, and would silence the
     # default handler.
     handlers = logging.getLogger(ROOT).handlers[:1]

@@ -207,8 +207,10 @@ def _is_coming_back(job: QueuedJob, state: QueueState) -> bool:
 
 
 def _drop_preemptible(state: QueueState) -> QueueState:
-    """Returns `state` without the preemptible jobs, and with the elastic jobs at their minimum size. A new endpoint
-    need not wait for these resources, since its replicas can take them."""
+    """Returns `state` without the preemptible jobs, and with the elastic jobs at their minimum size.
+
+    A new endpoint need not wait for the resources that are left out, since its replicas can take them.
+    """
     jobs = []
     for job in state.jobs:
         request = job.request or ResourceRequest()

@@ -1,4 +1,4 @@
-"""Canary rollback rule: compares a new adapter version with the current one.
+"""Canary rollback rule: compares a new adapter version with the current version.
 
 Each metric is a mean over requests with its standard error. The canary is rolled back once a metric is significantly
 worse than allowed (one-sided, 95 %). The test is repeated after every request, which inflates false positives; the

@@ -446,9 +446,10 @@ class FreeResources:
 
 
 def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
-    """Returns the cores per worker.
+    """Returns the cores per worker: `request.cpus`, or else a worker's smallest share of a usable node, at least 1.
 
-    If the request does not set them, a node's cores are divided as in `lmray.scheduling.resources.capacity`.
+    A GPU worker's share is in proportion to its GPUs, and CPU workers split a node evenly. The same rule is in
+    `lmray.scheduling.resources.capacity`.
     """
     if request.cpus is not None:
         return request.cpus

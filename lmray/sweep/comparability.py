@@ -111,7 +111,7 @@ def _prepare_probe(values: Mapping[str, Any], job: TrainJob) -> Probe:
 
 
 def find_mismatch(probes: Sequence[Probe], metric: str) -> tuple[Probe, Probe, str] | None:
-    """Two probes whose `metric` is not comparable, and what differs between them."""
+    """Returns two probes whose `metric` is not comparable, and what differs between them. None if all probes agree."""
     for is_sample in (False, True):
         alike = [probe for probe in probes if probe.is_sample == is_sample]
         for other in alike[1:]:
@@ -125,7 +125,7 @@ def find_mismatch(probes: Sequence[Probe], metric: str) -> tuple[Probe, Probe, s
 
 
 def find_difference(measure: Mapping[str, Any], other: Mapping[str, Any]) -> str | None:
-    """The first part in which two results of `describe_measure` differ."""
+    """Returns the first key in which two results of `describe_measure` differ, or None if they agree."""
     return next((what for what in {**measure, **other} if not _agree(measure.get(what), other.get(what))), None)
 
 

@@ -19,9 +19,11 @@ CPU_TRIALS_PER_NODE = 2
 def estimate_concurrency(job: SweepJob, nodes: Sequence[NodeSpec], worker_bytes: int) -> int:
     """Estimates how many trials run at once on an idle cluster.
 
+    A number in `max_concurrent_trials` is trusted, up to the number of trials. The nodes matter only with `auto`.
+
     Args:
         nodes: The nodes that match the job's accelerator type and labels.
-        worker_bytes: The memory that one worker needs.
+        worker_bytes: The memory that one worker needs. It counts only for workers without GPUs.
     """
     limit = min(job.concurrency_limit, job.num_trials)
     if job.max_concurrent_trials != "auto":

@@ -12,7 +12,7 @@ from lmray.sweep.record import Trial
 
 
 def find_task_score(job: SweepJob, trials: Sequence[Trial]) -> str | None:
-    """The first score of the job's tasks that one of `trials` has measured."""
+    """Returns the name of the first task score that any of `trials` has measured, or None if no trial has a score."""
     return next((name for name in list_task_scores(job.job) if any(name in trial.metrics for trial in trials)), None)
 
 

@@ -129,7 +129,7 @@ def describe_sweep(folder: Path) -> dict[str, Any]:
 
 
 def _read_winner_id(folder: Path) -> str | None:
-    """The winner that a finished sweep has recorded."""
+    """Returns the id of the winner that the sweep has recorded, or None if the sweep has not finished with a winner."""
     if not (folder / RESULT_FILE).is_file():
         return None
     result = read_json(folder / RESULT_FILE, hint="remove it; running the sweep writes it again")

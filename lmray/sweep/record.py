@@ -187,7 +187,11 @@ def _get_cause(error: Mapping[str, Any]) -> FailureCause:
 
 
 def _localize_details(result: Mapping[str, Any], folder: Path) -> Mapping[str, Any] | None:
-    """The result's details with this machine's paths; another machine may have written them."""
+    """Returns the `details` of a stored result, with the paths in its run folder moved to `folder`.
+
+    Another machine may have written the result. A result that names no run folder gives its details unchanged, or None
+    if it has no details.
+    """
     if "run" not in result:
         return result.get("details")
     return Result(**{"details": {}, **result}).with_run_folder(folder).details

@@ -369,7 +369,10 @@ def _estimate_concurrency(job: TrainJob, nodes: Sequence[NodeSpec]) -> int:
 
 
 def _parse_budget(budget: str | None, default: int) -> tuple[int, float | None]:
-    """The number of trials, and the seconds if `budget` is a time."""
+    """Returns a number of trials and a time in seconds.
+
+    The number is `default` unless `budget` is a number, and the time is None unless `budget` is a time.
+    """
     if budget is None:
         return default, None
     if budget.isdecimal() and int(budget) > 1:

@@ -229,7 +229,10 @@ class SearchState:
         return Trial(f"{number:03d}", values, "unfinished")
 
     def _revive_best(self) -> Trial | None:
-        """If all promoted trials have failed, resumes the best stopped trial and trains it to the end."""
+        """Returns the best stopped trial, now exempt from early stopping, if no trial is running and no trial finished.
+
+        Otherwise returns None.
+        """
         trials = read_trials(self._folder) if self.is_idle else ()
         stopped = [trial for trial in trials if trial.state == "stopped"]
         if not stopped or any(trial.state == "finished" for trial in trials):
@@ -239,7 +242,11 @@ class SearchState:
         return Trial(best.id, best.values, "unfinished")
 
     def _repeat(self) -> Trial | None:
-        """Once all trials have ended, queues the finalists' runs with other seeds that are missing or unfinished."""
+        """Once all trials have ended, queues the finalists' missing or unfinished runs with other seeds.
+
+        Returns the first queued run. Returns None if no run is needed, trials still run, or the runs were queued
+        before.
+        """
         if not self.is_idle or self._has_repeated:
             return None
         self._has_repeated = True

@@ -37,8 +37,10 @@ def is_same_training(values: Mapping[str, Any], other: Mapping[str, Any]) -> boo
 
 
 def adopt_training(trials: TrialStore, trial: Trial) -> None:
-    """If `trial` has not begun, copies into its folder the state of the furthest trial with the same training. No other
-    trial with that training may be running."""
+    """If `trial` has not begun, gives it the state of the furthest trial that differs only in `output.quantize`.
+
+    The caller must make sure that no such trial is running.
+    """
     own = trials.get_storage(trial.id)
     if QUANTIZE_KEY not in trial.values or (own.folder / PLAN).is_file():
         return

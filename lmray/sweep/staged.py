@@ -56,7 +56,10 @@ def find_nearest(space: Space, value: float) -> Any:
 
 
 def shift(space: Space, value: float, factor: float) -> Any:
-    """The value of `space` that is about `factor` times `value`; None at an edge."""
+    """Returns the value of `space` that is nearest to `factor` times `value`, in the direction of that step.
+
+    Returns None if no choice lies in that direction, or if a range allows only a step of less than MIN_FACTOR.
+    """
     if space.choice is not None:
         beyond = tuple(choice for choice in space.choice if (choice - value) * (factor - 1) > 0)
         return find_nearest(Space(choice=beyond), value * factor) if beyond else None

@@ -162,7 +162,7 @@ def _get_result_folder(run: Trial) -> Path | None:
 
 
 def _read_copy(folder: Path, trial: Trial) -> Trial | None:
-    """The finished run that trained `trial` again, unless its weights are gone too."""
+    """Returns the finished run that trained `trial` again. None if there is no such run, or its weights are gone."""
     place = folder / "trials" / name_repeat(trial.id, 0)
     if not (place / TRIAL_FILE).is_file() or (place / REMOVED_FILE).is_file():
         return None

@@ -43,7 +43,13 @@ CACHE_FIELDS = {"max_batch_size", "max_length", "cache_tokens"}
 
 
 def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckReport:
-    """Checks a job of any kind. `full`: prepares all of large training data instead of a sample."""
+    """Checks a job of any kind, and returns the report that `lmray check` prints.
+
+    Args:
+        cluster: Plan for the Ray cluster, even if RAY_ADDRESS names no cluster.
+        examples: How many training examples the report shows.
+        full: Prepare all of large training data, instead of a sample.
+    """
     from lmray.api.runner.kinds import open_data_pool
     from lmray.data.parallel import use_pool
     from lmray.data.sampling import sample_large_data
@@ -63,7 +69,7 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
 
 
 def wants_cluster(requested: bool) -> bool:
-    """Whether to plan for a cluster: if `requested`, or if RAY_ADDRESS names one."""
+    """Whether to plan for a cluster: if `requested`, or if RAY_ADDRESS names a cluster."""
     return requested or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
@@ -110,7 +116,7 @@ def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = Fa
 
 
 def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
-    """The number of trials, their estimated cost, and the plan of the largest one."""
+    """Reports the number of trials, their estimated cost, and the plan of the largest trial."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
     from lmray.scheduling.queue import NodeSpec
@@ -192,7 +198,10 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
 
 
 def _prefix_limit_hint(report: CheckReport, path: str) -> None:
-    """Makes the `max_new_tokens` that `report` suggests an override of the outer job, which has its job at `path`."""
+    """Puts `path` before each `evaluate.max_new_tokens=` override that `report` suggests.
+
+    `path` is the key of the checked job within an outer job, so the hint then works on the outer job's command line.
+    """
     add_prefix = partial(re.sub, r"`(\S*evaluate\.max_new_tokens=)", rf"`{path}.\1")
     report.lines = [add_prefix(line) for line in report.lines]
     if "warnings" in report.value:
@@ -311,7 +320,10 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
 
 
 def _time_evaluation(job: EvaluateJob, prepared: PreparedEvaluation, *, cluster: bool) -> CheckReport:
-    """The time of a job that generates completions. Empty for a server of its own, whose hardware is unknown."""
+    """Reports the estimated time of an evaluation that generates completions.
+
+    The report is empty for any other evaluation, or if the time is unknown, as with a remote server's hardware.
+    """
     from lmray.train.planning.evaluation_time import estimate_evaluation_seconds
     from lmray.train.planning.preflight import describe_time, list_untimed
 
@@ -328,7 +340,10 @@ def _time_evaluation(job: EvaluateJob, prepared: PreparedEvaluation, *, cluster:
 
 
 def _plan_judges(job: EvaluateJob, available: int | None, *, cluster: bool) -> list[str]:
-    """The lines of a judge, which is loaded after the targets are freed. Raises CapacityError."""
+    """Returns a line of the plan for each judge. Raises CapacityError if a judge does not fit in `available` bytes.
+
+    A judge has that memory to itself, since it is loaded after the evaluated models are freed.
+    """
     from lmray.components.tasks._judge.plan import find_judges, plan_judge
     from lmray.models.precision import choose_common_dtype
 
@@ -436,7 +451,10 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
 
 
 def _check_step(job: Job, *, cluster: bool) -> CheckReport:
-    """A pipeline restarts a step whose run has other data or settings, so that run is no reason to refuse it."""
+    """Checks the job of a pipeline's step.
+
+    An earlier run with other data or settings is reported, and not refused, because the pipeline restarts such a step.
+    """
     from lmray.api.runner.server_checks import describe_teacher_requests
     from lmray.job import TrainJob
     from lmray.job.synthesize import has_server_teacher

@@ -27,11 +27,14 @@ class Download:
     """What a command on the cluster knows of the download that it prepares."""
 
     folder: Path
-    """Where it writes, instead of the folder that its user named."""
+    """Where the command writes, instead of the folder that its user named."""
     destination: str
 
     def check_size(self, where: str, num_bytes: int, *, hint: str, num_copies: int = 2) -> None:
-        """Raises CapacityError above the limit, or unless the head has room for `num_copies`; packing makes one."""
+        """Raises CapacityError if `num_bytes` exceeds MAX_DOWNLOAD_BYTES, or the head has no room for `num_copies`.
+
+        The default counts the files and their packed copy.
+        """
         if num_bytes > MAX_DOWNLOAD_BYTES:
             allowed = f"at most {human_bytes(MAX_DOWNLOAD_BYTES)} through the cluster's dashboard"
             raise CapacityError(where, f"would be a download of {human_bytes(num_bytes)}", allowed=allowed, hint=hint)
@@ -42,7 +45,7 @@ DOWNLOAD = ContextVar[Download | None]("lmray_download", default=None)
 
 
 def suggest_direct_access(location: str) -> str:
-    """The way around the limit, for the store at `location`."""
+    """Returns a hint on how to read the store at `location` directly, which avoids the download's size limit."""
     machine = "with the bucket's credentials" if "://" in location else "on a machine that mounts the store"
     return f"{machine}, `--store {shlex.quote(location)}` without `--address` has no limit"
 
@@ -56,8 +59,10 @@ def download_artifact(
     options: Sequence[str] = (),
     store: str | None = None,
 ) -> Path:
-    """Exports `artifact` on the cluster, into this machine's new or empty `folder`. `options`: further flags of
-    `lmray artifacts export`. Raises an LmrayError."""
+    """Exports `artifact` on the cluster, downloads the files into the new or empty `folder`, and returns the folder.
+
+    `options` are further flags of `lmray artifacts export`. Raises an LmrayError if the export or the download fails.
+    """
     check_empty(folder)
     command = ["artifacts", "export", *options]
     if format is not None:
@@ -106,8 +111,10 @@ class _CommandFailedError(Exception):
 def run_download(
     execute: Callable[[Mapping[str, str]], Reply], address: str | None, folder: Path, *, overwrite: bool
 ) -> Reply:
-    """Calls `execute`, which runs a remote command with the given variables, and puts the command's files into
-    `folder` if it succeeds. Returns its reply."""
+    """Runs a remote command, downloads its files into `folder` if the command succeeds, and returns its reply.
+
+    `execute` runs the command with the environment variables that it is given.
+    """
     from lmray.on_ray.jobs.download import receive_files
 
     try:

@@ -26,7 +26,7 @@ from lmray.store.storage.cache_gc import discard_new_models
 from lmray.train.quantization import export_quantized, find_comparison_sequences
 
 BYTES_PER_WEIGHT = {"float32": 4, "f32": 4, "q8_0": 1, "fp8": 1, "w8a8": 1, "q4_k_m": 0.5, "w4a16": 0.5}
-"""The least that a type takes; any other takes two."""
+"""The fewest bytes that a weight of each type takes. A type that is not listed takes two bytes."""
 logger = get_logger(__name__)
 
 
@@ -50,7 +50,10 @@ class ExportOptions:
             raise ConfigError("--trust-remote-code", problem, allowed=allowed, hint=hint)
 
     def resolve(self, push: str | None) -> ExportOptions:
-        """These options, in which `quantize` remains only if it is a scheme of compressed-tensors."""
+        """Checks `quantize` against the other options, and returns the options to export with.
+
+        A GGUF type in `quantize` moves to `gguf_type`, so `quantize` remains only for a compressed-tensors scheme.
+        """
         if self.quantize is None and self.job is None:
             return self
         others = {"--format": self.format, "--dtype": self.dtype, "--gguf-type": self.gguf_type}
@@ -62,8 +65,10 @@ class ExportOptions:
 def export_to_folder(
     registry: Artifacts, version: Artifact, target: Path, options: ExportOptions, *, destination: str | None = None
 ) -> dict[str, Any]:
-    """Writes `version` to `target`, and returns what the command prints as JSON. `destination`: the folder of another
-    machine that `target` will be downloaded to."""
+    """Writes `version` to `target`, and returns what the command prints as JSON.
+
+    If `target` will be downloaded to another machine, `destination` is the folder on that machine.
+    """
     options = options.resolve(push=None)
     if options.quantize is not None:
         return export_compressed(
@@ -129,7 +134,7 @@ def export_for_download(
 
 
 def _estimate_min_bytes(registry: Artifacts, version: Artifact, options: ExportOptions) -> int:
-    """About the least that the export can take."""
+    """Estimates a lower bound on the size of the exported files."""
     if options.format in ADAPTER_FORMATS:
         return version.num_bytes
 
@@ -181,8 +186,10 @@ def export_to_hub(
 def check_quantize_options(
     scheme: str | None, job: Path | None, push: str | None, others: Mapping[str, str | None]
 ) -> bool:
-    """Whether `scheme` is one of compressed-tensors, and not a GGUF type. Raises ConfigError if it is neither, or
-    conflicts with another option."""
+    """Returns True for a compressed-tensors scheme, and False for a GGUF type.
+
+    Raises ConfigError if `scheme` is neither, or conflicts with another option.
+    """
     is_compressed = scheme in SCHEMES
     if job is not None and not is_compressed:
         raise ConfigError("--job", f"applies only with `--quantize` {', '.join(SCHEMES)}", hint="leave it out")

@@ -51,8 +51,10 @@ logger = get_logger(__name__)
 
 
 class GarbageCollection:
-    """One garbage collection of what ended, or was last used, before `before`. It is planned when it is made.
-    Without `cluster`, it has only this machine's cache, and no submissions."""
+    """One garbage collection of everything that ended, or was last used, before the time `before`.
+
+    The constructor plans the removal. Without `cluster`, other nodes' caches and Ray's submissions are left out.
+    """
 
     def __init__(self, store: Store, cluster: ClusterCleaner | None, *, before: float):
         self._store = store
@@ -93,7 +95,7 @@ class GarbageCollection:
         }
 
     def remove(self) -> dict[str, dict[str, int]]:
-        """Removes the garbage, but for what has come into use since, and describes what went."""
+        """Removes the garbage that has not come into use since the plan, and describes what was removed."""
         references = References(self._reader)
         needed_jobs = references.list_needed_jobs()
         unused = {key: size for key, size in self._choose_snapshots(references).items() if key in self._snapshots}
@@ -145,8 +147,11 @@ class GarbageCollection:
 
 
 def _measure_store(store: Store) -> dict[str, int]:
-    """The size of every key. A folder that nothing is collected from, and that says nothing about what is needed, may
-    be unreadable: the store may lie in a folder that others use too."""
+    """Returns the size of every key.
+
+    An unreadable folder is left out with a warning, since the store may lie in a folder that others use too. The
+    folders of jobs and endpoints must be readable, because they decide what is removed.
+    """
     if not isinstance(store, FileStore):
         return store.sizes("")
 

@@ -1,4 +1,4 @@
-"""The table of job kinds: the launchers of each, and the folders that it writes. Its resources are its class's.
+"""The table of job kinds, with each kind's launchers and output folders. The job's class says what resources it needs.
 
 Entries import on demand: the supervisor reads this table, and a single-worker run never imports Ray.
 """
@@ -29,7 +29,10 @@ def _lazy(name: str) -> Callable[[], Launcher]:
 
 
 def open_data_pool(job: Job) -> AbstractContextManager[Pool]:
-    """The pool that prepares the large data of `job`; see `lmray.data.parallel`. One core needs no Ray."""
+    """Opens the pool that prepares the large data of `job`; see `lmray.data.parallel`.
+
+    On a machine with one core and no RAY_ADDRESS, the data is prepared in this process, without Ray.
+    """
     if os.cpu_count() == 1 and not os.environ.get("RAY_ADDRESS"):
         return nullcontext(map)
     from lmray.on_ray.data_pool import open_pool

@@ -22,7 +22,7 @@ logger = get_logger(__name__)
 
 @contextmanager
 def restart_runs(job: Job, report: Reporter) -> Iterator[None]:
-    """Archives what `job` would resume from. That is moved back if the block fails before it has written anything."""
+    """Archives the runs that `job` would resume, and restores them if the block fails before it writes anything."""
     store = open_store(job.storage)
     outputs = JOB_KINDS[job.kind].list_outputs(job)
     run_folders = [output.folder for output in outputs if not isinstance(output, Path)]

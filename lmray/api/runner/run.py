@@ -40,14 +40,23 @@ def run(
     again: Callable[[], Job] | None = None,
     anew: bool = False,
 ) -> Result:
-    """Runs `job` on the cluster at RAY_ADDRESS, else on this machine: training, evaluation and batch inference with
-    one worker in a child process, anything else on a temporary local Ray. Raises the LmrayError that stopped it, even
-    a worker's. The job gets a record in its store, which `lmray jobs list` shows.
+    """Runs `job` on the cluster at RAY_ADDRESS, or else on this machine.
 
-    `progress`: display it on stderr; messages go to the `lmray` logger. `reload_job` (formerly `again`): reloads an
-    endpoint's job on SIGUSR1. `restart` (formerly `anew`): archive an earlier run of this name and start from
-    scratch. `download`: with a bucket as the store, fetch the weights of a training, so that the folder that its
-    result's `details` name is whole on this machine."""
+    On this machine, training, evaluation and batch inference with one worker run in a child process, and any other job
+    runs on a temporary local Ray. The job gets a record in its store, which `lmray jobs list` shows.
+
+    Args:
+        progress: Display the job's progress on stderr. Messages go to the `lmray` logger.
+        reload_job: For an endpoint, a function that returns the updated job. It is called on SIGUSR1.
+        restart: Archive an earlier run of this name, and start from scratch.
+        download: If the store is a bucket, fetch the trained weights, so that the folder named in the result's
+            `details` is complete on this machine.
+        again: The former name of `reload_job`.
+        anew: The former name of `restart`.
+
+    Raises:
+        LmrayError: The error that stopped the job, even if a worker raised it.
+    """
     _warn_of_idle_gpus(job)
     _note_unused_preemptible(job)
 
@@ -83,7 +92,10 @@ def _download_weights(job: Job, result: Result) -> None:
 
 
 def _resolve_hardware(job: Job) -> Job:
-    """`job` with a number of GPUs. On a cluster, the warning of unused GPUs comes once the job has connected."""
+    """Returns `job` with a number in place of `gpus_per_worker: auto`, and warns if this machine's GPUs go unused.
+
+    On a cluster, that warning comes once the job has connected.
+    """
     on_cluster = joins_existing_cluster()
     job = resolve_auto_gpus(job, on_cluster=on_cluster)
     if not on_cluster and not job.request_resources().gpus:

@@ -32,8 +32,14 @@ def scaffold_training(
     reading: Mapping[str, str | int | None],
     on_cluster: bool,
 ) -> Scaffold:
-    """The arguments are the options of `lmray new train`. `reading` holds the sources' `sheet`, `header_row` and
-    `encoding`. `on_cluster`: plans for the nodes of the cluster that this process runs on."""
+    """Generates the file of a training job, or of a pipeline that writes the training data first.
+
+    The arguments that are not listed are the options of `lmray new train`.
+
+    Args:
+        reading: The sources' `sheet`, `header_row` and `encoding`.
+        on_cluster: Plan for the nodes of the cluster that this process runs on.
+    """
     if not (data or documents or unlabeled):
         raise ConfigError(
             "DATA", "is missing", hint="name a file of examples, `--documents FOLDER` or `--unlabeled FILE`"

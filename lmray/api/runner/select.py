@@ -42,9 +42,11 @@ def can_run_locally(job: Job) -> bool:
 
 
 def can_run_in_driver(tree: Mapping[str, object]) -> bool:
-    """Whether an undecoded job file is local and one process may both plan and run it. It may not if it asks for no
-    GPU on a machine that has one, or evaluates on an engine there: planning inspects all GPUs, and the worker must see
-    only its own."""
+    """Whether the undecoded job file `tree` runs without Ray, and one process may both plan and run the job.
+
+    On a machine with GPUs, two processes are needed if the job asks for no GPU or evaluates on an engine. Planning
+    inspects all GPUs, while the worker must see only its own GPUs.
+    """
     resources = tree.get("resources") or {}
     if not isinstance(resources, Mapping):
         return False

@@ -19,8 +19,10 @@ def describe_teacher_requests(job: SynthesizeJob) -> str:
 
 
 def describe_later_requests(job: Job) -> list[str]:
-    """The requests of a pipeline's step that refers to others, as far as they are known before those have run. Raises
-    ConfigError for a missing key."""
+    """Describes the requests to chat servers of a pipeline's step whose inputs come from steps that have yet to run.
+
+    Raises ConfigError if a server's API key is missing.
+    """
     lines = []
     if isinstance(job, SynthesizeJob) and job.server is not None:
         read_server_key(job.server, "teacher")
@@ -38,7 +40,7 @@ def describe_later_requests(job: Job) -> list[str]:
 
 
 def _count_scored_rows(job: EvaluateJob) -> int | None:
-    """An upper bound; None if the rows come from another step and have no limit."""
+    """Returns the most rows that `job` scores, or None if the rows come from another step and have no limit."""
     data = job.data
     assert data is not None
     if data.eval is not None and data.eval.sources:  # then the training rows, which may not exist yet, do not matter

@@ -45,7 +45,7 @@ class EpisodeArgs(Config):
         return bool(self.tools or self.environment)
 
     def copy_episode_args(self) -> EpisodeArgs:
-        """These fields, without those of a subclass."""
+        """Returns only the settings of episodes, without the fields that a subclass adds."""
         return EpisodeArgs(**{name: getattr(self, name) for name in EpisodeArgs.model_fields})
 
     @model_validator(mode="after")

@@ -171,7 +171,7 @@ def _check_choices(job: Job) -> None:
 
 
 def _list_chosen_data(sweep: SweepJob) -> Iterator[tuple[str, str]]:
-    """Yields each local data path that a `choice` sets, after the choice's key in the search space."""
+    """Yields a pair for each local data path that a `choice` sets: the key in the search space, and the path."""
     for key, space in sweep.space.items():
         conditions = {name: wanted[0] if isinstance(wanted, list) else wanted for name, wanted in space.when.items()}
         for value in space.choice or ():

@@ -114,7 +114,10 @@ def publish_record(current: Submission, tracker: JobTracker) -> None:
 
 
 def find_log_folder(current: Submission) -> Path | None:
-    """Ray's log folder on this node, whose files the dashboard serves."""
+    """Returns Ray's log folder on this node, whose files the dashboard serves.
+
+    Returns None if the output of this process and of its session does not go to the log of `current`.
+    """
     # Ray starts a session whose output is the log. So the log is the stderr of this process or, if that stream is
     # redirected, the stderr of the session's leader.
     for pid in (os.getpid(), os.getsid(0)):

@@ -159,7 +159,7 @@ def submit(
         retries: How often to restart a driver that dies, as when it is killed.
         upload: Whether to send the job's local data files along, up to 90 MiB.
         runtime_env: A Ray runtime environment with the packages or the image to run in, or the path of its YAML file.
-            The default is `$LMRAY_RUNTIME_ENV`.
+            The default is `$LMRAY_RUNTIME_ENV`, else the environment that `lmray connect` saved for `address`.
         anew: The former name of `restart`.
 
     Raises:

@@ -1,1 +1,1 @@
-"""The model registry: immutable versions, stages, evaluations and garbage collection."""
+"""The model registry: immutable versions, stages and evaluations. `lmray.launcher.removal` deletes versions."""

@@ -39,7 +39,10 @@ def write_guarded(store: Store, write: Callable[[], None], **timing: Any) -> Non
 def wait_until_idle(
     store: Store, *, clock: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep
 ) -> bytes | None:
-    """Waits until no collection is running and returns the content of KEY."""
+    """Waits until no collection is running, and releases the lock of a collection that was killed.
+
+    Returns the content of the lock, or None if the store has no lock yet.
+    """
     seen = None
     since = 0.0
     polled = 0.0

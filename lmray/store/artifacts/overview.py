@@ -56,7 +56,7 @@ class MainScore:
 
 
 def choose_main_score(scores: Scores) -> MainScore | None:
-    """The first of MAIN_METRICS that is finite in `scores`."""
+    """Returns the first of MAIN_METRICS that is finite in `scores`, or None if there is no such metric."""
     for pattern in MAIN_METRICS:
         for name, value in scores.metrics.items():
             if fnmatchcase(name, pattern) and isinstance(value, int | float) and math.isfinite(value):
