@@ -1,6 +1,6 @@
 """Federated learning on four unequal sites: per-site planning against one plan for all, and other baselines.
 
-    LMRAY_BENCH_DATA=FOLDER lmray bench federate [--seeds 0,1] [--arms planned,uniform,...] [--split skewed|even]
+    LMRAY_BENCH_DATA=FOLDER lmray bench federate [--seeds 0,1,2] [--arms planned,uniform,...] [--split skewed|even]
                                                  [--learning-rate 3e-3] [--pilot] [--folder FOLDER] [--out FILE]
 
 SmolLM2-135M learns one-word labels for twelve intents of BANKING77. The sites have speeds 1, 1/2, 1/4 and 1/4, equally
@@ -8,9 +8,9 @@ many rows, and three intents each, or with `--split even` a share of all. They t
 (`federate_sites.py`). Time is counted, not measured: a step takes 1 over the site's speed, transfers and set-up take
 none, and every arm gets the time of 64 steps at the fastest site.
 
-Every arm scales the learning rate by the square root of all sites' examples over the fastest site's, and accepts rounds
-by the default rule, on validation rows. `--pilot` scores only those, to choose settings without the test rows. The same
-command skips the federations that have finished.
+Each arm gets its own learning rate: `--learning-rate` is doubled and halved until the rate with the best validation
+accuracy, as a mean of the seeds, has a neighbor on both sides. Only that rate is scored on the test rows, and `--pilot`
+scores no test row. The same command skips the federations that have finished.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ import shlex
 import shutil
 import sys
 import time
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from itertools import compress
 from pathlib import Path
 from statistics import mean
-from typing import Any
 
 from lmray.config import Document, decode
 from lmray.federate.outcome import make_eval_request
 from lmray.federate.plan import SiteCapacity
 from lmray.federate.prepare import make_adapter_config, read_adapted_shapes
-from lmray.federate.program import read_finished_result, run_federation
-from lmray.federate.record import ADAPTER_FOLDER, read_rounds
+from lmray.federate.program import Coordinator
+from lmray.federate.record import ADAPTER_FOLDER, get_round_folder, read_rounds
 from lmray.federate.setup import FederationSetup
 from lmray.federate.site_worker import load_plain_tokenizer
 from lmray.job import FederateJob
@@ -46,11 +46,21 @@ from lmray.store.storage.files import write_atomic, write_json
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
-from federate_sites import ADAPTED_LAYERS, BASE_DIGEST, Classifier, CountedSites, Row  # noqa: E402
+from federate_model import Classifier, Row  # noqa: E402
+from federate_sites import BASE_DIGEST, CountedSites, compare_with_worker  # noqa: E402
 from machine import describe  # noqa: E402
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+ADAPTED_LAYERS = range(26, 30)
+CHAT_TEMPLATE = (
+    "{% for message in messages %}"
+    "{% if message.role == 'assistant' %}{{ ' ' + message.content }}"
+    "{% else %}{{ message.content + '\\nTopic:' }}{% endif %}"
+    "{% endfor %}"
+)
+"""The model's own template would be longer than the rows. For the missing EOS, see `allow_missing_eos`."""
 SPEEDS = {"one": 1.0, "half": 0.5, "quarter": 0.25, "fourth": 0.25}
+SLOW_SITES = ("quarter", "fourth")
 LABELS = {
     "activate_my_card": "activate",
     "age_limit": "age",
@@ -67,23 +77,43 @@ LABELS = {
 }
 """Each is one token, so that one forward pass scores a row."""
 TRAIN_ROWS = 60
-VALIDATION_ROWS = 4
-TEST_ROWS = 20
-"""These three are per intent."""
+ROUND_ROWS = 4
+VALIDATION_ROWS = 20
+TEST_ROWS = 40
+"""These four are per intent, and share no row. The coordinator accepts rounds by `ROUND_ROWS`, and `VALIDATION_ROWS`
+choose the learning rate."""
 OWN_SHARES = {"skewed": 1.0, "even": 1 / len(SPEEDS)}
 """By split, the fraction of an intent's training rows at the site that owns it."""
 ROUNDS = 8
 TOTAL_STEPS = 64
 BATCH_SIZE = 4
 RANK = 8
+LORA_ALPHA = 16
+COMPARED_ROUNDS = 3
+"""With `ranks: auto`, a site starts from the base model, then from a global adapter, and then continues its own."""
 ARMS = {
-    "planned": "planned",
-    "ranks": "planned, `ranks: auto`",
     "uniform": "one plan for all",
+    "ranks": "planned, `ranks: auto`",
+    "planned": "planned",
+    "scale-only": "planned, with only the scales of `auto`",
+    "central": "centralized at the fastest site",
+    "rank-only": "planned, with only the ranks of `auto`",
     "fast": "the two fast sites, planned",
     "alone": "each site alone",
-    "central": "centralized at the fastest site",
 }
+DEFAULT_ARMS = [arm for arm in ARMS if arm not in ("fast", "alone")]
+
+
+@dataclass(frozen=True)
+class SeedData:
+    """The rows of one seed, which decides the intents of each site."""
+
+    seed: int
+    folder: Path
+    files: Mapping[str, Sequence[Row]]
+    """The rows of each site, and `all`, `rounds`, `validation` and `test`."""
+    owners: Mapping[str, str]
+    """The site of each label."""
 
 
 def read_intents(path: Path) -> dict[str, list[str]]:
@@ -96,35 +126,37 @@ def read_intents(path: Path) -> dict[str, list[str]]:
     return {label: random.Random(0).sample(found, len(found)) for label, found in texts.items()}
 
 
-def write_data(folder: Path, seed: int, own_share: float) -> dict[str, list[Row]]:
-    """Writes a file for each site, `all`, `validation` and `test`, and returns their rows. An intent's owner holds
-    `own_share` of its training rows, and the other sites the rest."""
+def write_data(folder: Path, seed: int, own_share: float) -> SeedData:
+    """Writes the files of a seed. An intent's owner holds `own_share` of its training rows, and the others the rest."""
     source = Path(os.environ["LMRAY_BENCH_DATA"]) / "banking77"
     train = read_intents(source / "train.csv")
     test = read_intents(source / "test.csv")
 
-    files: dict[str, list[Row]] = {name: [] for name in (*SPEEDS, "all", "validation", "test")}
+    files: dict[str, list[Row]] = {name: [] for name in (*SPEEDS, "all", "rounds", "validation", "test")}
+    owners = {}
     for index, label in enumerate(random.Random(seed).sample(list(train), len(train))):
         owner = list(SPEEDS)[index % len(SPEEDS)]
+        owners[label] = owner
         others = [name for name in SPEEDS if name != owner]
-        rows = [{"prompt": text, "completion": label} for text in train[label]]
+        rows = [Row(text, label) for text in train[label]]
         for position, row in enumerate(rows[:TRAIN_ROWS]):
             holder = owner if position < own_share * TRAIN_ROWS else others[position % len(others)]
             files[holder].append(row)
             files["all"].append(row)
-        files["validation"] += [row | {"owner": owner} for row in rows[TRAIN_ROWS:][:VALIDATION_ROWS]]
-        files["test"] += [{"prompt": text, "completion": label, "owner": owner} for text in test[label][:TEST_ROWS]]
+        files["rounds"] += rows[TRAIN_ROWS:][:ROUND_ROWS]
+        files["validation"] += rows[TRAIN_ROWS + ROUND_ROWS :][:VALIDATION_ROWS]
+        files["test"] += [Row(text, label) for text in test[label][:TEST_ROWS]]
 
     for name, rows in files.items():
-        lines = [json.dumps({"prompt": row["prompt"], "completion": row["completion"]}) + "\n" for row in rows]
-        write_atomic(folder / f"{name}.jsonl", "".join(lines))
-    return files
+        write_atomic(folder / f"{name}.jsonl", "".join(json.dumps(asdict(row)) + "\n" for row in rows))
+    return SeedData(seed, folder, files, owners)
 
 
 def make_jobs(folder: Path, arm: str, seed: int, learning_rate: float) -> list[FederateJob]:
-    """The federations of an arm: one, or one for each site that trains alone."""
+    """Returns the federations of an arm: one, or one for each site that trains alone."""
+    ranks = "auto" if arm in ("ranks", "rank-only") else ()
 
-    def make_job(data_by_site: dict[str, str], *, rounds: int = ROUNDS, ranks: Any = ()) -> FederateJob:
+    def make_job(data_by_site: dict[str, str], *, rounds: int = ROUNDS) -> FederateJob:
         speeds = [SPEEDS[name] for name in data_by_site]
         rate = learning_rate
         pace = max(speeds)
@@ -137,11 +169,11 @@ def make_jobs(folder: Path, arm: str, seed: int, learning_rate: float) -> list[F
         targets = {"target_modules": ["q_proj", "k_proj", "v_proj", "o_proj"], "layers_to_transform": [*ADAPTED_LAYERS]}
         job = {
             "name": "job",
-            "model": {"source": MODEL, "dtype": "float32"},
-            "data": {"eval": {"sources": [{"source": str(folder / "validation.jsonl")}]}, "max_length": 128},
+            "model": {"source": MODEL, "dtype": "float32", "chat_template": CHAT_TEMPLATE},
+            "data": {"eval": {"sources": [{"source": str(folder / "rounds.jsonl")}]}, "max_length": 128},
             "method": "sft",
             "sharding": "single",
-            "adapter": {"name": "lora", "r": RANK, "lora_alpha": 16, **targets},
+            "adapter": {"name": "lora", "r": RANK, "lora_alpha": LORA_ALPHA, **targets},
             "train": {"per_device_train_batch_size": BATCH_SIZE, "learning_rate": rate, "seed": seed},
         }
         sites = [
@@ -168,95 +200,170 @@ def make_jobs(folder: Path, arm: str, seed: int, learning_rate: float) -> list[F
         return [make_job({"one": "all"}, rounds=2)]
     if arm == "fast":
         return [make_job({"one": "one", "half": "half"})]
-    return [make_job({name: name for name in SPEEDS}, ranks="auto" if arm == "ranks" else ())]
+    return [make_job({name: name for name in SPEEDS})]
 
 
-def prepare(job: FederateJob, files: dict[str, list[Row]], cache: Path) -> tuple[FederationSetup, Classifier]:
-    """What all arms share: the setup without the sites' capacities, and the model."""
-    source = find_job_model(job.job)
-    tokenizer = load_plain_tokenizer(job.job, source)
-    layers = read_adapted_shapes(job.job, source, steps=job.steps)
-    setup = FederationSetup((), {"source": MODEL}, make_adapter_config(job, source), tokenizer, layers, BASE_DIGEST)
-    setup.log = lambda line: print(line, file=sys.stderr, flush=True)
-    texts = {row["prompt"] for rows in files.values() for row in rows}
-    return setup, Classifier(source.folder, tokenizer, LABELS.values(), texts, cache)
+def make_site_overrides(arm: str, speed: float) -> dict[str, float]:
+    """Returns what separates rank from scale. `ranks: auto` lowers a site's rank with its speed, and thereby raises its
+    scale `lora_alpha / r`. Each of two arms has only one of these changes."""
+    if arm == "scale-only":
+        return {"adapter.lora_alpha": LORA_ALPHA / speed}
+    if arm == "rank-only":
+        return {"adapter.lora_alpha": LORA_ALPHA * speed}
+    return {}
 
 
-def train(job: FederateJob, setup: FederationSetup, classifier: Classifier, files: dict[str, list[Row]]) -> Path:
-    """Runs `job` unless it has finished, and returns its run folder."""
-    folder = open_run_storage(job).folder
-    if read_finished_result(job, folder) is not None:
-        return folder
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-
-    rows = {site.name: files[Path(site.data[0].source).stem] for site in job.sites}
-    parameters = RANK * sum(map(sum, setup.layers.values()))
-    capacities = tuple(
-        SiteCapacity(site, len(rows[site.name]), 1 / BATCH_SIZE / site.cpus, 0, 1, None, parameters)
-        for site in job.sites
-    )
-
-    # Sites can validate only the intents of which they have rows.
-    known = {row["completion"] for own in rows.values() for row in own}
-    validation = [row for row in files["validation"] if row["completion"] in known]
-    sites = CountedSites(job, classifier, rows, validation)
-    if run_federation(job, sites, replace(setup, capacities=capacities)).status == "stopped":
-        sys.exit(130)
-    return folder
+def search_rates(score: Callable[[float], float], start: float) -> dict[float, float]:
+    """Doubles and halves `start` until the best rate has both neighbors. Returns the scores, with the best first."""
+    scores = {start: score(start)}
+    while True:
+        ranked = sorted(scores, key=lambda rate: -scores[rate])  # of equal scores, the earlier rate stays the best
+        missing = [rate for rate in (ranked[0] * 2, ranked[0] / 2) if rate not in scores]
+        if not missing:
+            return {rate: scores[rate] for rate in ranked}
+        scores[missing[0]] = score(missing[0])
 
 
-def measure_accuracy(classifier: Classifier, adapter: Path, rows: Sequence[Row], split: str) -> dict[str, float]:
-    """The accuracy of `adapter` on each site's intents. Without that folder, no round had been accepted yet."""
-    path = adapter.with_name(f"{adapter.name}-{split}.json")
-    if not path.is_file():
-        scores = classifier.score(make_eval_request(adapter if adapter.is_dir() else None, {}), rows)
-        write_json(path, {site: mean(hit for row, _, hit in scores if row["owner"] == site) for site in SPEEDS})
-    return json.loads(path.read_text(encoding="utf-8"))
+def log(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
 
 
-def format_arm(arm: str, runs: Sequence[Path], classifier: Classifier, rows: Sequence[Row], split: str) -> str:
-    """The arm's row of the table. Of sites that train alone: the mean model, and each one's own on its intents."""
-    finals = [measure_accuracy(classifier, run / ADAPTER_FOLDER, rows, split) for run in runs]
-    cells = [ARMS[arm], f"{mean(mean(final.values()) for final in finals):.1%}"]
-    if arm == "alone":
-        cells.append("")
-        cells += [f"{final[site]:.0%}" for site, final in zip(SPEEDS, finals, strict=True)]
-    else:
-        cells.append(f"{mean(measure_accuracy(classifier, runs[0] / 'half', rows, split).values()):.1%}")
-        cells += [f"{finals[0][site]:.0%}" for site in SPEEDS]
+class Benchmark:
+    """Trains and scores the arms, which share the model and the data."""
 
-    records = [read_rounds(run) for run in runs]
-    cells.append(f"{mean(rounds[-1].best_loss or 0.0 for rounds in records):.2f}")
-    cells.append(f"{max(sum(one.virtual_seconds for one in rounds) for rounds in records):.0f}")
-    cells.append(f"{sum(one.num_bytes for one in records[0]) / 1e6:.0f}" if len(records[0][0].sites) > 1 else "")
-    return f"| {' | '.join(cells)} |"
+    def __init__(self, folder: Path, seeds: Sequence[int], split: str):
+        self.seeds = [write_data(folder / f"{split}-seed-{seed}", seed, OWN_SHARES[split]) for seed in seeds]
+        first = self.seeds[0]
+        (job,) = make_jobs(first.folder, "planned", first.seed, learning_rate=1.0)  # this job is not trained
+        source = find_job_model(job.job)
+        tokenizer = load_plain_tokenizer(job.job, source)
+        tokenizer.chat_template = CHAT_TEMPLATE
+        layers = read_adapted_shapes(job.job, source, steps=job.steps)
+        config = make_adapter_config(job, source)
+        self.setup = FederationSetup((), {"source": MODEL}, config, tokenizer, layers, BASE_DIGEST, log=log)
+        rows = [row for rows in first.files.values() for row in rows]
+        self.classifier = Classifier(source.folder, tokenizer, rows, first_layer=ADAPTED_LAYERS.start, cache=folder)
+
+    def run_rounds(self, job: FederateJob, arm: str, data: SeedData) -> CountedSites:
+        """Runs `job` from its first round."""
+        folder = open_run_storage(job).folder
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+
+        rows = {site.name: data.files[Path(site.data[0].source).stem] for site in job.sites}
+        capacities = tuple(
+            SiteCapacity(
+                site,
+                rows=len(rows[site.name]),
+                row_s=1 / BATCH_SIZE / site.cpus,
+                fixed_bytes=0,
+                row_bytes=1,
+                memory_bytes=None,
+                parameters=RANK * sum(map(sum, self.setup.layers.values())),
+                weights=make_site_overrides(arm, site.cpus),
+            )
+            for site in job.sites
+        )
+
+        # Sites can validate only the intents of which they have rows.
+        known = {row.completion for own in rows.values() for row in own}
+        validation = [row for row in data.files["rounds"] if row.completion in known]
+        sites = CountedSites(job, self.classifier, rows, validation)
+        log(f"training {job.name} with seed {data.seed}")
+        if not Coordinator(job, sites, replace(self.setup, capacities=capacities), folder).run():
+            sys.exit(130)
+        return sites
+
+    def train(self, arm: str, rate: float, data: SeedData) -> list[Path]:
+        """Runs the arm's federations unless they have finished, and returns their run folders."""
+        runs = []
+        for job in make_jobs(data.folder, arm, data.seed, rate):
+            run = open_run_storage(job).folder
+            if len(read_rounds(run)) < job.rounds:
+                self.run_rounds(job, arm, data)
+            runs.append(run)
+        return runs
+
+    def score_run(self, run: Path, data: SeedData, split: str, *, at_half_time: bool) -> list[bool]:
+        """Returns for each row of `split` whether the run's best round so far labels it correctly."""
+        path = run / (f"half-{split}.json" if at_half_time else f"{split}.json")
+        if not path.is_file():
+            final = get_round_folder(run, read_rounds(run)[-1].good) / ADAPTER_FOLDER
+            adapter = run / "half" if at_half_time else final
+            request = make_eval_request(adapter if adapter.is_dir() else None, {})  # None: no round was accepted
+            write_json(path, self.classifier.find_correct(self.classifier.merge_adapter(request), data.files[split]))
+        return json.loads(path.read_text(encoding="utf-8"))
+
+    def measure_accuracy(
+        self, arm: str, rate: float, split: str, *, sites: Sequence[str] = tuple(SPEEDS), at_half_time: bool = False
+    ) -> list[float]:
+        """Returns each seed's accuracy in % on the intents of `sites`. Sites that train alone are averaged."""
+        accuracies = []
+        for data in self.seeds:
+            is_selected = [data.owners[row.completion] in sites for row in data.files[split]]
+            hits = []
+            for run in self.train(arm, rate, data):
+                hits += compress(self.score_run(run, data, split, at_half_time=at_half_time), is_selected)
+            accuracies.append(100 * mean(hits))
+        return accuracies
+
+    def run_arm(self, arm: str, start: float, split: str) -> str:
+        """Chooses the arm's learning rate, and returns its row of the table."""
+        scores = search_rates(lambda rate: mean(self.measure_accuracy(arm, rate, "validation")), start)
+        best = next(iter(scores))
+        rounds = read_rounds(self.train(arm, best, self.seeds[0])[0])
+        cells = [
+            ARMS[arm],
+            f"{best:g}",
+            format_seeds(self.measure_accuracy(arm, best, split)),
+            format_seeds(self.measure_accuracy(arm, best, split, sites=SLOW_SITES)),
+            format_seeds(self.measure_accuracy(arm, best, split, at_half_time=True)),
+            f"{sum(record.virtual_seconds for record in rounds):.0f}",
+            f"{sum(record.num_bytes for record in rounds) / 1e6:.0f}" if len(rounds[0].sites) > 1 else "",
+            ", ".join(f"{rate:g}: {scores[rate]:.1f}" for rate in sorted(scores)),
+        ]
+        return f"| {' | '.join(cells)} |"
+
+    def compare_stand_in(self, rate: float) -> list[float]:
+        """Returns the relative error of a slow site's update in each round of a short federation."""
+        data = self.seeds[0]
+        path = data.folder / f"stand-in-{rate:g}.json"
+        if not path.is_file():
+            (job,) = make_jobs(data.folder, "ranks", data.seed, rate)
+            # Rounding to bfloat16 would be larger than the difference that is measured.
+            job = job.model_copy(update={"name": "stand-in", "rounds": COMPARED_ROUNDS, "send_dtype": "float32"})
+            write_json(path, compare_with_worker(self.run_rounds(job, "ranks", data), job.sites[-1]))
+        return json.loads(path.read_text(encoding="utf-8"))
 
 
-def run_seed(arguments: argparse.Namespace, seed: int) -> str:
-    """Runs all arms, and returns their table."""
-    own_share = OWN_SHARES[arguments.split]
-    folder = arguments.folder.absolute() / f"own-{own_share:g}-seed-{seed}"
-    files = write_data(folder, seed, own_share)
-    jobs = {arm: make_jobs(folder, arm, seed, arguments.learning_rate) for arm in arguments.arms.split(",")}
-    setup, classifier = prepare(next(iter(jobs.values()))[0], files, arguments.folder)
+def format_seeds(accuracies: Sequence[float]) -> str:
+    return f"{mean(accuracies):.1f} ({', '.join(f'{accuracy:.1f}' for accuracy in accuracies)})"
+
+
+def run_benchmark(arguments: argparse.Namespace) -> str:
+    """Checks the stand-in, runs all arms, and returns the report."""
+    seeds = [int(seed) for seed in arguments.seeds.split(",")]
+    benchmark = Benchmark(arguments.folder.absolute(), seeds, arguments.split)
+    errors = ", ".join(f"{error:.1e}" for error in benchmark.compare_stand_in(arguments.learning_rate))
+    comparison = f"Relative difference between the updates of the stand-in and of a real site, by round: {errors}."
+    log(comparison)
+
     split = "validation" if arguments.pilot else "test"
-
-    head = ["", "accuracy", "at half time", *SPEEDS, "validation loss", "time", "MB sent"]
-    lines = [f"Seed {seed}, {len(files[split])} {split} rows:", "", f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
-    for arm, arm_jobs in jobs.items():
-        runs = [train(job, setup, classifier, files) for job in arm_jobs]
-        lines.append(format_arm(arm, runs, classifier, files[split], split))
-        print(lines[-1], file=sys.stderr, flush=True)
+    caption = f"Accuracy in % on {len(benchmark.seeds[0].files[split])} {split} rows: mean (seeds {arguments.seeds})."
+    head = ["", "rate", "all intents", "slow sites' intents", "at half time", "time", "MB sent", "validation by rate"]
+    lines = [comparison, "", caption, "", f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
+    for arm in arguments.arms.split(","):
+        lines.append(benchmark.run_arm(arm, arguments.learning_rate, split))
+        log(lines[-1])
     return "\n".join(lines) + "\n"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="lmray bench federate", description=__doc__)
-    parser.add_argument("--seeds", default="0,1")
-    parser.add_argument("--arms", default=",".join(ARMS))
+    parser.add_argument("--seeds", default="0,1,2")
+    parser.add_argument("--arms", default=",".join(DEFAULT_ARMS), help=f"any of {', '.join(ARMS)}")
     parser.add_argument("--split", default="skewed", choices=OWN_SHARES, help="whether sites have their own intents")
-    parser.add_argument("--learning-rate", type=float, default=3e-3, help="that of a single site")
+    parser.add_argument("--learning-rate", type=float, default=3e-3, help="the rate at which each search starts")
     parser.add_argument("--pilot", action="store_true", help="score the validation rows instead of the test rows")
     parser.add_argument(
         "--folder", type=Path, default=Path("federate-bench"), help="folder of the runs, which resume from it"
@@ -268,10 +375,10 @@ def main() -> None:
     if not Path(os.environ.get("LMRAY_BENCH_DATA", ""), "banking77").is_dir():
         parser.error("set LMRAY_BENCH_DATA to the folder that holds banking77/")
 
-    tables = [run_seed(arguments, int(seed)) for seed in arguments.seeds.split(",")]
+    report = run_benchmark(arguments)
     command = shlex.join(["lmray", "bench", "federate", *sys.argv[1:]])
     text = f"\n## Federated learning, {time.strftime('%Y-%m-%d')}\n\n`{command}`\n\n"
-    text += f"{describe(1)}\n\n" + "\n".join(tables)
+    text += f"{describe(1)}\n\n{report}"
     print(text)
     if arguments.out:
         before = arguments.out.read_text(encoding="utf-8") if arguments.out.is_file() else "# Results\n"
