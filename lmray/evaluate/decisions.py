@@ -21,7 +21,7 @@ from lmray.data.base import Example
 from lmray.data.question import NUM_FOLDS, Calibration, PosedQuestion, Question, format_choice, get_fold
 from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.table import IGNORED, TokenizedExample
-from lmray.errors import DataError, LmrayError
+from lmray.errors import DataError, DivergenceError
 from lmray.evaluate.loss import held_out_batches
 from lmray.models.kernels.lm_loss import supervised_logits
 from lmray.models.precision import mixed_precision
@@ -152,7 +152,10 @@ def calibrate(
     Returns that, and `asked` with the calibration that was applied: if it `fits`, one that these examples fitted."""
     raw_EC = np.array(raw)
     if np.isnan(raw_EC).any():
-        raise LmrayError("task `decision`", "the model's logits are not finite", hint="set `model.dtype: float32`")
+        hint = "set `model.dtype: float32`"
+        error = DivergenceError("task `decision`", "the model's logits are not finite", hint=hint)
+        error.final = False  # a sweep counts the trial as diverged, but may retry it
+        raise error
     columns = {format_choice(choice): index for index, choice in enumerate(asked.choices)}
     folds_E = np.array([get_fold(get_input(example)) for example in examples])
 

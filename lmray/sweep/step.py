@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from lmray.errors import DivergenceError, LmrayError, OutOfMemoryError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.sweep import EARLY_STOPPING_METRIC
+from lmray.launcher.failures import find_lmray_error
 from lmray.store.storage.retry import Retry
 from lmray.sweep.jobs import get_train_job, is_pruned_after_tuning, make_trial_job
 from lmray.sweep.record import Trial, mark_failed, open_trial, read_trial
@@ -56,7 +57,7 @@ def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: Train
     except Exception as error:
         is_final = isinstance(error, LmrayError) and error.final
         state = "oom" if isinstance(error, OutOfMemoryError) else "failed"
-        has_diverged = isinstance(error, DivergenceError)
+        has_diverged = isinstance(find_lmray_error(error), DivergenceError)  # Ray Train wraps errors that it retried
         text = str(error) or type(error).__name__
         with storage.syncing_up(Retry(), weights=False):
             mark_failed(storage.folder, text, state=state, is_final=is_final, has_diverged=has_diverged)

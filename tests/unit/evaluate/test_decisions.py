@@ -14,7 +14,7 @@ from lmray.components.tasks.decision import Decision
 from lmray.data.base import DataRow
 from lmray.data.mappings.decision import Decision as DecisionMapping
 from lmray.data.question import PosedQuestion, get_fold
-from lmray.errors import DataError
+from lmray.errors import DataError, DivergenceError
 from lmray.evaluate.completions import CompletionRecord, completions_path, read_completions, save_completions
 from lmray.evaluate.decision_report import describe_threshold, list_coverage, render_decisions
 from lmray.evaluate.decisions import calibrate, fit_temperature
@@ -37,6 +37,13 @@ def draw(count: int):
     generator = np.random.default_rng(0)
     logits = 2 * generator.normal(size=(count, 3))
     return logits, (logits + generator.gumbel(size=logits.shape)).argmax(1)
+
+
+def test_nan_logits_are_a_divergence_that_may_be_retried():
+    with pytest.raises(DivergenceError, match="logits are not finite") as raised:
+        calibrate(make_examples([0]), ASKED, [[0.0, np.nan, 0.0]], fits=False)
+
+    assert not raised.value.final
 
 
 def test_metrics_equal_their_twins():
