@@ -97,8 +97,9 @@ class TeacherPrompts(LazySequence[PromptRow]):
         }
 
 
-def describe_synthesis(facts: SynthesisFacts) -> list[str]:
+def describe_synthesis(facts: Mapping[str, Any]) -> list[str]:
     """The lines that the plan of a synthesis job adds."""
+    facts = SynthesisFacts(facts)
     compared = f"near-duplicates of {facts.held_out} held-out rows are dropped"
     form = ", by JSON schema" if facts.structured_output else ""
     lines = [
