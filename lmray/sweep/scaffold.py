@@ -10,12 +10,13 @@ from lmray.common.units import human_seconds
 from lmray.components.methods._pruning import PruningMethod
 from lmray.components.methods.base import list_validation_metrics
 from lmray.components.methods.prune import Prune
+from lmray.components.pruning.depth import count_retained_layers
 from lmray.config import dump
 from lmray.config.writer import Scaffold, to_inline_yaml
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
 from lmray.job.graph import list_metrics
-from lmray.job.space import with_values
+from lmray.job.space import value_of, with_values
 from lmray.job.sweep import BEST_METRIC_KEY, QUANTIZE_KEY, SPEED_METRIC
 from lmray.models.loading.load import load_config
 from lmray.models.loading.source import find_job_model
@@ -43,6 +44,7 @@ LORA_RATES = (1e-4, 4e-3)
 RANKS = (4, 8, 16, 32, 64, 128)
 SIZES = (0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
 DEFAULT_SIZE = 0.8
+CRITERION = "method.criterion"
 SCHEMES = (None, "w8a8", "w4a16")
 STEP_FRACTION = 0.7
 """The fraction of all steps that a sweep with early stopping is expected to take."""
@@ -87,6 +89,7 @@ def scaffold_sweep(
         job = job.changed({BEST_METRIC_KEY: objective.metric})
 
     tunes_first = prune and isinstance(job.method, Prune) and job.method.slices
+    depth_sizes = _select_depth_sizes(job, sizes) if tunes_first else []
     default = NUM_TRIALS
     if prune:
         default = NUM_DENSE_TRIALS if tunes_first else NUM_PRUNING_TRIALS
@@ -95,7 +98,7 @@ def scaffold_sweep(
     if seconds is not None:
         workers = _estimate_concurrency(job, nodes)
         per_trial = time(_keep_trial_tasks(job, objective))
-        pruning_s = estimate_pruning_seconds(len(sizes), workers, per_trial) if tunes_first else 0.0
+        pruning_s = estimate_pruning_seconds(len(sizes) + len(depth_sizes), workers, per_trial) if tunes_first else 0.0
         num_whole = (seconds - pruning_s) * workers / per_trial
         step_fraction = STEP_FRACTION if objective.obstacle is None else 1.0
         count = min(MAX_TRIALS, int(num_whole / step_fraction))
@@ -121,6 +124,7 @@ def scaffold_sweep(
         *changes,
         ("space", None, ""),
         *_list_space(job, sizes),
+        *_list_criteria(job, depth_sizes),
         *_list_objectives(objective, prune=prune),
         ("pick", "knee" if prune else "tied", _describe_pick(prune=prune)),
         ("search", {"name": "staged", "num_trials": count}, stages),
@@ -270,6 +274,32 @@ def _select_feasible(job: TrainJob, key: str, values: Sequence[Any]) -> list[Any
     if not feasible:
         raise errors[max(values)]
     return feasible
+
+
+def _select_depth_sizes(job: TrainJob, sizes: Sequence[float]) -> list[float]:
+    """Selects the `sizes` that the model can also reach by dropping layers, unless the job drops layers already."""
+    method = job.method
+    if not isinstance(method, Prune) or method.criterion == "depth" or method.layers is not None:
+        return []
+    smaller = [size for size in sizes if size < 1]
+    points = [{SIZE: size, CRITERION: "depth"} for size in smaller]
+    refused = {point[SIZE] for point, _ in find_infeasible(job, points)}
+
+    # In a shallow model, several sizes leave the same layers.
+    config = load_config(find_job_model(job).folder, trust_remote_code=job.model.trust_remote_code)
+    num_layers = config.get_text_config().num_hidden_layers
+    size_by_layers = dict[int, float]()
+    for size in smaller:
+        if size not in refused:
+            size_by_layers.setdefault(count_retained_layers(num_layers, size), size)
+    return list(size_by_layers.values())
+
+
+def _list_criteria(job: TrainJob, depth_sizes: Sequence[float]) -> list[Line]:
+    if not depth_sizes:
+        return []
+    space = {"choice": [value_of(job, CRITERION, {}), "depth"], "when": {SIZE: list(depth_sizes)}}
+    return [(f"  {CRITERION}", space, "`depth` drops layers, which decodes faster")]
 
 
 def _list_header(job: TrainJob, name: str) -> list[Line]:

@@ -202,7 +202,9 @@ def test_sweep_in_bucket_tunes_once_and_prunes_to_each_size(
     result = json.loads(done.stdout)
     pruned = [trial for trial in read_trials(Path(result["run"])) if "model.source" in trial.values]
     sizes = yaml.safe_load(made.stdout)["space"]["method.remaining"]["choice"]
-    assert [trial.values["method.remaining"] for trial in pruned if trial.step == 0] == sizes
-    assert {trial.state for trial in pruned} == {"finished"} and 0 < len(pruned) - len(sizes) < len(sizes)
+    untrained = [trial.values for trial in pruned if trial.step == 0]
+    tried = [(values["method.remaining"], values.get("method.criterion")) for values in untrained]
+    assert tried == [(0.5, "wanda_sp"), (0.5, "depth"), *((size, None) for size in sizes[1:])]
+    assert {trial.state for trial in pruned} == {"finished"} and 0 < len(pruned) - len(tried) < len(sizes)
     (parent,) = Artifacts(open_store(bucket)).find(result["artifact"]).parents
     assert {trial.values["model.source"] for trial in pruned} == {f"artifact:{parent}"}

@@ -8,6 +8,7 @@ import yaml
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
+from lmray.job.space import list_combinations
 from lmray.sweep.baseline import is_baseline
 from lmray.sweep.jobs import check_sweep
 from lmray.sweep.record import Trial
@@ -33,7 +34,7 @@ def scaffold(tiny_model, tiny_data, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("changes", "prune", "num_keys"), [({}, False, 3), ({"data__eval": None}, True, 4), ({"adapter": "full"}, False, 1)]
+    ("changes", "prune", "num_keys"), [({}, False, 3), ({"data__eval": None}, True, 5), ({"adapter": "full"}, False, 1)]
 )
 def test_the_job_is_the_baseline(scaffold, changes, prune, num_keys):
     sweep = scaffold(changes, prune=prune)
@@ -83,6 +84,32 @@ def test_only_sizes_that_the_model_can_have_are_written(scaffold, tmp_path):
     sweep = scaffold(prune=True)
     assert 0.5 not in sweep.space["method.remaining"].choice
     check_sweep(sweep, tmp_path / "none")
+
+
+def test_a_pruning_sweep_also_drops_layers_at_the_sizes_that_allow_it(scaffold, tmp_path):
+    sweep = scaffold({"method": PRUNE | {"criterion": "taylor", "remaining": 0.4}}, prune=True)
+    tried = [tuple(values.values()) for values in list_combinations(sweep.job, sweep.pruning_space)]
+    # Of two layers, 0.4 leaves none, and 0.5 to 0.9 leave the same one.
+    assert tried == [(0.4,), (0.5, "taylor"), (0.5, "depth"), (0.6,), (0.7,), (0.8,), (0.9,), (1.0,)]
+    check_sweep(sweep, tmp_path / "none")
+
+
+@pytest.mark.parametrize(
+    "fields", [{"criterion": "depth"}, {"layers": 1, "remaining": 0.5}, {"recovery": "masked"}, {"name": "atp"}]
+)
+def test_the_criterion_stays_if_the_job_drops_layers_or_each_size_is_tuned(scaffold, fields):
+    assert "method.criterion" not in scaffold({"method": PRUNE | fields}, prune=True).space
+
+
+def test_the_criterion_stays_if_the_model_cannot_drop_layers(scaffold, tmp_path):
+    biased = tiny_model_folder(tmp_path / "biased", mlp_bias=True)
+    assert "method.criterion" not in scaffold({"model__source": str(biased)}, prune=True).space
+
+
+def test_a_time_budget_pays_for_dropping_layers(scaffold):
+    both = scaffold({"method": PRUNE}, prune=True, budget="2h")
+    depth_only = scaffold({"method": PRUNE | {"criterion": "depth"}}, prune=True, budget="2h")
+    assert both.search.num_trials < depth_only.search.num_trials
 
 
 def test_the_objective_is_the_methods(scaffold):
