@@ -215,7 +215,8 @@ def make_site_overrides(arm: str, speed: float) -> dict[str, float]:
 
 def search_rates(score: Callable[[float], float], start: float) -> dict[float, float]:
     """Doubles and halves `start` until the best rate has both neighbors. Returns the scores, with the best first."""
-    scores = {start: score(start)}
+    # Both directions are tried, since one noisy score could lead away from the best rate.
+    scores = {rate: score(rate) for rate in (start, start * 2, start / 2)}
     while True:
         ranked = sorted(scores, key=lambda rate: -scores[rate])  # of equal scores, the earlier rate stays the best
         missing = [rate for rate in (ranked[0] * 2, ranked[0] / 2) if rate not in scores]

@@ -56,6 +56,11 @@ def test_the_chosen_rate_is_never_at_the_edge_of_its_grid(best):
     assert min(scores) < best < max(scores)
 
 
+def test_a_better_higher_rate_does_not_hide_the_best_lower_rate():
+    scores = {RATE / 4: 60, RATE / 2: 80, RATE: 69, RATE * 2: 76, RATE * 4: 26}
+    assert next(iter(bench.search_rates(lambda rate: scores[rate], RATE))) == RATE / 2
+
+
 def test_the_search_ends_if_all_rates_score_alike():
     assert list(bench.search_rates(lambda rate: 0.0, RATE)) == [RATE, RATE * 2, RATE / 2]
 
