@@ -6,7 +6,7 @@
 
 `wanda_sp` is `prune` without reconstruction, and `depth` drops layers; METHODS has the others. Those named `tune-`
 first tune the dense model: that is done once, and charged to each. Intervals are paired over the validation rows, and
-include the spread between seeds. `prune-accuracy` compares with a fully tuned model, and `prune-speed` times decoding.
+include the spread between seeds. `prune-accuracy` compares with a tuned dense model, and `prune-speed` times decoding.
 
 `loss`: the validation loss after the same CPU seconds on one thread, from loading the model to its last step, so what a
 method spends on calibration, search and reconstruction it loses in steps. The learning rate falls linearly with that

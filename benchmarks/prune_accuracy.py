@@ -1,4 +1,4 @@
-"""The accuracy that structured pruning keeps of a fully tuned model, on all 77 intents of BANKING77 as decisions.
+"""The accuracy that structured pruning keeps of a tuned dense model, on all 77 intents of BANKING77 as decisions.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench prune-accuracy [--remaining 0.6] [--arms tune-prune atp] [--work FOLDER]
 
@@ -67,6 +67,7 @@ ARMS = {
     "depth": Arm(DEPTH, 3),
     "dense": Arm(SFT, 3),
     "tune-prune-only": Arm(PRUNE, 0, starts_tuned=True),
+    "tune-depth-only": Arm(DEPTH, 0, starts_tuned=True),
 }
 
 
@@ -89,6 +90,7 @@ class Measurement:
     steps: int
     """All steps that led to the model, with those of an earlier tuning and of a mask search."""
     parameters: int
+    """Those of a dense arm include its adapter, which is not merged."""
     validation: dict[str, float]
     """The validation accuracy by step of the arm's own job; empty for a pruned model."""
     is_right: list[bool]
