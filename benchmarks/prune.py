@@ -1,16 +1,20 @@
-"""Structured pruning methods at equal compute, and quantized exports.
+"""Structured pruning on tasks that the dense model learns, and quantized exports.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench prune [--data e2e,banking77] [--remaining 0.8,0.6] [--seeds 0,1]
-        [--methods dense,wanda_sp,prune,tune-prune,atp,depth] [--parts loss,quantize] [--steps 24]
+        [--methods dense,wanda_sp,prune,tune-prune,atp,depth] [--parts quality,speed,loss,quantize] [--steps 24]
         [--seconds 180] [--rows FILE] [--out FILE] [--quick]
 
 `wanda_sp` is `prune` without reconstruction, and `depth` drops layers; METHODS has the others. Those named `tune-`
 first tune the dense model: that is done once, and charged to each. Intervals are paired over the validation rows, and
-include the spread between seeds. `prune-accuracy` compares with a tuned dense model, and `prune-speed` times decoding.
+include the spread between seeds.
 
+`quality`: the task score as a share of the tuned dense model's, after the same optimizer steps, as papers report it. As
+in a sweep, a `tune-` method starts from a model that has had all those steps, and recovers for a third as many. The
+default steps leave the dense model far from tuned, which flatters pruning; `prune-accuracy` is the fairer comparison.
 `loss`: the validation loss after the same CPU seconds on one thread, from loading the model to its last step, so what a
 method spends on calibration, search and reconstruction it loses in steps. The learning rate falls linearly with that
 time, and a `tune-` method tunes for a third of it.
+`speed`: single-request decoding, once for each uniform shape that `quality` has produced; it needs an idle machine.
 `quantize`: one tuned model in each scheme, evaluated as saved; it needs llm-compressor (docs/quantization.md).
 
 With `--rows`, each measurement is appended to that file, and the same command resumes. Several processes may share it,
@@ -30,6 +34,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import product
@@ -41,9 +46,12 @@ from unittest.mock import patch
 import numpy as np
 import torch
 from filelock import FileLock
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
+from lmray.components.tasks.decode_speed import DecodeSpeed
 from lmray.config import Document, decode
 from lmray.context import LocalContext, Result
+from lmray.evaluate.scores import read_scores
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
 from lmray.store.storage.files import write_atomic
@@ -53,6 +61,7 @@ from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import train
+from lmray.train.trainer import Trainer
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe
@@ -66,6 +75,7 @@ SECONDS_PER_SEARCH_STEP = 12
 """A search gets one step for so many seconds of the run; on the Xeon of docs/benchmarks.md, a third of the run."""
 TUNE_FIRST = "tune-"
 TUNING_FRACTION = 1 / 3
+RECOVERY_FRACTION = 1 / 3
 RECOVERY_SEED_OFFSET = 1000
 """Gives the recovery of a tuned model other batches than those that it was tuned on."""
 ATP = {"name": "atp"}
@@ -88,8 +98,7 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 DEFAULT_METHODS = ["dense", "wanda_sp", "prune", "tune-prune", "atp", "depth"]
 SCHEMES = (None, "w8a8", "fp8", "w4a16")
-REPLACED_PARTS = {"quality": "prune-accuracy", "speed": "prune-speed", "time": "prune-speed"}
-"""The benchmark that took the place of each part of earlier releases."""
+SHAPE_FIELDS = ("model_type", "num_hidden_layers", "num_attention_heads", "num_key_value_heads", "intermediate_size")
 Row = dict[str, Any]
 
 
@@ -99,6 +108,9 @@ class Data:
     files: tuple[str, str]
     """Training and validation data."""
     columns: tuple[str, str]
+    task: str
+    metric: str
+    max_new_tokens: int
     batch_size: int
     num_validation_rows: int
     calibration_rows: int
@@ -125,6 +137,9 @@ DATA = {
         title="E2E",
         files=("e2e_nlg/dev.jsonl", "e2e_nlg/test.jsonl"),
         columns=("mr", "ref"),
+        task="rouge",
+        metric="rougeL",
+        max_new_tokens=40,
         batch_size=4,
         num_validation_rows=48,
         calibration_rows=16,
@@ -133,6 +148,9 @@ DATA = {
         title=f"BANKING77 ({len(INTENTS)} of its intents)",
         files=("banking77/train.csv", "banking77/test.csv"),
         columns=("text", "category"),
+        task="accuracy",
+        metric="accuracy",
+        max_new_tokens=4,
         batch_size=8,
         num_validation_rows=120,
         calibration_rows=56,
@@ -142,22 +160,37 @@ DATA = {
 
 
 class Run(NamedTuple):
-    """A run of the part `loss`."""
+    """A run of the part `quality` or `loss`, and the key of its row."""
 
+    part: str
     data: str
     method: str
     remaining: float
     seed: int
     budget: float
-    """CPU seconds."""
+    """Optimizer steps in `quality`, and CPU seconds in `loss`."""
 
 
-class Clock(TrainerCallback):
+class Stopwatch(TrainerCallback):
+    """Counts the CPU seconds of a run up to its last step."""
+
+    def __init__(self) -> None:
+        self.started = time.process_time()
+        self.spent = 0.0
+
+    def on_step_end(self, state: Any, metrics: dict[str, float], control: Any) -> None:
+        self.spent = time.process_time() - self.started
+
+    def on_evaluate(self, state: Any, metrics: dict[str, float], control: Any) -> None:
+        """A joint search ends with an evaluation, for which no other method is charged."""
+        self.started = time.process_time() - self.spent
+
+
+class Clock(Stopwatch):
     """Ends the run when its CPU seconds are spent, and decays the learning rate over those that the first step left."""
 
     def __init__(self, seconds: float):
-        self.started = time.process_time()
-        self.spent = 0.0
+        super().__init__()
         self.seconds = seconds
         self.first_step_s: float | None = None
 
@@ -169,12 +202,8 @@ class Clock(TrainerCallback):
 
     def on_step_end(self, state: Any, metrics: dict[str, float], control: Any) -> None:
         before = self.spent
-        self.spent = time.process_time() - self.started
+        super().on_step_end(state, metrics, control)
         control.should_stop = self.spent + (self.spent - before) / 2 >= self.seconds and control.is_loss_comparable
-
-    def on_evaluate(self, state: Any, metrics: dict[str, float], control: Any) -> None:
-        """A joint search ends with an evaluation, for which no other method is charged."""
-        self.started = time.process_time() - self.spent
 
 
 def read_pairs(data: Data, file: str) -> list[tuple[str, str]]:
@@ -231,31 +260,39 @@ def run(job: TrainJob) -> Result:
         return train(job, LocalContext(run_folder(job), scratch=Path(scratch), has_report=False))
 
 
-def run_for(job: TrainJob, budget: float) -> tuple[Result, Clock]:
-    """Runs `job` from its start, for `budget` CPU seconds."""
+def run_for(job: TrainJob, part: str, budget: float) -> tuple[Result, Stopwatch]:
+    """Runs `job` from its start, for the `budget` of a run of `part`."""
+    if part == "quality":
+        job = job.changed({"train.max_steps": max(1, round(budget))})
     shutil.rmtree(run_folder(job), ignore_errors=True)  # an interrupted run has lost its clock
     # Off the clock: the first run alone would pay for filling the caches of tokens and shapes.
     prepared = prepare_training(job)
     plan = make_plan(job, prepared)
     torch.optim.AdamW([torch.zeros(1)])  # nor for the modules that the first optimizer imports
 
-    clock = Clock(budget)
-    schedule = patch("lmray.train.trainer.compute_learning_rate", clock.compute_learning_rate)
-    with schedule, tempfile.TemporaryDirectory() as scratch:
+    with ExitStack() as stack:
+        if part == "quality":
+            clock = Stopwatch()
+            # Its table has no validation loss, which would take a tenth of the benchmark's time.
+            stack.enter_context(patch.object(Trainer, "_should_evaluate", return_value=False))
+        else:
+            clock = Clock(budget)
+            stack.enter_context(patch("lmray.train.trainer.compute_learning_rate", clock.compute_learning_rate))
+        scratch = stack.enter_context(tempfile.TemporaryDirectory())
         ctx = LocalContext(run_folder(job), scratch=Path(scratch), has_report=False)
         return train(job, ctx, plan=plan, prepared=prepared, callbacks=[clock]), clock
 
 
 @cache
-def tune_dense(store: Path, data: str, seed: int, budget: float) -> Row:
+def tune_dense(store: Path, part: str, data: str, seed: int, budget: float) -> Row:
     """Tunes the dense model and merges its adapter, once for a store. Returns its `source`, `seconds` and `steps`."""
-    name = f"tuned-loss-{seed}-{round(1000 * budget)}"
+    name = f"tuned-{part}-{seed}-{round(1000 * budget)}"
     note = store / f"{data}-{name}.json"
     if note.is_file():
         return json.loads(note.read_text(encoding="utf-8"))
 
     job = make_job(store, data, name, {"train.seed": seed, "data.eval": None, "output": {"artifact": f"{data}-{name}"}})
-    result, clock = run_for(job, budget)
+    result, clock = run_for(job, part, budget)
     started = time.process_time()
     merged = find_model(f"artifact:{data}-{name}", storage=str(store))
     merge_s = time.process_time() - started
@@ -273,35 +310,64 @@ def make_method(store: Path, arm: Run) -> dict[str, Any]:
 
     fields["remaining"] = arm.remaining
     fields["calibration_rows"] = DATA[arm.data].calibration_rows
-    if fields["name"] == "atp":
+    if fields["name"] == "atp" and arm.part == "loss":
         num_search_steps = max(1, round(arm.budget / SECONDS_PER_SEARCH_STEP))
         fields["freeze_after"] = (num_search_steps + 0.5) / MAX_STEPS  # the method rounds down
     if "teacher" in fields:
-        fields["teacher"] = {"source": tune_dense(store, arm.data, arm.seed, arm.budget)["source"]}
+        fields["teacher"] = {"source": tune_dense(store, arm.part, arm.data, arm.seed, arm.budget)["source"]}
     return fields
 
 
-def measure_loss(store: Path, arm: Run) -> Row:
+def measure_quality(store: Path, arm: Run) -> Row:
+    data = DATA[arm.data]
     changes: dict[str, Any] = {"method": make_method(store, arm), "train.seed": arm.seed}
     tuned = {"seconds": 0.0, "steps": 0}
     budget = arm.budget
     if arm.method.startswith(TUNE_FIRST):
-        tuned = tune_dense(store, arm.data, arm.seed, TUNING_FRACTION * budget)
-        budget -= tuned["seconds"]
+        if arm.part == "quality":
+            tuned = tune_dense(store, arm.part, arm.data, arm.seed, budget)
+            budget *= RECOVERY_FRACTION
+        else:
+            tuned = tune_dense(store, arm.part, arm.data, arm.seed, TUNING_FRACTION * budget)
+            budget -= tuned["seconds"]
         changes["model.source"] = tuned["source"]
         changes["train.seed"] = arm.seed + RECOVERY_SEED_OFFSET
+    if arm.part == "quality":
+        changes["evaluate.tasks"] = [data.task]
+        changes["evaluate.base"] = False
+        changes["evaluate.max_new_tokens"] = data.max_new_tokens
+        changes["evaluate.batch_size"] = data.num_validation_rows
 
     job = make_job(store, arm.data, f"{arm.method}-{round(100 * arm.remaining)}-{arm.seed}", changes)
-    result, clock = run_for(job, budget)
+    result, clock = run_for(job, arm.part, budget)
     folder = run_folder(job)
+    model = folder / "model" if job.method.prunes else find_model(MODEL).folder
+    config = json.loads((model / "config.json").read_text(encoding="utf-8"))
     row = {
         "seconds": tuned["seconds"] + clock.spent,
         "tuning_s": tuned["seconds"],
         "steps": tuned["steps"] + result.metrics["train.steps"],
-        "scores": json.loads((folder / "losses.json").read_text(encoding="utf-8"))["losses"],
+        "shape": [config[name] for name in SHAPE_FIELDS],
     }
+    if arm.part == "quality":
+        ((_, examples),) = read_scores(folder)
+        row["scores"] = [(example.scores[data.metric], 1) for example in examples]
+    else:
+        row["scores"] = json.loads((folder / "losses.json").read_text(encoding="utf-8"))["losses"]
     shutil.rmtree(folder)
     return row
+
+
+def measure_speed(shape: Sequence[Any]) -> Row:
+    """Decoding speed does not depend on the weights' values, so it takes random ones."""
+    torch.set_num_threads(1)
+    folder = find_model(MODEL).folder
+    dense = AutoConfig.from_pretrained(folder)
+    kept = {name: getattr(dense, name) for name in ("vocab_size", "hidden_size", "head_dim", "tie_word_embeddings")}
+    config = AutoConfig.for_model(**dict(zip(SHAPE_FIELDS, shape, strict=True)), **kept, sliding_window=None)
+    model = AutoModelForCausalLM.from_config(config, dtype=torch.float32).eval()
+    speed = DecodeSpeed(tokens=24).run(model, AutoTokenizer.from_pretrained(folder), batch_size=1)
+    return speed | {"parameters": model.num_parameters()}
 
 
 def measure_scheme(store: Path, scheme: str | None, steps: int) -> Row:
@@ -344,10 +410,11 @@ def list_arms(arguments: argparse.Namespace) -> list[tuple[str, float]]:
     return dense + [(method, remaining) for remaining, method in product(arguments.remaining, pruning)]
 
 
-def list_runs(arguments: argparse.Namespace) -> list[Run]:
+def list_runs(part: str, arguments: argparse.Namespace) -> list[Run]:
     """All runs of a seed come before those of the next, so that an interrupted benchmark has whole tables."""
     combinations = product(arguments.seeds, arguments.data, list_arms(arguments))
-    return [Run(data, *arm, seed, arguments.seconds) for seed, data, arm in combinations]
+    budget = arguments.steps if part == "quality" else arguments.seconds
+    return [Run(part, data, *arm, seed, budget) for seed, data, arm in combinations]
 
 
 def combine_seeds(rows: Sequence[Row]) -> Resampled:
@@ -375,9 +442,10 @@ def format_table(lines: Sequence[dict[str, str]]) -> Iterator[str]:
         yield f"| {' | '.join(line.values())} |"
 
 
-def describe_arms(found: dict[tuple[str, float], list[Row]]) -> Iterator[dict[str, str]]:
+def describe_arms(part: str, found: dict[tuple[str, float], list[Row]]) -> Iterator[dict[str, str]]:
     """The table's line for each arm of `found`, which has a row for each seed."""
     scores = {arm: combine_seeds(rows) for arm, rows in found.items()}
+    dense_score = fmean(scores["dense", 1.0].seeds) if ("dense", 1.0) in scores else 0.0
 
     for arm, rows in found.items():
         method, remaining = arm
@@ -385,22 +453,47 @@ def describe_arms(found: dict[tuple[str, float], list[Row]]) -> Iterator[dict[st
         line = {"remaining": f"{remaining:g}", "method": f"`{method}`"}
         line["CPU s"] = f"{fmean(row['seconds'] for row in rows):.0f}"
         line["steps"] = f"{fmean(row['steps'] for row in rows):.0f}"
-        line["loss"] = f"{score:.3f}"
+        if part == "loss":
+            line["loss"] = f"{score:.3f}"
+        else:
+            line["score"] = f"{score:.3f}"
+            line["of dense"] = f"{score / dense_score:.0%}" if dense_score else ""
         line["difference to `prune`"] = describe_difference(scores[arm], scores, remaining)
         yield line
 
 
-def compare_methods(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
+def compare_methods(part: str, store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
     found: dict[str, dict[tuple[str, float], list[Row]]] = {data: {} for data in arguments.data}
-    for arm in list_runs(arguments):
-        row = rows.get(("loss", *arm), partial(measure_loss, store, arm))
+    for arm in list_runs(part, arguments):
+        row = rows.get(arm, partial(measure_quality, store, arm))
         found[arm.data].setdefault((arm.method, arm.remaining), []).append(row)
 
     for data, arms in found.items():
+        metric = DATA[data].metric if part == "quality" else "loss"
         sample = f"{DATA[data].num_validation_rows} validation rows, {len(arguments.seeds)} seed(s)"
-        yield f"{DATA[data].title}, `loss`; {sample}:\n"
-        yield from format_table(list(describe_arms(arms)))
+        yield f"{DATA[data].title}, `{metric}`; {sample}:\n"
+        yield from format_table(list(describe_arms(part, arms)))
         yield ""
+
+
+def compare_speed(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
+    users: dict[tuple[Any, ...], list[str]] = {}
+    for arm in list_runs("quality", arguments):
+        # SHAPE_FIELDS cannot describe layers of different widths.
+        if METHODS[arm.method].get("shape") != "hetero" and (row := rows.find(arm)):
+            users.setdefault(tuple(row["shape"]), []).append(f"`{arm.method}` {arm.remaining:g}")
+    if not users:
+        raise SystemExit("`speed` measures the shapes that `quality` has stored: run that first, with the same --rows")
+
+    lines = []
+    for shape, names in users.items():
+        row = rows.get(("speed", *shape), partial(measure_speed, shape))
+        _, layers, heads, _, channels = shape
+        line = {"layers, heads, MLP": f"{layers}, {heads}, {channels}", "parameters": f"{row['parameters'] / 1e6:.0f}M"}
+        line["decoded tokens/s"] = f"{row['decode_tokens_per_s']:.1f}"
+        line["shape of"] = ", ".join(dict.fromkeys(names))
+        lines.append(line)
+    yield from format_table(lines)
 
 
 def compare_schemes(store: Path, rows: Measurements, arguments: argparse.Namespace) -> Iterator[str]:
@@ -412,7 +505,13 @@ def compare_schemes(store: Path, rows: Measurements, arguments: argparse.Namespa
         yield f"| {scheme or 'unquantized'} | {size} | {row['eval.loss']:.4f} | {row['eval.rougeL']:.4f} |"
 
 
-PARTS = {"loss": compare_methods, "quantize": compare_schemes}
+PARTS = {
+    "quality": partial(compare_methods, "quality"),
+    "loss": partial(compare_methods, "loss"),
+    "speed": compare_speed,
+    "time": compare_speed,  # its earlier name
+    "quantize": compare_schemes,
+}
 
 
 def main() -> None:
@@ -438,9 +537,9 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--remaining", type=_list(float), default=[0.8, 0.6], help="fractions of the prunable weights")
     parser.add_argument("--seeds", type=_list(int), default=[0, 1])
     parser.add_argument("--methods", type=_list(str), default=DEFAULT_METHODS, help=f"of: {', '.join(METHODS)}")
-    parser.add_argument("--parts", type=_list(str), default=["loss"], help=f"of: {', '.join(PARTS)}")
+    parser.add_argument("--parts", type=_list(str), default=["quality", "speed"], help=f"of: {', '.join(PARTS)}")
     parser.add_argument("--seconds", type=float, default=SECONDS, help="CPU seconds of a run in `loss`")
-    parser.add_argument("--steps", type=int, default=STEPS, help="of a run in `quantize`")
+    parser.add_argument("--steps", type=int, default=STEPS, help="of a run in `quality` and `quantize`")
     parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
     parser.add_argument("--out", type=Path, help="Markdown file to append the tables to")
     parser.add_argument("--work", type=Path, help="store for the runs; default: a temporary one")
@@ -448,9 +547,6 @@ def _parse_arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if arguments.quick:
         vars(arguments).update(data=arguments.data[:1], remaining=[0.6], seeds=[0], seconds=10, steps=6)
-    for part in arguments.parts:
-        if part in REPLACED_PARTS:
-            parser.error(f"--parts: `{part}` is now a benchmark of its own; hint: lmray bench {REPLACED_PARTS[part]}")
     for name, known in (("data", DATA), ("methods", METHODS), ("parts", PARTS)):
         if unknown := [item for item in getattr(arguments, name) if item not in known]:
             parser.error(f"--{name}: `{unknown[0]}` is not one of {', '.join(known)}")

@@ -18,9 +18,9 @@ import prune as bench  # pyright: ignore[reportMissingImports]
 
 def test_the_first_seed_of_everything_comes_before_the_second():
     arguments = argparse.Namespace(
-        data=list(bench.DATA), methods=bench.DEFAULT_METHODS, remaining=[0.8, 0.6], seeds=[0, 1], seconds=3
+        data=list(bench.DATA), methods=bench.DEFAULT_METHODS, remaining=[0.8, 0.6], seeds=[0, 1], steps=3
     )
-    runs = bench.list_runs(arguments)
+    runs = bench.list_runs("quality", arguments)
     assert [run.seed for run in runs] == [0] * 22 + [1] * 22 and len(set(runs)) == 44
 
 
@@ -32,28 +32,28 @@ def test_the_tables_of_a_tiny_model_resume_from_their_rows(tmp_path, monkeypatch
         (tmp_path / file).write_text(lines)
     monkeypatch.setenv("LMRAY_BENCH_DATA", str(tmp_path))
     monkeypatch.setattr(bench, "MODEL", str(tiny_model_folder(tmp_path / "model")))
-    small = replace(bench.DATA["e2e"], num_validation_rows=4, calibration_rows=4)
+    small = replace(bench.DATA["e2e"], num_validation_rows=4, calibration_rows=4, max_new_tokens=2)
     monkeypatch.setitem(bench.DATA, "e2e", small)
     rows = tmp_path / "rows.jsonl"
-    options = "--data e2e --remaining 0.9 --seeds 0 --seconds 0.001 --methods dense,prune,tune-prune,atp,depth"
+    options = "--data e2e --remaining 0.9 --seeds 0 --steps 3 --methods dense,prune,tune-prune,atp,depth"
     monkeypatch.setattr(sys, "argv", ["prune", *options.split(), "--rows", str(rows)])
 
     bench.main()
     tables = capsys.readouterr().out
     stored = {row["key"][2]: row for row in map(json.loads, rows.read_text().splitlines())}
-    assert stored["prune"]["steps"] == 1
-    assert stored["tune-prune"]["steps"] == 2, "the seconds of both runs are spent after their first step"
+    assert stored["tune-prune"]["steps"] == 4 and stored["prune"]["steps"] == 3
     assert stored["tune-prune"]["seconds"] > stored["tune-prune"]["tuning_s"] > 0
-    assert "difference to `prune`" in tables
+    assert stored["dense"]["shape"] != stored["prune"]["shape"] != stored["depth"]["shape"]
+    assert "of dense" in tables and "decoded tokens/s" in tables
 
     before = rows.read_text()
-    monkeypatch.setattr(bench, "measure_loss", lambda *_: pytest.fail("measured again"))
+    measure = bench.measure_quality
+    with pytest.raises(SystemExit, match="run that first"):
+        next(bench.compare_speed(tmp_path, bench.Measurements(tmp_path / "none.jsonl"), bench._parse_arguments()))
+    monkeypatch.setattr(bench, "measure_quality", lambda *_: pytest.fail("measured again"))
+    monkeypatch.setattr(bench, "measure_speed", lambda *_: pytest.fail("measured again"))
     bench.main()
     assert rows.read_text() == before
 
-
-def test_a_replaced_part_names_its_benchmark(monkeypatch, capsys):
-    monkeypatch.setattr(sys, "argv", ["prune", "--parts", "quality"])
-    with pytest.raises(SystemExit):
-        bench.main()
-    assert "hint: lmray bench prune-accuracy" in capsys.readouterr().err
+    timed = measure(tmp_path, bench.Run("loss", "e2e", "tune-prune", 0.9, 0, 0.001))
+    assert timed["steps"] == 2, "the seconds of both runs are spent after their first step"
