@@ -1,7 +1,7 @@
 """The decisions of a sweep with `prune_after_tuning`: pure functions of its trials.
 
-Reconstruction towards a tuned model is layer-wise distillation, so a model that is pruned after tuning is good without
-further training. All sizes therefore share one tuning, and only the sizes that may win get recovery steps. A trial's
+Reconstruction towards a tuned model is layer-wise distillation, so a model that is pruned after tuning keeps most of
+its score. All sizes therefore share one tuning, and only the sizes that may win get recovery steps. A trial's
 values say which phase it belongs to (`SweepJob.get_phase`), and are all that is needed to repeat the trial.
 """
 
