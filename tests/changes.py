@@ -59,7 +59,7 @@ RELATED = {
     ("lmray/api/", "lmray/store/metrics/display.py", "docs/tutorials/router.ipynb"): ("e2e/test_notebook.py",),
     ("lmray/on_ray/",): ("on_ray/test_*.py", "e2e/test_other_rays.py"),
     ("lmray/cli/", "lmray/__", "lmray/preflight.py"): ("unit/cli/*", "e2e/*"),
-    ("lmray/plugins.py", "lmray/config/components.py", "lmray/common/libraries.py", "lmray/testing/"): (
+    ("lmray/plugins.py", "lmray/component_types.py", "lmray/common/libraries.py", "lmray/testing/"): (
         "plugins/*",
         "contracts/*",
     ),

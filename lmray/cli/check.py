@@ -14,7 +14,7 @@ import typer
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, format_yaml
 from lmray.cli.retraining import make_checked_command, suggest_retraining
 from lmray.cli.run import ConfigArgument
-from lmray.config.components import COMPONENT_TYPES, PLUGIN_TYPES
+from lmray.component_types import COMPONENT_TYPES, PLUGIN_TYPES
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

@@ -22,7 +22,7 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema, PydanticCustomError, PydanticKnownError, core_schema
 
-from lmray.config.components import ComponentType
+from lmray.component_types import ComponentType
 from lmray.config.field_docs import read_field_docs
 from lmray.config.plugins import (
     DIGEST_KEY,

@@ -21,7 +21,7 @@ from importlib.metadata import EntryPoint, EntryPoints, entry_points
 from typing import Any, Literal
 
 from lmray.common.logs import get_logger
-from lmray.config.components import PLUGIN_TYPES, ComponentType
+from lmray.component_types import PLUGIN_TYPES, ComponentType
 from lmray.config.installation import describe_full_install, is_client_only
 from lmray.config.places import list_job_folders
 from lmray.config.plugin_source import find_source, follow_imports, get_root, hash_sources, imports_plugin_api

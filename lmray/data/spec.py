@@ -8,8 +8,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, model_serializer, model_validator
 
+from lmray.component_types import MAPPINGS
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
-from lmray.config.components import MAPPINGS
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
 from lmray.data.mappings.decision import Decision

@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from lmray.component_types import AGGREGATORS, TASKS
 from lmray.components.aggregators.base import Aggregator
 from lmray.config import dump
-from lmray.config.components import AGGREGATORS, TASKS
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
 from lmray.job.stored import check_same, load_stored_job

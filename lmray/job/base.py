@@ -14,10 +14,10 @@ from typing import Annotated, Any, Literal, Self, TypeVar, cast
 
 from pydantic import Field, ValidationError, field_validator, model_serializer, model_validator
 
+from lmray.component_types import ENGINES, TASKS
 from lmray.components.tasks.base import Task
 from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefaultFromRunKey, decode, dump, set_value
 from lmray.config.annotations import OmitFromRunKey
-from lmray.config.components import ENGINES, TASKS
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH

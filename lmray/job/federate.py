@@ -8,9 +8,9 @@ from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field, field_validator, model_serializer, model_validator
 
+from lmray.component_types import AGGREGATORS
 from lmray.components.aggregators.base import Aggregator
 from lmray.config import Component, Config, HoldsPath, Name, OmitDefaultFromRunKey, RenamedFields
-from lmray.config.components import AGGREGATORS
 from lmray.data.spec import DataSource
 from lmray.job.base import Job
 from lmray.job.train import TrainJob

@@ -6,8 +6,8 @@ from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field, model_validator
 
+from lmray.component_types import ENGINES, FILTERS
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
-from lmray.config.components import ENGINES, FILTERS
 from lmray.config.endpoint import GenerationConfigUse, HttpLimits
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.filters.base import TextFilter

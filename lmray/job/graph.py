@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
 
+from lmray.component_types import METHODS, TASKS
 from lmray.components.methods.base import list_validation_metrics
 from lmray.config import Component
-from lmray.config.components import METHODS, TASKS
 from lmray.config.plugins import find_component
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.best_metric import normalize_metric

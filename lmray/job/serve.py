@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 from pydantic import Field, SerializationInfo, field_validator, model_serializer, model_validator
 
+from lmray.component_types import ENGINES, FILTERS
 from lmray.config import Component, Config, OmitDefaultFromRunKey
-from lmray.config.components import ENGINES, FILTERS
 from lmray.config.decode import WITH_ALL_DEFAULTS
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor

@@ -18,9 +18,9 @@ from pydantic import (
     model_validator,
 )
 
+from lmray.component_types import TASKS
 from lmray.components.methods.base import get_data_kind, list_validation_metrics
 from lmray.config import OmitDefaultFromRunKey, dump
-from lmray.config.components import TASKS
 from lmray.config.search import MAX_ENUMERATED, Pick, SchedulerConfig, SearchConfig, Space
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.base import Job

@@ -6,11 +6,11 @@ from typing import Annotated, Any, Literal, TypeGuard, cast
 
 from pydantic import Field, model_validator
 
+from lmray.component_types import ENGINES, RECIPES, REWARDS
 from lmray.components.recipes.base import Recipe
 from lmray.components.rewards.base import Reward
 from lmray.components.tasks._judge.config import ChatServer
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
-from lmray.config.components import ENGINES, RECIPES, REWARDS
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.bad_rows import BadRows
 from lmray.data.spec import DataSource, EvalData

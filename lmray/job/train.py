@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal, cast, get_args
 
 from pydantic import BeforeValidator, Field, SerializationInfo, field_validator, model_serializer, model_validator
 
+from lmray.component_types import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
 from lmray.components.adapters.base import Adapter
 from lmray.components.methods._online import OnlineMethod
 from lmray.components.methods.base import Method
@@ -17,7 +18,6 @@ from lmray.components.sharding.base import Sharding
 from lmray.components.tasks.base import Task
 from lmray.components.trackers.base import Tracker
 from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey, OmitFromRunKey
-from lmray.config.components import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
 from lmray.config.decode import WITH_ALL_DEFAULTS
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec

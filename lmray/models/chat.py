@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from lmray.config.components import TEMPLATES
+from lmray.component_types import TEMPLATES
 from lmray.config.paths import resolve_path
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.models.templates.base import ChatTemplate

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmray.config.components import TASKS
+from lmray.component_types import TASKS
 from lmray.context import Result
 from lmray.evaluate.recheck import add_evaluation
 from lmray.evaluate.versions import make_version_job

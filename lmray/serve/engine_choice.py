@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from lmray.component_types import ENGINES
 from lmray.config import Document, decode
-from lmray.config.components import ENGINES
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.inference.engines._vllm.installation import MIN_TESTED_VERSION, REQUIREMENT, Installation, find_installation
 from lmray.inference.engines.base import EngineConfig, get_context_length

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from lmray.component_types import PLUGIN_TYPES
 from lmray.components.adapters.lora import Lora
 from lmray.components.aggregators.base import Aggregator, SiteUpdate
 from lmray.components.methods.base import Method
@@ -28,7 +29,6 @@ from lmray.components.sharding.single import Single
 from lmray.components.tasks.base import ScoredExample, Task
 from lmray.components.trackers.base import TrackedRun, Tracker
 from lmray.config import Component, ComponentConfig, dump
-from lmray.config.components import PLUGIN_TYPES
 from lmray.config.plugins import get_plugin
 from lmray.data.base import DataRow, Example
 from lmray.data.base import Mapping as RowMapping

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from lmray.component_types import SHARDINGS
 from lmray.components.methods._load_balancing import LoadBalancing
 from lmray.components.methods._masking import make_fused_kernels
 from lmray.components.sharding.base import Fill, ParallelModel
 from lmray.config import Component
-from lmray.config.components import SHARDINGS
 from lmray.context import RunContext
 from lmray.job import TrainArgs, TrainJob
 from lmray.models.kernels.attention import set_packed_attention

@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from lmray.config.components import COMPONENT_TYPES
+from lmray.component_types import COMPONENT_TYPES
 from lmray.config.tree import YAML_NAMES, to_yaml_names
 from lmray.config.writer import to_inline_yaml
 from lmray.job import KINDS

@@ -15,7 +15,7 @@ from unittest.mock import Mock, patch
 
 import lmray
 from lmray.cli import main
-from lmray.config.components import COMPONENT_TYPES
+from lmray.component_types import COMPONENT_TYPES
 from lmray.errors import ConfigError
 
 HEAVY = {"torch", "transformers", "peft", "datasets", "pandas", "pyarrow", "scipy", "matplotlib"}

@@ -13,8 +13,8 @@ from typing import Any
 import lmray
 import lmray.errors
 import lmray.plugins
+from lmray.component_types import PLUGIN_TYPES
 from lmray.config import ComponentConfig, Config, RenamedFields
-from lmray.config.components import PLUGIN_TYPES
 from lmray.job import KINDS
 from tests.architecture.markup import join_blocks, render_table, to_line
 

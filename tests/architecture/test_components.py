@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from lmray.component_types import COMPONENT_TYPES, class_name
 from lmray.config import Component
-from lmray.config.components import COMPONENT_TYPES, class_name
 from tests.architecture.source import ROOT, assert_none, name_of, tree_of
 
 BASES = {

@@ -8,7 +8,7 @@ from itertools import islice
 import pytest
 from pydantic import BaseModel
 
-from lmray.config.components import COMPONENT_TYPES, TEMPLATES
+from lmray.component_types import COMPONENT_TYPES, TEMPLATES
 from tests.architecture.source import assert_none
 from tests.drawn.draw import Draw, draw_jobs, read_fixed_draws
 from tests.drawn.files import write_job

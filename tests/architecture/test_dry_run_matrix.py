@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lmray.config.components import ADAPTERS, METHODS, SHARDINGS
+from lmray.component_types import ADAPTERS, METHODS, SHARDINGS
 from lmray.testing.jobs import tiny_job
 from lmray.train.planning.placement import _list_remedies
 from tests.dry_run import matrix

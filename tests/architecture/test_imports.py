@@ -46,7 +46,7 @@ def test_import_lmray_costs_next_to_nothing():
 COMMON = [f"common.{path.stem}" for path in python_files("lmray/common") if path.stem != "__init__"]
 
 
-@pytest.mark.parametrize("module", ["config", "errors", *COMMON])
+@pytest.mark.parametrize("module", ["config", "component_types", "errors", *COMMON])
 def test_the_lowest_layers_import_nothing_heavy(module):
     found = modules_after(f"import lmray.{module}")
     assert sorted(found & HEAVY) == []
@@ -92,7 +92,7 @@ def test_a_library_that_scores_or_tracks_is_missed_by_the_check_before_the_run()
     done = python("""
 import sys, pytest
 sys.modules.update(rouge_score=None, sacrebleu=None, tensorboardX=None)
-from lmray.config.components import REWARDS, TASKS, TRACKERS
+from lmray.component_types import REWARDS, TASKS, TRACKERS
 
 for component in (TASKS.load("bleu"), TASKS.load("chrf"), TASKS.load("rouge"), TRACKERS.load("tensorboard")):
     with pytest.raises(ModuleNotFoundError):

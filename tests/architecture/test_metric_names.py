@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 import lmray
+from lmray.component_types import TASKS
 from lmray.config import dump, read_document
-from lmray.config.components import TASKS
 from lmray.job import TrainArgs
 from lmray.store.metrics.names import METRICS, QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from tests.architecture.source import ROOT, assert_none, docstrings, files, name_of, nodes_of, python_files, tree_of

@@ -10,8 +10,8 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
+from lmray.component_types import ADAPTERS
 from lmray.components.adapters.base import Adapter
-from lmray.config.components import ADAPTERS
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.config.components import AGGREGATORS
+from lmray.component_types import AGGREGATORS
 from lmray.testing.contracts import check_aggregator
 
 

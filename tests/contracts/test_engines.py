@@ -19,7 +19,7 @@ import torch
 from peft import PeftModel
 from transformers import LlamaForCausalLM
 
-from lmray.config.components import ENGINES
+from lmray.component_types import ENGINES
 from lmray.errors import ArtifactError, ConfigError, ContextLengthError, DataError
 from lmray.inference.engines._native.grammar import json_grammar
 from lmray.inference.engines.base import EngineConfig, Request, SamplingParams

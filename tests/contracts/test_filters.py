@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.config.components import FILTERS
+from lmray.component_types import FILTERS
 from lmray.testing.contracts import check_filter
 
 SETTINGS = {

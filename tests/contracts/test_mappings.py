@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.config.components import MAPPINGS
+from lmray.component_types import MAPPINGS
 from lmray.testing.contracts import check_mapping
 
 ASKED, ANSWERED = {"role": "user", "content": "2+2?"}, {"role": "assistant", "content": "4"}

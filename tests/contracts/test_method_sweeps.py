@@ -7,9 +7,9 @@ import shutil
 
 import pytest
 
+from lmray.component_types import METHODS
 from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
-from lmray.config.components import METHODS
 from lmray.job import SweepJob
 from lmray.store.storage.store import run_folder
 from lmray.sweep.curve.jobs import make_curve_sweep

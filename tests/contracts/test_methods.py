@@ -6,8 +6,8 @@ import math
 
 import pytest
 
+from lmray.component_types import METHODS
 from lmray.components.rewards.length import Length
-from lmray.config.components import METHODS
 from lmray.store.storage.store import run_folder
 from lmray.testing.contracts import check_method
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl

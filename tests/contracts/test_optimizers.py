@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from lmray.component_types import OPTIMIZERS
 from lmray.components.adapters.full import Full
 from lmray.components.methods.sft import Sft
 from lmray.components.optim._state import load_optimizer, save_optimizer
 from lmray.components.optim.base import OptimizerConfig
 from lmray.components.sharding.single import Single
-from lmray.config.components import OPTIMIZERS
 from lmray.data.batching.batch import collate
 from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import CheckpointError, ConfigError

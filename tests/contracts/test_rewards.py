@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.config.components import REWARDS
+from lmray.component_types import REWARDS
 from lmray.testing.contracts import check_reward
 
 SETTINGS = {

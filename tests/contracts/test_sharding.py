@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
+from lmray.component_types import SHARDINGS
 from lmray.components.optim.adamw_torch import AdamwTorch
 from lmray.components.sharding._state import optimizer_tensors, set_optimizer_tensors
-from lmray.config.components import SHARDINGS
 from lmray.errors import CheckpointError
 from lmray.models.loading.load import load_model
 

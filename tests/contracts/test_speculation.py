@@ -9,7 +9,7 @@ import pytest
 import torch
 from peft import PeftModel
 
-from lmray.config.components import SPECULATIONS
+from lmray.component_types import SPECULATIONS
 from lmray.inference.engines.base import Request, SamplingParams
 from lmray.inference.engines.native import Native
 from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from lmray.component_types import TASKS
 from lmray.components.tasks.base import ScoredExample
-from lmray.config.components import TASKS
 from lmray.testing.contracts import EXAMPLE, check_task
 
 NONSENSE = "\ufffd no"

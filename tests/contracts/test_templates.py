@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.config.components import TEMPLATES
+from lmray.component_types import TEMPLATES
 from lmray.data.base import Example
 from lmray.data.tokenization.tokenize import encode_prompt, tokenize_example
 from lmray.models.chat import ChatSettings

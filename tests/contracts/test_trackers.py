@@ -11,8 +11,8 @@ from mlflow import MlflowClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from wandb.proto import wandb_internal_pb2
 
+from lmray.component_types import TRACKERS
 from lmray.config import Component
-from lmray.config.components import TRACKERS
 from lmray.context import LocalContext
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.store import run_folder

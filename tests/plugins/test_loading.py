@@ -12,8 +12,8 @@ import pytest
 
 import lmray
 import lmray.plugins
+from lmray.component_types import PLUGIN_TYPES
 from lmray.config import dump, dump_for_run_key
-from lmray.config.components import PLUGIN_TYPES
 from lmray.errors import ConfigError
 from tests.architecture.source import ROOT
 from tests.plugins.fixtures import forget_plugins, write_distribution

@@ -12,8 +12,8 @@ import yaml
 from typer.testing import CliRunner
 
 from lmray.cli.app import app
+from lmray.component_types import PLUGIN_TYPES
 from lmray.config import Component, dump
-from lmray.config.components import PLUGIN_TYPES
 from lmray.data.examples import read_examples
 from lmray.errors import ConfigError
 from lmray.job import FederateJob, PipelineJob, SweepJob

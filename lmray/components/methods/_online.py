@@ -7,10 +7,10 @@ from typing import Annotated, Any, ClassVar, cast
 
 from pydantic import Field
 
+from lmray.component_types import ENGINES, REWARDS
 from lmray.components.methods.base import DataKind, Method, RolloutConfig
 from lmray.components.rewards.base import Reward
 from lmray.config import Component, RenamedFields, dump, dump_for_run_key
-from lmray.config.components import ENGINES, REWARDS
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.args import EpisodeArgs
 

@@ -6,8 +6,8 @@ from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field
 
+from lmray.component_types import ENGINES
 from lmray.config import Component, Config, RenamedFields
-from lmray.config.components import ENGINES
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
 

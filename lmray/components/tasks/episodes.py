@@ -12,9 +12,9 @@ from typing import Annotated, get_args
 
 from pydantic import Field, model_validator
 
+from lmray.component_types import REWARDS
 from lmray.components.tasks.base import ScoredExample, Task
 from lmray.config import Component, ComponentConfig
-from lmray.config.components import REWARDS
 from lmray.errors import ConfigError
 from lmray.inference.episodes.args import EpisodeArgs
 from lmray.inference.episodes.episode import Episode, StopReason

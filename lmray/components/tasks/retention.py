@@ -14,9 +14,9 @@ from typing import Annotated
 
 from pydantic import Field, model_validator
 
+from lmray.component_types import MAPPINGS
 from lmray.components.tasks.base import ScoredExample, Task
 from lmray.config import Component, HoldsPath
-from lmray.config.components import MAPPINGS
 from lmray.data.base import Example, Mapping
 from lmray.data.spec import DataSource, DataSpec
 

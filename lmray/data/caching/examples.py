@@ -14,8 +14,8 @@ from typing import Any, cast
 
 import numpy as np
 
+from lmray.component_types import MAPPINGS
 from lmray.config import Component
-from lmray.config.components import MAPPINGS
 from lmray.config.plugins import allow_loaded_plugins
 from lmray.data.base import DataRow, Example
 from lmray.data.base import Mapping as RowMapping

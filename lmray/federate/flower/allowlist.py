@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from lmray.config.components import (
+from lmray.component_types import (
     ADAPTERS,
     AGGREGATORS,
     ENGINES,

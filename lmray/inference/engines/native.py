@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from pydantic import Field, model_validator
 
 from lmray.common.logs import get_logger
+from lmray.component_types import SPECULATIONS
 from lmray.config import Component
-from lmray.config.components import SPECULATIONS
 from lmray.errors import ConfigError, DataError, LmrayError
 from lmray.inference.engines._gather import T, Workload
 from lmray.inference.engines._native.blocks import BLOCK_SIZE

@@ -6,10 +6,10 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from pathlib import Path
 
+from lmray.component_types import TASKS
 from lmray.components.methods.base import get_data_kind, list_validation_metrics
 from lmray.components.tasks.base import Task
 from lmray.config import Document, decode, dump
-from lmray.config.components import TASKS
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from lmray.api.runner.checks import check_engines
-from lmray.config.components import COMPONENT_TYPES
+from lmray.component_types import COMPONENT_TYPES
 from lmray.job import load
 from lmray.models.loading.source import find_model
 from lmray.scheduling.resources.hardware import Machine

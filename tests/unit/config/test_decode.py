@@ -11,6 +11,7 @@ import pytest
 from pydantic import Field, ValidationError
 
 import lmray
+from lmray.component_types import MAPPINGS, ComponentType
 from lmray.config import (
     Component,
     ComponentConfig,
@@ -23,7 +24,6 @@ from lmray.config import (
     set_value,
     with_overrides,
 )
-from lmray.config.components import MAPPINGS, ComponentType
 from lmray.data.base import Mapping
 from lmray.errors import ConfigError
 from lmray.job import KINDS, TrainJob

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load, save
 
 from lmray import errors
-from lmray.config.components import TASKS
+from lmray.component_types import TASKS
 from lmray.errors import ArtifactError, ConfigError, LmrayError, RemoteError
 from lmray.federate.flower.error_codes import CODES, MEANINGS, PolicyError, decode_error, encode_error
 from lmray.federate.flower.outbound import check_factors, select_eval_metrics, select_train_metrics

@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 
 from pydantic import Field, JsonValue, field_validator, model_validator
 
+from lmray.component_types import ENGINES
 from lmray.config import Component, Config, HoldsPath, OmitFromRunKey
-from lmray.config.components import ENGINES
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH, ModelSpec
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from lmray.cli.convert import llama_factory, lmflow
+from lmray.component_types import OPTIMIZERS
 from lmray.config import dump_for_run_key
-from lmray.config.components import OPTIMIZERS
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import curve, run_here, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer

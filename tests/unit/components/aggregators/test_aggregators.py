@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 import torch
 
+from lmray.component_types import AGGREGATORS
 from lmray.components.aggregators.base import SiteUpdate
 from lmray.components.aggregators.fedavg import Fedavg
 from lmray.components.aggregators.median import Median
 from lmray.components.aggregators.stack import Stack
 from lmray.components.aggregators.svd import Svd
 from lmray.components.aggregators.trimmed_mean import TrimmedMean
-from lmray.config.components import AGGREGATORS
 from lmray.errors import ConfigError
 from lmray.models.ops.low_rank_mean import LowRank, truncate_rank
 

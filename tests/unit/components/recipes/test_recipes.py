@@ -6,13 +6,13 @@ import math
 
 import pytest
 
+from lmray.component_types import RECIPES
 from lmray.components.recipes._pairs import parse_pairs
 from lmray.components.recipes.base import RecipeInput, TeacherSample
 from lmray.components.recipes.document_qa import DocumentQa
 from lmray.components.recipes.label import Label
 from lmray.components.recipes.paraphrase import Paraphrase
 from lmray.components.recipes.self_instruct import SelfInstruct
-from lmray.config.components import RECIPES
 from lmray.data.base import Example
 from lmray.data.group_ids import hash_prompt
 from lmray.data.provenance import make_provenance

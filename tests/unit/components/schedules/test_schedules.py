@@ -6,11 +6,11 @@ import pytest
 import torch
 from transformers import optimization
 
+from lmray.component_types import SCHEDULES
 from lmray.components.schedules.base import compute_learning_rate
 from lmray.components.schedules.inverse_sqrt import InverseSqrt
 from lmray.components.schedules.polynomial import Polynomial
 from lmray.components.schedules.warmup_stable_decay import WarmupStableDecay
-from lmray.config.components import SCHEDULES
 
 STEPS, PEAK = 40, 2e-3
 

@@ -8,9 +8,9 @@ import sys
 import pytest
 import torch
 
+from lmray.component_types import SHARDINGS
 from lmray.components.sharding._deepspeed_config import MAX_BUCKET, build_engine_config, check_config, get_job_values
 from lmray.components.sharding.deepspeed import Deepspeed
-from lmray.config.components import SHARDINGS
 from lmray.errors import CapacityError, ConfigError
 from lmray.testing.jobs import tiny_job
 from lmray.train.planning.plan import make_plan

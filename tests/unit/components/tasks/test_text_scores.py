@@ -6,12 +6,12 @@ import pytest
 import sacrebleu
 from rouge_score.rouge_scorer import RougeScorer
 
+from lmray.component_types import TASKS
 from lmray.components.tasks.bleu import Bleu
 from lmray.components.tasks.chrf import Chrf
 from lmray.components.tasks.exact_match import ExactMatch
 from lmray.components.tasks.f1 import F1
 from lmray.components.tasks.rouge import Rouge
-from lmray.config.components import TASKS
 
 ENGLISH = [
     ("The cat sat on the mat.", "the cat sat on a mat"),

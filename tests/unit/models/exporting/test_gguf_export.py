@@ -11,7 +11,7 @@ import gguf
 import pytest
 import torch
 
-from lmray.config.components import TEMPLATES
+from lmray.component_types import TEMPLATES
 from lmray.errors import ArtifactError, CapacityError
 from lmray.models.exporting import fidelity
 from lmray.models.exporting.export import export

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from lmray.config.components import ADAPTERS, COMPONENT_TYPES, METHODS, ComponentType, class_name
+from lmray.component_types import ADAPTERS, COMPONENT_TYPES, METHODS, ComponentType, class_name
 from lmray.errors import ConfigError
 
 
@@ -45,7 +45,7 @@ def test_a_close_name_is_hinted_at():
 
 def test_listing_imports_no_implementation():
     code = (
-        "import sys; from lmray.config.components import COMPONENT_TYPES;"
+        "import sys; from lmray.component_types import COMPONENT_TYPES;"
         "[kind.names() for kind in COMPONENT_TYPES.values()];"
         "print([name for name in ('torch', 'lmray.components.adapters.lora') if name in sys.modules])"
     )
