@@ -145,7 +145,7 @@ def read_cluster_commands():
 
 def read_cluster_blocks():
     """The lines for lmray's commands, and those for plain Ray."""
-    return [block.splitlines() for _, block in FENCE.findall(README.partition("\n## On a cluster\n")[2])]
+    return [block.splitlines() for _, block in FENCE.findall(README.partition("\n## On a GPU cluster\n")[2])]
 
 
 def read_curve(run):
@@ -156,7 +156,7 @@ def count_gpus(workers):
     return len({(worker["node"], gpu) for worker in workers for gpu in worker["gpus"]})
 
 
-def check_training(day):
+def check_training(day, command):
     output = day.run("\n".join(read_cluster_blocks()[1]).replace("http://HOST:8265", day.url))
     workers = day.list_workers("big")
     assert count_gpus(workers) == 8 and {worker["cpus"] for worker in workers} == {12}
@@ -165,6 +165,9 @@ def check_training(day):
     alone = read_curve(day.local_runs / "router")
     assert len(alone) == 23 and alone[-1] < alone[0] - 0.05
     assert read_curve(day.runs / "big") == pytest.approx(alone, abs=1e-4)
+
+    assert "router@" in day.run(command)
+    assert len(day.list_workers("big")) == len(workers), "`lmray submit` means the same run, which has finished"
 
 
 def check_sweep(day, command):
@@ -215,9 +218,9 @@ def check_planning(day):
 
 def test_a_day_on_gpus(tmp_path):
     publish_stand_in(tmp_path / "hub")
-    _, sweep, serve = read_cluster_commands()
+    train, sweep, serve = read_cluster_commands()
     with start_day(tmp_path, {"HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": "1"}, has_vllm=True) as day:
-        check_training(day)
+        check_training(day, train)
         check_sweep(day, sweep)
         check_endpoint(day, serve)
         check_colleagues(day)
@@ -230,7 +233,7 @@ def test_the_real_model_is_as_good_on_two_workers_and_is_served(tmp_path, pytest
 
     train, _, serve = read_cluster_commands()
     with start_day(tmp_path, {"HF_HUB_CACHE": HF_HUB_CACHE}, has_vllm=False) as day:
-        day.await_job(day.submit(train.replace("workers=8", "workers=2")))
+        day.run(train.replace("workers=8", "workers=2"))
         results = [
             json.loads((run / "result.json").read_text()) for run in (day.local_runs / "router", day.runs / "big")
         ]

@@ -164,6 +164,20 @@ def count_right(output: str) -> list[float]:
     return [int(right) / int(total) for right, total in re.findall(r"(\d+) of (\d+) tickets", output)]
 
 
+def test_the_readmes_python_trains_and_promotes_a_model(reader):
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    (program,) = re.findall(r"^```python\n(.*?)^```", readme, re.DOTALL | re.MULTILINE)
+    (reader.folder / "program.py").write_text(program, encoding="utf-8")
+    reader.run("source .venv/bin/activate\npython docs/tutorials/tickets.py > tickets.csv\n")
+
+    output = reader.run("python program.py\n")
+
+    (team,) = re.findall(r"^\['(accounts|hardware|network|payroll)'\]$", output, re.MULTILINE)
+    assert "production" in reader.run("lmray artifacts list\n")
+    if reader.has_real_model:
+        assert team == "network"
+
+
 def test_from_a_file_to_a_cluster(reader):
     reader.follow("cluster.md")
     assert re.search(r"«(accounts|hardware|network|payroll)<\|im_end\|>»", reader.saw("lmray check"))
