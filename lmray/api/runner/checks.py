@@ -54,6 +54,7 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
     from lmray.data.parallel import use_pool
     from lmray.data.sampling import sample_large_data
     from lmray.on_ray.auto_gpus import resolve_auto_gpus
+    from lmray.store.runs.kind import check_same_kind
     from lmray.store.runs.owner import name_owner_in_refusals
 
     cluster = wants_cluster(cluster)
@@ -64,6 +65,8 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         name_owner_in_refusals(job),
     ):
         report = CHECKS[job.kind](job, cluster=cluster, examples=examples)
+        if job.kind != "serve":  # an endpoint has no run
+            check_same_kind(job, job.kind)
     report.lines += check_engines(job, cluster=cluster)
     return report
 

@@ -24,6 +24,7 @@ from lmray.launcher.tracker import Reporter, report_job, track_unless_supervised
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray.auto_gpus import count_local_gpus, resolve_auto_gpus
 from lmray.on_ray.environment import joins_existing_cluster
+from lmray.store.runs.kind import check_same_kind
 from lmray.store.runs.owner import name_owner_in_refusals
 from lmray.store.runs.storage import open_run_storage
 
@@ -139,6 +140,7 @@ def _prepare_launch(job: Job, report: Reporter, *, restart: bool) -> Iterator[La
 
     # The job runs inside this block: if it fails before it has written anything, the earlier run is moved back.
     with restart_runs(job, report) if restart else nullcontext():
+        check_same_kind(job, job.kind)
         launch = load_launcher(job)  # imports the launcher's module, and with it torch or Ray
         if process is not None:
             process.finish_imports()
