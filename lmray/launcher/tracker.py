@@ -190,7 +190,7 @@ class _FilesWriter:
         self._num_failures = 0
 
     def hurry(self) -> None:
-        """Makes the next poll write all that is new."""
+        """Makes every later poll store changes to the log and the job files at once, because the job is ending."""
         self._is_ending = True
 
     def poll(self) -> None:

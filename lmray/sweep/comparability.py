@@ -87,7 +87,10 @@ def check_comparable(sweep: SweepJob, job: TrainJob, tried: Iterable[Mapping[str
 
 
 def prepare_probes(job: TrainJob, points: Sequence[Mapping[str, Any]]) -> list[Probe]:
-    """Reads and tokenizes the data once for each model and `data` section among `points`."""
+    """Returns a probe for each of `points`.
+
+    The data is read and tokenized once for points with the same model, `data` section, kind of data and pooling.
+    """
     probes = list[Probe]()
     by_inputs = dict[str, Probe]()
     for values in points:

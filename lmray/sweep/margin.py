@@ -69,7 +69,7 @@ class Margin:
 
 @dataclass(frozen=True)
 class PairedScores:
-    """The scores of trials on the same examples, signed so that lower is better."""
+    """The mean scores of K trials on the same examples, and on R resamples of them. Lower is always better."""
 
     means_K: np.ndarray
     draws_KR: np.ndarray

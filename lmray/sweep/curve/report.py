@@ -21,7 +21,7 @@ def write_curve(folder: Path, name: str, curve: Mapping[str, Any]) -> None:
 
 
 def tabulate_curve(curve: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
-    """Header and rows of the table of sizes."""
+    """Returns the header and rows of the learning curve's table, with a row for each number of training examples."""
     rows = [
         [
             f"{point['examples']:,}",
