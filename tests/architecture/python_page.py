@@ -157,22 +157,32 @@ def _list_members(tree: ast.ClassDef) -> Iterator[tuple[str, str, str]]:
             yield node.name, declared, " ".join([*notes, ast.get_docstring(node) or ""])
 
 
+def _render_description(own: ast.ClassDef, inherited: list[ast.ClassDef]) -> list[str]:
+    """Renders the class's docstring, followed by the docstring of each base that the class's docstring names."""
+    docstring = ast.get_docstring(own) or ""
+    blocks = render_docstring(docstring)
+    for base in inherited:
+        if f"`{base.name}`" in docstring:
+            blocks += render_docstring(ast.get_docstring(base) or "")
+    return blocks
+
+
 def _render_class(cls: type, places: dict[Any, str]) -> list[str]:
-    """With what it inherits from lmray's classes that have no entry of their own."""
+    """Renders the class's description, its members, and the members of its lmray bases that have no entry."""
     ours = [base for base in cls.__mro__[1:] if base.__module__.startswith("lmray.")]
     parent = next((base for base in ours if base in places and base is not Config), None)
     skipped = {*(parent.__mro__ if parent else ()), Config, ComponentConfig, RenamedFields}
     inherited = [_parse(base) for base in ours if base not in skipped]
-    trees = [_parse(cls), *(tree for tree in inherited if any(_list_members(tree)))]
+    own = _parse(cls)
     members: dict[str, tuple[str, str]] = {}
-    for tree in trees:
+    for tree in [own, *inherited]:
         for name, declared, meaning in _list_members(tree):
             if name == "__init__":
                 members.setdefault(name, (declared.replace(name, cls.__name__).removesuffix(" -> None"), meaning))
             elif name[0] != "_":
                 members.setdefault(name, (declared, meaning))
     return [
-        *(paragraph for tree in trees for paragraph in render_docstring(ast.get_docstring(tree) or "")),
+        *_render_description(own, inherited),
         f"Subclass of {_link(places[parent])}." if parent else "",
         *render_members(members.values()),
     ]

@@ -8,11 +8,12 @@ from importlib import import_module
 import pytest
 
 from lmray.config import Config
+from lmray.inference.episodes.args import EpisodeArgs
 from tests.architecture.advanced_fields import ADVANCED_FIELDS
 from tests.architecture.cli_page import list_parameters, needs_argument_help, walk_commands
 from tests.architecture.generated import FieldTable, read_table, read_tables, render_fields
 from tests.architecture.markup import render_table
-from tests.architecture.python_page import list_public_names, render_docstring, render_members
+from tests.architecture.python_page import list_public_names, render_docstring, render_members, render_python
 from tests.architecture.source import assert_none
 
 
@@ -64,6 +65,13 @@ def test_every_command_and_option_has_help():
 def test_every_public_name_has_a_docstring():
     names = [(module, name) for module, listed in list_public_names().items() for name in listed]
     assert_none(pair for pair in names if not inspect.getdoc(getattr(import_module(pair[0]), pair[1])))
+
+
+def test_a_class_shows_the_members_of_a_mixin_without_its_docstring():
+    below_heading = render_python().partition("### lmray.plugins.OnlineMethod\n")[2]
+    entry = below_heading.partition("\n### ")[0]
+    assert "| `tools: " in entry
+    assert inspect.getdoc(EpisodeArgs) not in entry
 
 
 WITH_SECTIONS = """Loads a job.
