@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from lmray.config.tree import YAML_NAMES, to_yaml_names
 from lmray.config.writer import to_inline_yaml
 from lmray.job import KINDS
 from lmray.models.architectures import render_support_matrix
+from lmray.serve.keys import ApiKey
 from lmray.store.metrics.names import METRICS
 from tests.architecture.advanced_fields import ADVANCED_FIELDS
 from tests.architecture.cli_page import render_cli
@@ -24,10 +25,10 @@ from tests.families import render_family_matrix
 
 INTRO = """# Job fields and metrics
 
-Every field of a [job file](../configs/README.md), and every metric. Start at the kind of your job, such as
-[train](#kind-train) or [serve](#kind-serve), and follow the links to its sections. Fields that are rarely needed stand
-in a second table. `python -m tests.architecture.generated` writes this page from the code; these commands print the
-same descriptions:
+Every field of a [job file](../configs/README.md) and of a [keys file](#keys-file), and every metric. Start at the kind
+of your job, such as [train](#kind-train) or [serve](#kind-serve), and follow the links to its sections. Fields that are
+rarely needed stand in a second table. `python -m tests.architecture.generated` writes this page from the code; these
+commands print the same descriptions:
 
 ```sh
 lmray schema train     # the JSON schema of a kind of job
@@ -35,6 +36,15 @@ lmray show adapters    # the implementations of a component type
 ```
 """
 FIELD_HEAD = ("field", "type", "default", "meaning")
+KEY_SUMMARY = """If an [endpoint's](serving.md) `http.api_keys_file` ends in `.yaml`, `.yml` or `.json`, the file has a
+list `keys`, whose entries have these fields. Names and hashes must be unique. A limit of `null` means no limit. An
+entry of `http.admin_keys_file` takes only `name`, `sha256` and `metrics`."""
+KEY_MEANINGS = {
+    "requests_per_minute": "Limit on requests in the last minute.",
+    "max_concurrent_requests": "Limit on requests that run at the same time.",
+    "tokens_per_day": "Limit on prompt plus completion tokens in the last 24 hours.",
+}
+"""The descriptions of the fields of `ApiKey` that have no docstring."""
 
 
 def list_options(schema: dict[str, Any], defs: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -111,6 +121,23 @@ def read_table(heading: str, schema: dict[str, Any], defs: dict[str, Any], secti
     return FieldTable(heading, schema.get("description", "").partition("\n\n")[0], tuple(rows))
 
 
+def read_key_tables() -> list[FieldTable]:
+    """The fields of an entry in a keys file, followed by the entry's sections."""
+    schema = ApiKey.model_json_schema()
+    sections: dict[str, Any] = {}
+    entry = read_table("API key", schema, schema["$defs"], sections)
+
+    rows = []
+    for row in entry.rows:
+        meaning = row.meaning or KEY_MEANINGS.get(row.name, "")
+        rows.append(replace(row, meaning=meaning))
+
+    tables = [FieldTable(entry.heading, KEY_SUMMARY, tuple(rows))]
+    for title, (section, defs) in sections.items():
+        tables.append(read_table(f"{title} section", section, defs, {}))
+    return tables
+
+
 @cache
 def read_tables() -> dict[str, list[FieldTable]]:
     """The tables of the reference, by chapter."""
@@ -128,7 +155,7 @@ def read_tables() -> dict[str, list[FieldTable]]:
     found: dict[str, FieldTable] = {}
     while title := next((title for title in sections if title not in found), None):
         found[title] = read_table(f"{title} section", *sections[title], sections)
-    return {"Jobs": jobs, "Sections": list(found.values()), **components}
+    return {"Jobs": jobs, "Sections": list(found.values()), **components, "Keys file": read_key_tables()}
 
 
 def render_fields(table: FieldTable) -> str:
