@@ -46,10 +46,13 @@ class ApiKey(Config):
     models: tuple[str, ...] = ()
     """Names of the models and adapters that the key may use. Empty: all."""
     requests_per_minute: Limit = None
+    """Limit on requests in the last minute."""
     max_concurrent_requests: Limit = None
+    """Limit on requests that run at the same time."""
     tokens_per_minute: Limit = None
     """Limit on prompt plus completion tokens. A prompt over the remainder is rejected; running requests finish."""
     tokens_per_day: Limit = None
+    """Limit on prompt plus completion tokens in the last 24 hours."""
     metrics: bool = False
     """Whether the key may read `/metrics`, which covers all keys."""
     team: Annotated[str, Field(pattern=r"^[\w.-]{0,64}$", validate_default=True)] = ""

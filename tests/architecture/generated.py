@@ -39,12 +39,6 @@ FIELD_HEAD = ("field", "type", "default", "meaning")
 KEY_SUMMARY = """If an [endpoint's](serving.md) `http.api_keys_file` ends in `.yaml`, `.yml` or `.json`, the file has a
 list `keys`, whose entries have these fields. Names and hashes must be unique. A limit of `null` means no limit. An
 entry of `http.admin_keys_file` takes only `name`, `sha256` and `metrics`."""
-KEY_MEANINGS = {
-    "requests_per_minute": "Limit on requests in the last minute.",
-    "max_concurrent_requests": "Limit on requests that run at the same time.",
-    "tokens_per_day": "Limit on prompt plus completion tokens in the last 24 hours.",
-}
-"""The descriptions of the fields of `ApiKey` that have no docstring."""
 
 
 def list_options(schema: dict[str, Any], defs: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -127,12 +121,7 @@ def read_key_tables() -> list[FieldTable]:
     sections: dict[str, Any] = {}
     entry = read_table("API key", schema, schema["$defs"], sections)
 
-    rows = []
-    for row in entry.rows:
-        meaning = row.meaning or KEY_MEANINGS.get(row.name, "")
-        rows.append(replace(row, meaning=meaning))
-
-    tables = [FieldTable(entry.heading, KEY_SUMMARY, tuple(rows))]
+    tables = [replace(entry, summary=KEY_SUMMARY)]
     for title, (section, defs) in sections.items():
         tables.append(read_table(f"{title} section", section, defs, {}))
     return tables
