@@ -6,7 +6,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from transformers import AutoConfig
+from transformers import CONFIG_MAPPING, AutoConfig
 
 from lmray.errors import ArtifactError, ConfigError
 from lmray.inference.engines._vllm import launch, support
@@ -52,6 +52,9 @@ def compress(actorder: str) -> dict:
     ],
 )
 def test_models_are_refused_by_release(model_type, fields, fact, refused):
+    if model_type not in CONFIG_MAPPING:
+        pytest.skip(f"this release of transformers has no {model_type}")
+
     config = AutoConfig.for_model(model_type, **fields)
     for minor in refused:
         with pytest.raises(ConfigError, match=fact):
