@@ -100,6 +100,10 @@ class Borrower:
         return trial
 
     def add(self, trial: TuneTrial) -> None:
+        # Tune adds a trial again for each retry. Counted twice, the trial would be withdrawn as surplus, and would
+        # return as a new Tune trial that has no failures yet.
+        if any(live.tune_trial is trial for live in self._live):
+            return
         self._live.append(_LiveTrial(trial, Mailbox.of_trial(trial.config[TRIAL_KEY])))
 
     def has_killed(self, trial: TuneTrial) -> bool:

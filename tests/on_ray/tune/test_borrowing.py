@@ -70,6 +70,13 @@ class Tune:
         self.has_idle_actor = True
         self.search.record_report(trial_id, {"done": True, "replayed": False, "state": state, "step": 2})
 
+    def retry(self, trial_id: str) -> None:
+        """What Tune does when a trial's worker has died."""
+        trial = self.trials[trial_id]
+        trial.status = "PENDING"
+        self.borrower.add(trial)
+        SearchCallback(self.search, self.borrower).on_trial_recover(0, [], trial)
+
     def stop_trial(self, trial) -> None:
         print("Trial completed.")  # as Tune does
         del self.trials[trial.config["trial"]]
@@ -142,11 +149,24 @@ def test_trial_that_misses_its_deadline_is_killed_and_not_restarted_by_tune(make
     tune.turn(seconds=10)
     kill.assert_called_once_with(Mailbox("002/"))
 
-    tune.trials["002"].status = "PENDING"
-    SearchCallback(tune.search, tune.borrower).on_trial_recover(0, [], tune.trials["002"])
+    tune.retry("002")
     assert tune.turn() == ["001"]
     printed = capsys.readouterr().out
     assert "failed" not in printed and "completed" not in printed
+
+
+@pytest.mark.parametrize(("concurrency", "room"), [(1, None), (2, None), ("auto", 2)])
+def test_retried_trial_keeps_its_place_and_is_counted_once(make, concurrency, room):
+    tune = Tune(make(max_concurrent_trials=concurrency), room)
+    running = tune.turn()
+    retried = tune.trials["001"]
+    tune.retry("001")
+    assert tune.turn() == tune.turn() == running
+    assert tune.trials["001"] is retried, "a new trial of Tune's would count its failures from zero"
+
+    retried.status = "RUNNING"
+    tune.turn()
+    assert sorted(worker.node_id for lease in lease_board.read_leases() for worker in lease.workers) == running
 
 
 @pytest.mark.parametrize("stopped_at", [3, 4])

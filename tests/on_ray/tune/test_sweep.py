@@ -141,9 +141,10 @@ def test_trial_with_several_workers_loads_its_model_once(ray_cluster, make, fold
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forks")
-def test_sweep_continues_after_trial_exhausts_retries(ray_cluster, make, folder):
+def test_sweep_continues_after_trial_exhausts_retries(ray_cluster, make, folder, tmp_path):
     def die_or_train(job, ctx, **options):
         if job.name == "trial-001":
+            (tmp_path / f"died-{os.getpid()}").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         return run_program(job, ctx, **options)
 
@@ -151,6 +152,7 @@ def test_sweep_continues_after_trial_exhausts_retries(ray_cluster, make, folder)
     result = sweep(job, train=die_or_train, progress=False)
     first, second = read_trials(folder)
     assert (first.state, first.is_final, second.state) == ("failed", False, "finished") and "died" in first.error
+    assert len([*tmp_path.glob("died-*")]) == 2, "the first attempt and one retry"
     [error] = result.result_grid.errors
     assert isinstance(error, str) and "Failure # 2" in error, "Tune's text, not its pickle"
 
