@@ -67,7 +67,7 @@ def check_async_io() -> None:
 
 
 def load_async_io() -> None:
-    """Loads the `async_io` op. Its first use on a machine compiles it, which takes a minute, while the machine's other
+    """Loads the `async_io` op. Its first use on a machine compiles it, which takes minutes, while the machine's other
     processes wait. Raises ConfigError if that fails."""
     from deepspeed.ops.op_builder import AsyncIOBuilder  # type: ignore[attr-defined]
 
