@@ -147,7 +147,7 @@ class SearchState:
             if state == "unfinished" and is_oom:
                 mark_failed(storage.folder, "Ray killed its worker because the node ran out of memory", state="oom")
             elif state == "unfinished" and is_last:
-                error = "its worker died; the same command resumes it from its last checkpoint"
+                error = "its worker died; the trial runs again when the sweep is resumed or extended"
                 mark_failed(storage.folder, error, is_final=False)
         if is_last:
             self._end(trial_id, is_new=True)

@@ -156,6 +156,10 @@ def test_sweep_continues_after_trial_exhausts_retries(ray_cluster, make, folder,
     [error] = result.result_grid.errors
     assert isinstance(error, str) and "Failure # 2" in error, "Tune's text, not its pickle"
 
+    extended = make(job={"resources__max_failures": 1}, search={"num_trials": 3})
+    assert "failures" not in sweep(extended, progress=False).details
+    assert read_trials(folder)[0].step > 0, "an extended sweep runs the failed trial again"
+
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forks")
