@@ -146,15 +146,22 @@ def ask(tmp_path):
     (tmp_path / "prometheus.yml").write_text(json.dumps(settings))
     command = start["prometheus_command"](require_program("prometheus"), tmp_path, port)
 
+    def is_ready() -> bool:
+        """While Prometheus starts, it first refuses connections, and then answers 503."""
+        with suppress(httpx.TransportError):
+            return httpx.get(f"http://127.0.0.1:{port}/-/ready").is_success
+        return False
+
     def asked(query: str) -> list[Any]:
-        with suppress(httpx.TransportError):  # while it starts
-            answer = httpx.get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": query}).json()
-            return answer.get("data", {}).get("result", [])
-        return []
+        response = httpx.get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": query}, timeout=60)
+        return response.raise_for_status().json()["data"]["result"]
 
     with open(tmp_path / "log", "wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
-        yield asked
-        process.terminate()
+        try:
+            wait_until(is_ready, "the start of Prometheus")
+            yield asked
+        finally:
+            process.terminate()
 
 
 @pytest.mark.slow
