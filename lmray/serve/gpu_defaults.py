@@ -13,11 +13,15 @@ from typing import Any
 from lmray.common.units import human_bytes
 from lmray.errors import ArtifactError
 from lmray.inference.engines._vllm.defaults import GIB, Gpu, GpuDefaults, choose_lora_rank, list_open_fields
+from lmray.inference.engines.base import EngineConfig
+from lmray.inference.engines.vllm import Vllm
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.engine_choice import EngineChoice, get_preferred_engine
+from lmray.serve.fallbacks import MATCHES_NOTHING
 from lmray.serve.plan import ServePlan
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
+from lmray.store.artifacts.served import ServedAdapter
 from lmray.store.artifacts.stages import STAGES
 from lmray.store.storage.store import Store
 
@@ -150,6 +154,32 @@ def _read_rank(artifact: Artifact, store: Store) -> int:
     return 0
 
 
+def count_loras(job: SingleModelJob, model_name: str) -> int:
+    """The adapters that may have requests on a replica of `job` at the same time."""
+    has_pattern = any(adapter.is_pattern and adapter != MATCHES_NOTHING for adapter in job.adapters)
+    if has_pattern or takes_fine_tuned_models(job, model_name):
+        return job.engine.max_adapters
+    return _count_named_loras(job.adapters)
+
+
+def _count_named_loras(served: Sequence[ServedAdapter]) -> int:
+    named = [adapter for adapter in served if not adapter.merged and not adapter.is_pattern]
+    num_canaries = sum(adapter.canary is not None for adapter in named)
+    # After a promotion, the old version finishes its requests beside the new version.
+    return len(named) + num_canaries + 1
+
+
+def size_cpu_loras(engine: EngineConfig, plan: ServePlan) -> EngineConfig:
+    """`engine` with a `max_loras` for the adapters of `plan`, unless the job or a GPU has set that field. No memory
+    estimate limits the slots on CPUs, so only the adapters that the job names are counted."""
+    if not isinstance(engine, Vllm) or "max_loras" not in list_open_fields(engine) or plan.gpu_defaults is not None:
+        return engine
+    num_loras = min(_count_named_loras(plan.served), engine.max_adapters)
+    if num_loras <= engine.max_loras:
+        return engine
+    return engine.model_copy(update={"max_loras": num_loras})
+
+
 def apply_defaults(job: SingleModelJob, defaults: GpuDefaults | None) -> SingleModelJob:
     """`job` with these values in its engine."""
     if defaults is None:
@@ -164,7 +194,8 @@ def apply_choice(job: SingleModelJob, choice: EngineChoice | None) -> SingleMode
 
 def resolve_engine(job: SingleModelJob, plan: ServePlan) -> SingleModelJob:
     """`job` with the engine that the replicas of `plan` run."""
-    return apply_defaults(apply_choice(job, plan.engine_choice), plan.gpu_defaults)
+    job = apply_defaults(apply_choice(job, plan.engine_choice), plan.gpu_defaults)
+    return job.model_copy(update={"engine": size_cpu_loras(job.engine, plan)})
 
 
 def get_engine_name(job: SingleModelJob, plan: ServePlan) -> str:

@@ -40,6 +40,7 @@ from lmray.serve.first_promotion import assume_first_versions
 from lmray.serve.gpu_defaults import (
     apply_choice,
     apply_defaults,
+    count_loras,
     find_largest_gpu,
     find_lora_rank,
     has_gpu_defaults,
@@ -508,7 +509,10 @@ def _choose_gpu_defaults(
         return None
     num_gpus = job.resources.num_gpus
     lora_rank = find_lora_rank(job, model_name, store)
-    return choose_defaults(job.engine, model, gpus, num_gpus=num_gpus, dtype=job.model.dtype, lora_rank=lora_rank)
+    num_loras = count_loras(job, model_name)
+    return choose_defaults(
+        job.engine, model, gpus, num_gpus=num_gpus, dtype=job.model.dtype, lora_rank=lora_rank, num_loras=num_loras
+    )
 
 
 def _check_engine(

@@ -64,7 +64,8 @@ class Vllm(EngineConfig):
     max_lora_rank: Literal[1, 8, 16, 32, 64, 128, 256, 320, 512] = 64
     """Maximum LoRA rank. Every adapter costs as much memory and time as one of this rank."""
     max_loras: Annotated[int, Field(ge=1)] = 4
-    """Maximum distinct adapters per batch, capped at `max_adapters`. Requests for other adapters wait."""
+    """Maximum distinct adapters per batch, capped at `max_adapters`; further adapters take turns. An endpoint raises
+    the default to its adapters, their canaries and one promotion, as far as a GPU has room."""
     start_timeout_s: Annotated[float, Field(gt=0.0)] = 900.0
     """Startup timeout of the server, in seconds. Compilation can take minutes."""
     read_timeout_s: Annotated[float, Field(gt=0.0)] = 300.0

@@ -14,6 +14,7 @@ from lmray.inference.engines.best_available import BestAvailable
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.opened import OpenedModel
 from lmray.scheduling.resources.torch_process import hide_torch_from_transformers, open_torch_process
+from lmray.serve.gpu_defaults import size_cpu_loras
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
 
 if TYPE_CHECKING:
@@ -98,9 +99,9 @@ def start_engine(
 
 
 def _resolve_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
-    """The engine that `plan` chose, if the caller passes a job's `best_available`."""
+    """The engine that `plan` chose, if the caller passes a job's own engine, such as `best_available`."""
     if not isinstance(config, BestAvailable) or plan.engine_choice is None:
-        return config
+        return size_cpu_loras(config, plan)
     return plan.engine_choice.engine.model_copy(update=plan.gpu_defaults.values if plan.gpu_defaults else None)
 
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from lmray.config import dump
 from lmray.inference.engines._vllm.defaults import GIB
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
 from lmray.scheduling.queue import NodeSpec
+from lmray.serve.engine_choice import Availability
 from lmray.serve.gpu_defaults import describe_defaults, list_possible_gpus, resolve_job
 from lmray.serve.prepare import prepare_models
 from lmray.store.artifacts.artifact import Artifacts
@@ -80,3 +82,26 @@ def test_lora_follows_the_adapters(model, tmp_path):
         plans = prepare_models(job, is_running=True)
         engine = resolve_job(job, plans).engine
         assert (engine.max_adapters, engine.max_lora_rank, plans[""].max_lora_rank) == (16, rank, rank), adapter
+
+
+@pytest.mark.integration
+def test_max_loras_holds_the_adapters_their_canaries_and_a_promotion(model, tmp_path):
+    base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
+    folder = tiny_adapter_folder(model, tmp_path / "adapter", seed=1)
+    artifacts = Artifacts(open_store())
+    for name in "abc":
+        artifacts.promote(artifacts.register(name, folder, base=base).ref, "production")
+    named = [{"artifact": name, "stage": "production", "canary": {}} for name in "abc"]
+    cases = [
+        ({}, 7),
+        ({"resources": {}}, 7),
+        ({"engine": "best_available"}, 7),
+        ({"adapters": [{"artifact": "*"}]}, 16),
+        ({"engine": {"name": "vllm", "max_loras": 4}}, 4),
+        ({"engine": {"name": "vllm", "max_loras": 4}, "resources": {}}, 4),
+    ]
+    for sections, expected in cases:
+        submitted = dump(make_job(model, **({"adapters": named} | sections)))
+        job = ServeJob.model_validate(submitted)
+        plans = prepare_models(job, is_running=True, installed={"": Availability()})
+        assert resolve_job(job, plans).engine.max_loras == expected, sections

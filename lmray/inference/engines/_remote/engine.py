@@ -84,6 +84,8 @@ class RemoteSettings:
     stop_token_ids: tuple[int, ...] = ()
     check_targets: Callable[[str, set[str]], None] | None = None
     """Takes an adapter's path and its modules, and raises ArtifactError unless this server applies LoRA to all."""
+    max_loras: int | None = None
+    """The most adapters in one of the server's batches, if that limit is known."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, RemoteModel):  # plug-ins pass the model itself

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from lmray.models.types import HFModel
 
 GIB = 2**30
-FIELDS = ("max_batch_size", "max_length", "max_adapters", "max_lora_rank")
+FIELDS = ("max_batch_size", "max_length", "max_adapters", "max_lora_rank", "max_loras")
 """The fields whose defaults depend on the device."""
 OVERHEAD_BYTES = 2 * GIB
 OVERHEAD_FRACTION = 0.05
@@ -30,11 +30,13 @@ MAX_STEP_TOKENS = 16384
 """vLLM's largest default for the tokens of a step, which a sliding layer holds beside its window."""
 LENGTH_STEP = 1024
 """A context that is cut is a multiple of this."""
+MAX_LORA_FRACTION = 0.25
+"""The part of the KV cache's memory that LoRA slots beyond the usual default may take."""
 _OPAQUE_OPTIONS = (
     "--kv-cache-memory-bytes", "--num-gpu-blocks-override", "--speculative-config", "-sc",
     "--no-enable-chunked-prefill", "--hf-overrides", "--config",
 )  # fmt: skip
-"""With these, the estimate does not hold, and `max_length` keeps its usual default."""
+"""With these, the estimate does not hold, and `max_length` and `max_loras` keep their usual defaults."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +61,10 @@ class GpuDefaults:
     @property
     def for_merged(self) -> GpuDefaults:
         """For the replicas of a merged model, which load no adapters."""
-        return replace(self, values=self.values | {"max_adapters": 0}) if self.may_drop_lora else self
+        values = {name: value for name, value in self.values.items() if name != "max_loras"}
+        if self.may_drop_lora:
+            values["max_adapters"] = 0
+        return replace(self, values=values)
 
 
 def list_open_fields(engine: EngineConfig | None) -> list[str]:
@@ -78,19 +83,31 @@ def choose_lora_rank(engine: Any, ranks: Sequence[int], *, may_grow: bool) -> in
 
 
 def choose_defaults(
-    engine: Any, model: HFModel, gpus: Sequence[Gpu], *, num_gpus: float, dtype: str, lora_rank: int | None
+    engine: Any,
+    model: HFModel,
+    gpus: Sequence[Gpu],
+    *,
+    num_gpus: float,
+    dtype: str,
+    lora_rank: int | None,
+    num_loras: int = 0,
 ) -> GpuDefaults:
     """The defaults on the first of `gpus` on which the model runs with a short context, or else on the last. `model`
-    has no weights. `num_gpus`: a replica's on each of its nodes. `lora_rank`: None if no adapter can be loaded."""
+    has no weights. `num_gpus`: a replica's on each of its nodes. `lora_rank`: None if no adapter can be loaded.
+    `num_loras`: the adapters that may have requests at the same time."""
     for gpu in gpus[:-1]:
-        defaults = _choose_for_gpu(engine, model, gpu, num_gpus=num_gpus, dtype=dtype, lora_rank=lora_rank)
+        defaults = _choose_for_gpu(
+            engine, model, gpu, num_gpus=num_gpus, dtype=dtype, lora_rank=lora_rank, num_loras=num_loras
+        )
         if defaults.num_full_sequences:
             return defaults
-    return _choose_for_gpu(engine, model, gpus[-1], num_gpus=num_gpus, dtype=dtype, lora_rank=lora_rank)
+    return _choose_for_gpu(
+        engine, model, gpus[-1], num_gpus=num_gpus, dtype=dtype, lora_rank=lora_rank, num_loras=num_loras
+    )
 
 
 def _choose_for_gpu(
-    engine: Any, model: HFModel, gpu: Gpu, *, num_gpus: float, dtype: str, lora_rank: int | None
+    engine: Any, model: HFModel, gpu: Gpu, *, num_gpus: float, dtype: str, lora_rank: int | None, num_loras: int
 ) -> GpuDefaults:
     open_fields = list_open_fields(engine)
     is_pooling = get_pooling_task(model.config) is not None
@@ -117,7 +134,16 @@ def _choose_for_gpu(
 
     if "max_length" in open_fields and not has_option(engine.arguments, *_OPAQUE_OPTIONS):
         values["max_length"] = memory.find_max_length(engine.max_length, get_context_length(model) or engine.max_length)
-    num_full_sequences = memory.count_sequences(values.get("max_length", int(engine.max_length)))
+    max_length = values.get("max_length", int(engine.max_length))
+
+    # The slots come last. Without a slot a request only waits, whereas a shorter context would refuse it.
+    if lora_rank is not None and "max_loras" in open_fields:
+        values["max_loras"] = engine.max_loras
+        if not has_option(engine.arguments, *_OPAQUE_OPTIONS):
+            num_missing = min(num_loras, engine.max_adapters) - engine.max_loras
+            values["max_loras"] += memory.reserve_lora_slots(num_missing, max_length=max_length, batch_size=batch_size)
+
+    num_full_sequences = memory.count_sequences(max_length)
     return GpuDefaults(gpu, values, min(num_full_sequences, batch_size), may_drop_lora)
 
 
@@ -151,7 +177,8 @@ class _CacheMemory:
             overhead *= 2
         stored = count_stored_bytes(get_model_folder(model), model.config)
         weights = stored or item_bytes * sum(parameter.numel() for parameter in model.parameters())
-        adapters = item_bytes * _count_lora_parameters(engine, model, parallelism)
+        self._slot_bytes = math.ceil(item_bytes * _count_slot_parameters(engine, model, parallelism))
+        adapters = self._slot_bytes * min(engine.max_loras, engine.max_adapters)
         self._free_bytes = max(0, int(limit - overhead - weights / parallelism.num_shards - adapters))
 
     def count_bytes(self, num_tokens: int) -> int:
@@ -163,6 +190,15 @@ class _CacheMemory:
     def count_sequences(self, num_tokens: int) -> int:
         return self._free_bytes // max(1, self.count_bytes(num_tokens))
 
+    def reserve_lora_slots(self, num_wanted: int, *, max_length: int, batch_size: int) -> int:
+        """Takes up to `num_wanted` further slots out of the cache, and returns their number. The cache keeps room for
+        one sequence of `max_length`, and for the recurrent states of a batch."""
+        needed_bytes = max(self.count_bytes(max_length), batch_size * self.count_bytes(0))
+        spare_bytes = min(self._free_bytes - needed_bytes, int(MAX_LORA_FRACTION * self._free_bytes))
+        num_slots = max(0, min(num_wanted, spare_bytes // self._slot_bytes))
+        self._free_bytes -= num_slots * self._slot_bytes
+        return num_slots
+
     def find_max_length(self, shortest: int, longest: int) -> int:
         """The longest sequence that fits, within these bounds."""
         if self.count_sequences(longest):
@@ -172,10 +208,9 @@ class _CacheMemory:
         return max(shortest, (num_fitting - 1) * LENGTH_STEP)
 
 
-def _count_lora_parameters(engine: VllmOptions, model: HFModel, parallelism: Parallelism) -> float:
-    """What one GPU holds of vLLM's adapter slots, each of which has the highest rank on every matrix. Tensor
+def _count_slot_parameters(engine: VllmOptions, model: HFModel, parallelism: Parallelism) -> float:
+    """What one GPU holds of one of vLLM's adapter slots, which has the highest rank on every matrix. Tensor
     parallelism splits only one of an adapter's two matrices."""
     shapes = [parameter.shape for parameter in model.parameters() if parameter.ndim > 1]
     width = sum(math.prod(shape[:-2]) * (shape[-2] + shape[-1]) for shape in shapes)
-    num_slots = min(engine.max_loras, engine.max_adapters)
-    return num_slots * engine.max_lora_rank * width * (1 + 1 / parallelism.tensor) / 2 / parallelism.pipeline
+    return engine.max_lora_rank * width * (1 + 1 / parallelism.tensor) / 2 / parallelism.pipeline

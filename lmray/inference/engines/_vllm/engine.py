@@ -17,6 +17,7 @@ from lmray.inference.engines._remote.process import ServerProcess
 from lmray.inference.engines._remote.server import ServerClient, translate_status
 from lmray.inference.engines._remote.slots import SlotScheduler
 from lmray.inference.engines._remote.streaming import Emit
+from lmray.inference.engines._vllm.admission import LoraAdmission
 from lmray.inference.engines.base import Capabilities, Request, TokenEvent, check_pooling_request
 
 POLL_S = 1.0
@@ -33,11 +34,12 @@ class VllmEngine(RemoteEngine):
     ):
         super().__init__(server, remote, capabilities)
         self._process = process
+        self._admission = LoraAdmission(capabilities.max_batch_size, remote.max_loras or capabilities.max_adapters)
         self._watcher: asyncio.Task[None] | None = None
 
     def _admit(self, request: Request) -> AbstractAsyncContextManager[Any]:
         self._start_watcher()
-        return super()._admit(request)
+        return self._admission.acquire(request.adapter)
 
     def stats(self) -> dict[str, Any]:
         self._start_watcher()
@@ -174,7 +176,7 @@ class CpuLoraEngine(CpuEngine):
     async def _admit(self, request: Request) -> AsyncIterator[None]:
         self._start_watcher()
         group: Hashable = request.adapter is None if request.sampling.prompt_logprobs is None else object()
-        async with self._turns.acquire(group, "", ()):
+        async with self._turns.acquire(group, "", ()), self._admission.acquire(request.adapter):
             if self._draining is not None:
                 await asyncio.shield(self._draining)
             try:

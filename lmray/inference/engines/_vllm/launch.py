@@ -147,7 +147,14 @@ def prepare(
     codec = partial(TokenIdCodec, stop_token_ids=stop_token_ids)
     support = TargetSupport(model.config, installation, engine.arguments)
     remote = RemoteSettings(
-        engine.name, described, BASE_NAME, codec, None, engine.max_lora_rank, stop_token_ids, support.check_targets
+        engine.name,
+        described,
+        BASE_NAME,
+        codec,
+        max_rank=engine.max_lora_rank,
+        stop_token_ids=stop_token_ids,
+        check_targets=support.check_targets,
+        max_loras=engine.max_loras,
     )
     return VllmLaunch(
         command=(*installation.command, *arguments),

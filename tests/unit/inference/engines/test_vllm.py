@@ -289,6 +289,33 @@ def test_on_cpus_the_base_model_adapters_and_prompt_logprobs_take_turns(
     assert all(len(set(batch)) == 1 and batch != ["prompt", "prompt"] for batch in batches)
 
 
+@pytest.mark.parametrize("engine_class", [vllm_engine.VllmEngine, vllm_engine.CpuLoraEngine])
+def test_an_adapter_beyond_max_loras_is_not_overtaken(
+    server, command, notes, empty, adapter_folders, monkeypatch, engine_class
+):
+    monkeypatch.setenv("FAKE_VLLM_UPSTREAM", server)
+    monkeypatch.setattr("lmray.inference.engines._vllm.launch._choose_engine_class", lambda *_: engine_class)
+    finished = []
+
+    async def ask(engine, name, max_tokens):
+        await events(engine, request(name=name, adapter=name[0], max_tokens=max_tokens))
+        finished.append(name)
+
+    async def main():
+        engine = start(empty, python=str(command), max_loras=1)
+        try:
+            for name, folder in adapter_folders.items():
+                await engine.add_adapter(name, folder)
+            await asyncio.gather(ask(engine, "a1", 20), ask(engine, "b1", 10), ask(engine, "a2", 1))
+            for name in adapter_folders:
+                await engine.remove_adapter(name)
+        finally:
+            await engine.close()
+
+    asyncio.run(main())
+    assert finished == ["a1", "b1", "a2"]
+
+
 def test_missing_or_old_vllm_is_named(empty, tmp_path):
     with pytest.raises(CapacityError, match=r"`/nowhere/python` is not on this node\n  hint: install vLLM"):
         start(empty, python="/nowhere/python")

@@ -28,9 +28,15 @@ def make_model():
         return AutoModelForCausalLM.from_config(LlamaConfig(**sizes, max_position_embeddings=CONTEXT))
 
 
-def choose(*gpus: Gpu, num_gpus: float = 1, dtype: str = "auto", lora_rank=None, model=None, **fields):
+def choose(*gpus: Gpu, num_gpus: float = 1, dtype: str = "auto", lora_rank=None, model=None, num_loras=0, **fields):
     return choose_defaults(
-        Vllm(**fields), model or make_model(), gpus, num_gpus=num_gpus, dtype=dtype, lora_rank=lora_rank
+        Vllm(**fields),
+        model or make_model(),
+        gpus,
+        num_gpus=num_gpus,
+        dtype=dtype,
+        lora_rank=lora_rank,
+        num_loras=num_loras,
     )
 
 
@@ -57,9 +63,9 @@ def test_the_context_is_cut_to_what_is_left_beside_the_weights():
 
 
 def test_values_of_the_job_win_even_if_they_are_the_usual_defaults():
-    fields = {"max_batch_size": 32, "max_length": 2048, "max_adapters": 16, "max_lora_rank": 64}
+    fields = {"max_batch_size": 32, "max_length": 2048, "max_adapters": 16, "max_lora_rank": 64, "max_loras": 4}
     for lora_rank in (None, 128):
-        defaults = choose(H100, lora_rank=lora_rank, **fields)
+        defaults = choose(H100, lora_rank=lora_rank, num_loras=9, **fields)
         assert defaults.values == defaults.for_merged.values == {}
 
 
@@ -68,6 +74,18 @@ def test_lora_stays_for_adapters_and_for_float16_but_not_for_a_merged_model():
     assert "max_adapters" not in defaults.values and defaults.values["max_lora_rank"] == 8
     assert defaults.for_merged.values["max_adapters"] == 0
     assert "max_adapters" not in choose(Gpu("V100", 31 * GIB, has_bfloat16=False)).for_merged.values
+
+
+def test_lora_slots_follow_the_adapters_within_the_memory():
+    def count_slots(gpu: Gpu, num_loras: int, lora_rank: int = 64, **fields) -> int:
+        return choose(gpu, lora_rank=lora_rank, num_loras=num_loras, **fields).values["max_loras"]
+
+    assert [count_slots(H100, wanted) for wanted in (2, 7, 99)] == [4, 7, 16]
+    assert 4 < count_slots(H100, 16, lora_rank=512) < 16
+    assert 4 < count_slots(L4, 16, lora_rank=32, max_length=2048) < 16
+    assert count_slots(H100, 16, arguments=("--kv-cache-memory-bytes=1G",)) == 4
+    assert choose(L4, lora_rank=64, num_loras=16) == choose(L4, lora_rank=64), "the context is not shortened"
+    assert "max_loras" not in choose(H100, lora_rank=64, num_loras=16).for_merged.values
 
 
 def test_an_unknown_gpu_is_the_smallest_that_holds_the_model():
