@@ -273,7 +273,11 @@ class Model:
         is_merged = base is None or _is_only_on_cluster(base.source or "")
         folder = self.export(Path(scratch, "model"), format="hf" if is_merged else "peft")
         saved = SavedModel.from_folder(folder, trust_remote_code=self.trust_remote_code)
-        return saved if is_merged else replace(saved, base=base)  # only the record has its digest and quantization
+        if base is None or is_merged:
+            return saved
+
+        # Only the record has the base model's digest, and the quantization with which the adapter was scored.
+        return replace(saved, base=replace(base, quantization=self._source.scored_quantization))
 
     @cached_property
     def _loaded(self) -> LocalModel:

@@ -28,7 +28,7 @@ from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
 from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
-from lmray.store.artifacts.artifact import KINDS, Artifacts
+from lmray.store.artifacts.artifact import KINDS, Artifact, Artifacts
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import open_store
 
@@ -278,16 +278,20 @@ def _target_fields(target: str, saved: SavedModel | None) -> dict[str, str]:
 
 
 def _make_model_section(args: EvaluateCommand, saved: dict[str, SavedModel], *, with_base: bool) -> dict[str, Any]:
-    """The job's `model:`. It is quantized if all targets were trained for that, since it applies to them all."""
+    """The job's `model:`. It is quantized if all targets were scored like that, since it applies to them all."""
     section = {"source": args.model} if args.model else _infer_base_model(saved, with_base=with_base)
-    trained = {target: model.base.quantization if model.is_adapter else None for target, model in saved.items()}
-    is_shared = len(set(trained.values())) == 1 and not args.model and not args.engine
-    for target, quantization in trained.items():
+    scored = {
+        target: model.location.scored_quantization if isinstance(model.location, Artifact) else None
+        for target, model in saved.items()
+    }
+    is_shared = len(set(scored.values())) == 1 and not args.model and not args.engine
+    for target, quantization in scored.items():
         if quantization and is_shared:
             section["quantization"] = quantization
-            logger.info(f"{target}: its base model runs in {quantization}, as in training")
+            hint = "`--engine native` or `vllm` runs it unquantized, as endpoints do by default"
+            logger.warning(f"{target}: its base model runs in {quantization}, as for its run's scores; {hint}")
         elif quantization:
-            logger.warning(f"{target} was trained in {quantization} and runs unquantized, so its scores may differ")
+            logger.warning(f"{target} was scored in {quantization} and runs unquantized, so its scores may differ")
     return section | {"trust_remote_code": args.trust_remote_code}
 
 

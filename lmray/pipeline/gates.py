@@ -1,6 +1,7 @@
 """Quality gates: compare a step's metrics with fixed thresholds, the base model or the production version.
 
 A score is compared only with one of the same digest. If production has none, it is scored again on the step's rows.
+Both versions are compared on the unquantized base model, which endpoints serve, unless that model does not fit.
 """
 
 from __future__ import annotations
@@ -9,18 +10,26 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
-from lmray.errors import ConfigError, LmrayError
+from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation, list_evaluations
 from lmray.evaluate.versions import get_artifact_ref, make_version_job
 from lmray.job import EvaluateJob, Job, PipelineJob
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of
 from lmray.pipeline.record import GateResult
-from lmray.pipeline.rescoring import can_score_again, make_evaluation, quantize_as_trained, score_version
+from lmray.pipeline.rescoring import (
+    can_score_again,
+    get_trained_quantization,
+    make_evaluation,
+    quantize_as_trained,
+    score_version,
+)
 from lmray.programs import JobRunner
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.evaluations import Scores, is_score
+from lmray.store.metrics.names import QUANTIZED_PREFIX
 from lmray.store.storage.store import open_store
 from lmray.train.method_scores import read_registered_scores
 
@@ -32,6 +41,7 @@ OTHER_TOKENS = (
     "has this score over other tokens or rows, as a loss is with another tokenizer or chat template; "
     "hint: gate on a score of the answers, such as `eval.f1` of the task `f1`, or remove the gate for one run"
 )
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -42,6 +52,8 @@ class _Comparison:
     production: Mapping[str, float]
     problem: str = "has no such score of these rows"
     """Why a score that an evaluation job can measure is not among those of production."""
+    lacks_memory: bool = False
+    """Whether the problem is that a model did not fit."""
 
 
 def evaluate_gates(
@@ -77,14 +89,12 @@ def evaluate_gates(
         stored |= read_registered_scores(store, production).select_comparable(candidate.digests)
 
     comparison = _Comparison(candidate, stored)
-    if run is not None and (version or isinstance(job, EvaluateJob)) and measurable - comparison.production.keys():
-        try:
-            comparison = _score_again(job, version, production, comparison, measurable, run)
-        except LmrayError as error:
-            hint = "once that is mended, rerun the command; or remove the gate for one run"
-            comparison = replace(
-                comparison, problem=f"cannot be scored on these rows: {redact_urls(str(error))}; {hint}"
-            )
+    if isinstance(job, EvaluateJob):
+        comparison = _complete(job, None, production, comparison, measurable, run)
+    elif version:
+        made = Artifacts(open_store(job.storage)).find(version)
+        comparison = _align_method_scores(made, production, comparison, wanted - measurable)
+        comparison = _complete_on_one_base(job, made, production, comparison, measurable, run)
 
     verdicts = []
     for gate in parsed:
@@ -102,13 +112,99 @@ def evaluate_gates(
     return tuple(verdicts)
 
 
+def _align_method_scores(made: Artifact, production: Artifact, stored: _Comparison, wanted: set[str]) -> _Comparison:
+    """`stored`, with those scores of one base model that are `wanted` and that only training measures. A QLoRA adapter
+    that was scored unquantized has also kept its scores on the quantized base."""
+    of_made = made.scored_quantization
+    of_production = production.scored_quantization
+    if of_made == of_production:
+        return stored
+
+    is_trained_alike = get_trained_quantization(made) == get_trained_quantization(production)
+    metrics = dict(stored.candidate.metrics)
+    bounds = dict(stored.production)
+    unquantized = metrics if of_made is None else bounds
+    for name in sorted(wanted & bounds.keys()):
+        if not name.startswith(("eval.", "base.")):
+            continue
+        kept = QUANTIZED_PREFIX + name.removeprefix("eval.")
+        if is_trained_alike and kept in unquantized:
+            unquantized[name] = unquantized[kept]
+            logger.warning(f"only training measures {name}, so the gate compares it on {of_made or of_production}")
+        else:
+            _warn_of_bases(f"only training measures {name}", made, production, of_production)
+    return _Comparison(Scores(metrics, stored.candidate.digests), bounds)
+
+
+def _complete_on_one_base(
+    job: Job, made: Artifact, production: Artifact, stored: _Comparison, wanted: set[str], run: JobRunner | None
+) -> _Comparison:
+    """`_complete` for a step that has trained the version `made`."""
+    if not wanted:
+        return stored
+
+    def complete(quantization: str | None, *, as_trained: bool) -> _Comparison:
+        known = stored
+        if production.scored_quantization != quantization:
+            others = {name: value for name, value in stored.production.items() if name not in wanted}
+            known = replace(stored, production=others)
+        return _complete(job, made.ref, production, known, wanted, run, as_trained=as_trained)
+
+    trained_for = get_trained_quantization(production)
+    reason = f"{made.ref} has no scores on the unquantized base model"
+    if made.scored_quantization is None:
+        as_served = complete(None, as_trained=False)
+        if not as_served.lacks_memory or trained_for is None:
+            return as_served
+        reason = f"the unquantized base model of {production.ref} does not fit"
+
+    # A quantization that production was not trained for would lower its scores, and let a worse version pass.
+    _warn_of_bases(reason, made, production, trained_for)
+    return complete(trained_for, as_trained=True)
+
+
+def _warn_of_bases(reason: str, made: Artifact, production: Artifact, quantization: str | None) -> None:
+    first = f"{made.ref} on {made.scored_quantization or 'unquantized'} weights"
+    second = f"{production.ref} on {quantization or 'unquantized'} weights"
+    hint = "an `evaluate` step with `evaluate.engine: vllm` compares them as they are served"
+    logger.warning(f"{reason}, so the gate compares {first} with {second}; {hint}")
+
+
+def _complete(
+    job: Job,
+    registered: str | None,
+    production: Artifact,
+    stored: _Comparison,
+    wanted: set[str],
+    run: JobRunner | None,
+    *,
+    as_trained: bool = False,
+) -> _Comparison:
+    """`_score_again` if a score is missing. An error becomes the comparison's problem."""
+    if run is None or wanted <= stored.production.keys():
+        return stored
+    try:
+        return _score_again(job, registered, production, stored, wanted, run, as_trained=as_trained)
+    except LmrayError as error:
+        hint = "once that is mended, rerun the command; or remove the gate for one run"
+        problem = f"cannot be scored on these rows: {redact_urls(str(error))}; {hint}"
+        return replace(stored, problem=problem, lacks_memory=isinstance(error, CapacityError | OutOfMemoryError))
+
+
 def _score_again(
-    job: Job, registered: str | None, production: Artifact, stored: _Comparison, wanted: set[str], run: JobRunner
+    job: Job,
+    registered: str | None,
+    production: Artifact,
+    stored: _Comparison,
+    wanted: set[str],
+    run: JobRunner,
+    *,
+    as_trained: bool,
 ) -> _Comparison:
     """`stored`, completed by the scores `wanted` of `production`, on the rows of the step's `job`. `registered` is the
-    version that the job made."""
+    version that the job made. `as_trained`: production gets the quantization of its own training."""
     evaluation = make_evaluation(job, registered)
-    of_production = evaluation if isinstance(job, EvaluateJob) else quantize_as_trained(evaluation, production)
+    of_production = quantize_as_trained(evaluation, production) if as_trained else evaluation
     candidate = stored.candidate
     found = {**stored.production, **_find_evaluated(of_production, production, candidate.digests, only=wanted)}
     if wanted <= found.keys():

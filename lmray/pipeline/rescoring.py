@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from lmray.component_types import TASKS
 from lmray.context import Result
+from lmray.errors import OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation
 from lmray.evaluate.versions import make_version_job
 from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, Target, TrainJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.programs import JobRunner
+from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.scheduling.resources.spec import ONE_WORKER
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.evaluations import Scores
@@ -47,12 +49,12 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
 
     assert candidate is not None
     training = _get_training(job)
-    if SavedBase.needed_by(Artifacts(open_store(job.storage)).find(candidate)):
+    version = Artifacts(open_store(job.storage)).find(candidate)
+    model = training.model.model_copy(update={"quantization": version.scored_quantization})
+    if SavedBase.needed_by(version):
         target = Target(label="tuned", adapter=candidate)
-        model = training.model
     else:
         target = Target(label="tuned", model=ARTIFACT_PREFIX + candidate)
-        model = training.model.model_copy(update={"quantization": None})
 
     tasks = training.evaluate.tasks
     has_token_loss = training.has_token_loss or isinstance(job, FederateJob)
@@ -76,12 +78,18 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
     )
 
 
+def get_trained_quantization(version: Artifact) -> str | None:
+    """The quantization of the base model that the adapter `version` was trained for."""
+    base = SavedBase.needed_by(version)
+    return None if base is None else base.quantization
+
+
 def quantize_as_trained(evaluation: EvaluateJob, version: Artifact) -> EvaluateJob:
     """`evaluation`, with the quantization that the adapter `version` was trained for. That of a QLoRA candidate would
     make another adapter look worse than it is. Earlier releases recorded neither digests nor the quantization."""
     is_recorded = "score_digests" in version.origin and "train.steps" in version.metrics  # a federation omits it
     base = SavedBase.needed_by(version)
-    if base is None or not is_recorded:
+    if base is None or not (is_recorded or base.quantization):
         return evaluation
     model = evaluation.model.model_copy(update={"quantization": base.quantization})
     return evaluation.model_copy(update={"model": model})
@@ -101,7 +109,12 @@ def score_version(evaluation: EvaluateJob, version: Artifact, run: JobRunner, *,
         prefix = f"{prefix[: MAX_PREFIX_CHARS - 9]}-{sha256_json(prefix)[:8]}"
     job = make_version_job(evaluation, evaluation.targets[-1], version).model_copy(update={"name": f"{prefix}.{role}"})
 
-    result = run(job)
+    try:
+        result = run(job)
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error):
+            raise
+        raise OutOfMemoryError(f"run `{job.name}`", f"{version.ref} does not fit on its worker") from error
     if result.status == "stopped":
         raise ScoringStoppedError
     scores = read_scores(job, result)

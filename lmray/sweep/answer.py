@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lmray.job import SweepJob
+from lmray.store.artifacts.artifact import UNQUANTIZED
 from lmray.store.metrics.names import get_metric
 from lmray.sweep.baseline import describe_baseline, describe_gain, find_baseline
 from lmray.sweep.failures import describe_failures, list_failed_regions, list_scored
@@ -93,9 +94,9 @@ def _describe_undecided(job: SweepJob, trials: Sequence[Trial], best: Trial) -> 
 
 def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     """Sentences on the runner-up, on what the confidence intervals cover, and on the risk of selection bias."""
+    lines = _describe_quantized_scores(trials)
     if (best := pick_best(job, trials)) is None or best.interval is None:
-        return []
-    lines = []
+        return lines
     if (second := find_runner_up(job, trials)) is not None:
         lines.append(f"Against the runner-up, trial {second.id}, the winner's {_describe_difference(job, second)}.")
     if any(trial.is_tied and trial is not best for trial in trials):
@@ -106,6 +107,18 @@ def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
         found = f"the best of {len(trials)} trials on {best.num_examples} examples"
         lines.append(f"Warning: as {found}, the winner's score is optimistic; evaluate it on other data.")
     return lines
+
+
+def _describe_quantized_scores(trials: Sequence[Trial]) -> list[str]:
+    """A warning for each quantized base model on which trials were scored."""
+    ids_by_base: dict[str, list[str]] = {}
+    for trial in trials:
+        if trial.scored_on is not None and trial.scored_on != UNQUANTIZED:
+            ids_by_base.setdefault(trial.scored_on, []).append(trial.id)
+    return [
+        f"Warning: these trials were scored on {base}, but are served unquantized by default: {', '.join(ids)}."
+        for base, ids in ids_by_base.items()
+    ]
 
 
 def _describe_difference(job: SweepJob, other: Trial) -> str:

@@ -18,6 +18,7 @@ from lmray.job.space import CALIBRATION_KEY, check_space, counts_calibration_tok
 from lmray.job.stored import check_same, list_differences, load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
 from lmray.scheduling.resources.spec import ONE_WORKER
+from lmray.store.artifacts.artifact import UNQUANTIZED
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.storage import make_run_storage
 from lmray.store.storage.files import write_atomic
@@ -212,6 +213,8 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
         overrides = {"source": trial.details["model"], "revision": None, "rope_scaling": None}
         overrides |= {"chat_template": None, "add_tokens": ()}
         model = model.model_copy(update=overrides)  # the saved model includes these settings
+    if trial.scored_on == UNQUANTIZED:
+        model = model.model_copy(update={"quantization": None})
     target = Target(label="trial", adapter=trial.details["adapter"] if kind == "adapter" else None)
     return EvaluateJob(
         name=f"trial-{trial.id}",

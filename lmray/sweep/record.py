@@ -74,6 +74,14 @@ class Trial:
     """Why the trial failed: `oom`, `diverged`, or `failed` for any other error. None if the trial has not failed."""
 
     @property
+    def scored_on(self) -> str | None:
+        """For a finished QLoRA trial, the base model of its scores: `unquantized`, `nf4` or `int8`."""
+        if self.details is None or self.details.get("kind") != "adapter":
+            return None
+        origin = self.details.get("origin", {})
+        return origin.get("scored_on", origin.get("quantization"))
+
+    @property
     def is_open(self) -> bool:
         """Whether a resumed sweep continues to train the trial."""
         return self.state == "unfinished" or (self.state == "failed" and not self.is_final)

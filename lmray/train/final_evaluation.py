@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import psutil
 import torch
 
 from lmray.common.heartbeat import HEARTBEAT
@@ -17,7 +18,7 @@ from lmray.config import dump_for_run_key
 from lmray.context import RunContext
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.decisions import pose_question
-from lmray.errors import ConfigError, LmrayError
+from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.engine import generate_on_engine, run_workload_on_engine
@@ -41,12 +42,19 @@ from lmray.train import shared
 from lmray.train.example_values import ExampleValues, set_quantized_values, write_example_values
 from lmray.train.interrupts import StepAbortedError, layer_abort_points, throttle
 from lmray.train.model import free_memory, load_base_model
-from lmray.train.out_of_memory import EVALUATING, SAVING, catch_oom, describe_saved_model
+from lmray.train.out_of_memory import EVALUATING, SAVING, StepOutOfMemoryError, catch_oom, describe_saved_model
 from lmray.train.planning.evaluation import list_unsharded_tasks
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.quantization import QuantizedResult
 from lmray.train.record import EXAMPLE_LOSSES
-from lmray.train.result_validation import as_saved, drops_quantization, validate_model
+from lmray.train.result_validation import (
+    as_saved,
+    drops_quantization,
+    is_qlora,
+    must_validate_again,
+    validate_initial_model,
+    validate_model,
+)
 from lmray.train.stop_probability import report_stop_probability
 from lmray.train.trained import TrainedModel, must_reload_base
 from lmray.train.trainer import Trainer
@@ -61,6 +69,10 @@ MAX_WEIGHTS_FRACTION = 0.75
 
 class EvaluationStoppedError(Exception):
     """The run was asked to stop after its last step."""
+
+
+class _NotValidatedError(Exception):
+    """The method's metrics cannot be computed for a QLoRA adapter on the unquantized base model."""
 
 
 def cache_final_losses(trainer: Trainer) -> None:
@@ -102,43 +114,90 @@ def quantize_final_model(trainer: Trainer, trained: TrainedModel) -> None:
     trained.load_quantized = result.load
 
 
+def evaluate_as_served(trainer: Trainer, trained: TrainedModel, saved: SavedModel) -> Mapping[str, TargetResult]:
+    """Evaluates a model that was trained on quantized weights on the original weights, on which endpoints and exports
+    run it. If that is not possible here, a QLoRA adapter is evaluated as it was trained, with a warning."""
+    reopen_unquantized(trainer, trained, saved)
+    if trained.load_quantized is None or not is_qlora(trainer.job):
+        return evaluate_final_model(trainer, trained)
+
+    try:
+        return evaluate_final_model(trainer, trained)
+    except (StepOutOfMemoryError, OutOfMemoryError, CapacityError):
+        reason = f"its evaluation ran out of memory on `{trainer.ctx.device}`"
+    except _NotValidatedError as error:
+        reason = str(error)
+
+    # This is outside `except`, where the traceback would keep the unquantized model in memory.
+    trained.load_quantized = None
+    free_memory()
+    _warn_of_quantized_scores(trainer, reason)
+    return evaluate_final_model(trainer, trained)
+
+
 def reopen_unquantized(trainer: Trainer, trained: TrainedModel, saved: SavedModel) -> None:
     """Frees the model that was trained on quantized weights, and makes `saved` the one that is evaluated. If that does
     not fit the device, warns instead."""
+    job = trainer.job
     device = trainer.ctx.device
-    dtype = trainer.plan.dtype
+    folder = trainer.ctx.folder / job.artifact_kind
     if not _fits_unquantized(trainer):
-        reason = f"the result is saved for unquantized weights, which do not fit `{device}`"
-        _warn(trainer, f"{reason}; its artifact has the run's scores only as `{QUANTIZED_PREFIX}*`")
+        if is_qlora(job):
+            _warn_of_quantized_scores(trainer, f"it does not fit `{device}`")
+        else:
+            reason = f"the result is saved for unquantized weights, which do not fit `{device}`"
+            _warn(trainer, f"{reason}; its artifact has the run's scores only as `{QUANTIZED_PREFIX}*`")
         return
 
     def load() -> torch.nn.Module:
-        return open_saved_model(saved).load(dtype, device=device)
+        if is_qlora(job):  # training's own loader also knows a plug-in's adapter, and sets the attention for packing
+            return TrainedModel(as_saved(job), trainer.plan, trainer.prepared, device, folder).load()
+        return open_saved_model(saved).load(trainer.plan.dtype, device=device)
 
     shared.release_model()
-    trained.release(trainer.ctx.folder / trainer.job.artifact_kind)
+    trained.release(folder)
     trained.load_quantized = load
 
 
 def _fits_unquantized(trainer: Trainer) -> bool:
     device = trainer.ctx.device
-    capacity = read_total_memory() if device == "cpu" else torch.cuda.get_device_properties(device).total_memory
     num_bytes = trainer.plan.model.parameters * getattr(torch, trainer.plan.dtype).itemsize
-    return num_bytes <= MAX_WEIGHTS_FRACTION * capacity
+    if device != "cpu":
+        capacity = torch.cuda.get_device_properties(device).total_memory * trainer.job.resources.gpu_fraction
+        return num_bytes <= MAX_WEIGHTS_FRACTION * capacity
+
+    # A host that runs out of memory kills the process, so what other processes hold counts too.
+    available = psutil.virtual_memory().available + psutil.Process().memory_info().rss
+    return num_bytes <= MAX_WEIGHTS_FRACTION * min(read_total_memory(), available)
+
+
+def _warn_of_quantized_scores(trainer: Trainer, reason: str) -> None:
+    job = trainer.job
+    if trainer.prepared.eval_sequences or job.evaluate.tasks:
+        found = f"the scores are of the base model in {job.model.quantization}, not of the unquantized one"
+        hint = "`lmray evaluate --engine vllm --gpus N` scores the adapter as it is served"
+        _warn(trainer, f"{found} that endpoints serve by default: {reason}; {hint}")
 
 
 def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
     """Evaluates the saved `tuned` model and, if the job asks, the `base` model."""
     job = trainer.job
     ctx = trainer.ctx
-    is_reopened = trained.load_quantized is not None
     own_metrics: dict[str, float] = {}
     values = None
     # With `output.quantize`, the per-token loss is among the tasks.
-    if is_reopened and trainer.prepared.eval_sequences and (job.method.has_own_metrics or not job.quantize):
+    has_own_metrics = job.method.has_own_metrics or not job.quantize
+    if must_validate_again(trained) and trainer.prepared.eval_sequences and has_own_metrics:
         with naming_saved_model(job, ctx):
             own_metrics, values = _validate_result(trainer, trained)
         free_memory()
+
+    results: dict[str, TargetResult] = {}
+    if job.evaluate.tasks:
+        with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
+            results = _judge(trainer, _evaluate_targets(trainer, trained))
+
+    # The values of training are replaced only now, because `evaluate_as_served` needs them if a task does not fit.
     if values and not job.quantize:
         step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step
         _write(ctx, partial(write_example_values, ctx.folder, step or 0, values))
@@ -147,29 +206,32 @@ def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str
     if not job.evaluate.tasks:
         return {"tuned": TargetResult(own_metrics, ())} if own_metrics else {}
 
-    with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
-        results = _judge(trainer, _evaluate_targets(trainer, trained))
     _write(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
     question = results["tuned"].question
     if question is not None and job.data.question is not None:  # now with its temperature
         _write(ctx, partial(question.save, ctx.folder / job.result_folder))
     if job.quantize:  # it has the losses of the unquantized model, which a sweep would prefer to these scores
         (ctx.folder / EXAMPLE_LOSSES).unlink(missing_ok=True)
-    own_metrics |= report_stop_probability(trainer, open_result_cache(trainer, "tuned"))
+    cache = open_result_cache(trainer, "tuned", is_unquantized=trained.has_left_quantized_base)
+    own_metrics |= report_stop_probability(trainer, cache)
     results["tuned"] = replace(results["tuned"], metrics=own_metrics | results["tuned"].metrics)
     return results
 
 
 def _validate_result(trainer: Trainer, trained: TrainedModel) -> tuple[dict[str, float], ExampleValues]:
     """The method's own metrics for the model as saved. If this rank alone cannot compute them, there are none, and a
-    warning says why: they are not worth the result of a long run."""
+    warning says why: they are not worth the result of a long run. For a QLoRA adapter, whose metrics of training can
+    stand, _NotValidatedError is raised instead."""
     job = trainer.job
     was_held_whole = trainer.plan.loading == "whole" and not job.model.quantization
     if job.quantize and job.evaluate.engine is not None and not was_held_whole:
         reason = "they need the whole model on one device, which `evaluate.engine` is set to avoid"
     else:
         try:
-            return validate_model(trainer, trained.load)
+            metrics, values = validate_model(trainer, trained.load)
+            if trained.has_left_quantized_base:
+                metrics |= validate_initial_model(trainer)
+            return metrics, values
         except StepAbortedError:
             raise EvaluationStoppedError from None
         except ConfigError as error:
@@ -179,6 +241,8 @@ def _validate_result(trainer: Trainer, trained: TrainedModel) -> tuple[dict[str,
                 raise
             reason = f"they need more memory than `{trainer.ctx.device}` has"
 
+    if is_qlora(job):
+        raise _NotValidatedError(f"the metrics of `{job.method.name}` cannot be computed on it: {reason}")
     prefix = get_trained_prefix(job)
     _warn(trainer, f"the result lacks the metrics of `{job.method.name}`, and has only `{prefix}*`: {reason}")
     return {}, {}
@@ -248,7 +312,9 @@ def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, Targ
     examples = prepared.scored_examples
     if any(task.generates or task.needs == "choices" for task in tasks):
         _write(ctx, partial(save_thumbnails, sample_evenly(examples, job.evaluate.max_examples), ctx.folder))
-    unsharded = list_unsharded_tasks(job, plan.loading)
+    # What the shards have computed is of the quantized base model.
+    loading = "whole" if trained.has_left_quantized_base else plan.loading
+    unsharded = list_unsharded_tasks(job, loading)
     if unsharded and job.evaluate.engine is None:
         return _evaluate_loaded(trainer, trained, tasks)
     loaded = _evaluate_loaded(trainer, trained, unsharded) if unsharded else {}
@@ -257,7 +323,7 @@ def _evaluate_targets(trainer: Trainer, trained: TrainedModel) -> dict[str, Targ
     results = {}
     labels = ("base", "tuned") if job.evaluate.base else ("tuned",)
     for label in labels:
-        result = _evaluate(trainer, label, empty, [task for task in tasks if task.needs != "model"])
+        result = _evaluate(trainer, trained, label, empty, [task for task in tasks if task.needs != "model"])
         results[label] = replace(result, metrics=loaded.get(label, result).metrics | result.metrics)
     return results
 
@@ -268,17 +334,17 @@ def _evaluate_loaded(trainer: Trainer, trained: TrainedModel, tasks: Sequence[Ta
     job = trainer.job
     ctx = trainer.ctx
     if must_reload_base(job):
-        tuned = _evaluate(trainer, "tuned", trained.load(), tasks)
+        tuned = _evaluate(trainer, trained, "tuned", trained.load(), tasks)
         trained.release(ctx.folder / job.artifact_kind)
         base_job = as_saved(job) if trained.load_quantized else job
         base_model = load_base_model(base_job, trainer.plan, trainer.prepared, ctx.device).to(ctx.device)
-        return {"base": _evaluate(trainer, "base", base_model, tasks), "tuned": tuned}
+        return {"base": _evaluate(trainer, trained, "base", base_model, tasks), "tuned": tuned}
     model = trained.load()
-    results = {"base": _evaluate(trainer, "base", model, tasks)} if job.evaluate.base else {}
-    return results | {"tuned": _evaluate(trainer, "tuned", model, tasks)}
+    results = {"base": _evaluate(trainer, trained, "base", model, tasks)} if job.evaluate.base else {}
+    return results | {"tuned": _evaluate(trainer, trained, "tuned", model, tasks)}
 
 
-def _evaluate(trainer: Trainer, label: str, model: Any, tasks: Sequence[Task]) -> TargetResult:
+def _evaluate(trainer: Trainer, trained: TrainedModel, label: str, model: Any, tasks: Sequence[Task]) -> TargetResult:
     """Losses are computed with the micro-batch size and the attention of training."""
     job = trainer.job
     ctx = trainer.ctx
@@ -300,12 +366,12 @@ def _evaluate(trainer: Trainer, label: str, model: Any, tasks: Sequence[Task]) -
             device=ctx.device,
             threads=ctx.threads,
             progress=progress,
-            cache=open_result_cache(trainer, label),
-            engine=_bind_engine(generate_on_engine, trainer, label),
+            cache=open_result_cache(trainer, label, is_unquantized=trained.has_left_quantized_base),
+            engine=_bind_engine(generate_on_engine, trainer, trained, label),
             episodes=EpisodeTarget(
                 job.data.max_length,
                 job.storage,
-                _bind_engine(run_workload_on_engine, trainer, label),
+                _bind_engine(run_workload_on_engine, trainer, trained, label),
                 job.evaluate.engine and job.evaluate.engine.max_batch_size,
             ),
             decisions=make_decision_target(trainer, label),
@@ -316,7 +382,9 @@ def _get_model_options(job: TrainJob) -> dict[str, Any]:
     return {"trust_remote_code": job.model.trust_remote_code, "rope_scaling": job.model.rope_scaling}
 
 
-def _bind_engine(run: Callable[..., Any], trainer: Trainer, label: str) -> Callable[..., Any] | None:
+def _bind_engine(
+    run: Callable[..., Any], trainer: Trainer, trained: TrainedModel, label: str
+) -> Callable[..., Any] | None:
     """`run` for target `label` on `evaluate.engine`, from the files of the base model and of the result."""
     job = trainer.job
     ctx = trainer.ctx
@@ -325,9 +393,7 @@ def _bind_engine(run: Callable[..., Any], trainer: Trainer, label: str) -> Calla
     folder = trainer.prepared.model.folder
     adapter = None
     options = _get_model_options(job)
-    quantization = job.model.quantization
-    if (label == "tuned" and job.quantize) or (drops_quantization(job) and _fits_unquantized(trainer)):
-        quantization = None
+    quantization = None if trained.has_left_quantized_base else job.model.quantization
     if label == "tuned" and job.result_folder != "adapter":
         folder = ctx.folder / job.result_folder
         options["rope_scaling"] = None  # it is in the config
@@ -370,14 +436,13 @@ def check_stop(ctx: RunContext) -> None:
         raise EvaluationStoppedError
 
 
-def open_result_cache(trainer: Trainer, label: str) -> ResultCache:
-    """Cached evaluation results of target `label` from earlier attempts; those of `tuned` are keyed by step."""
-    path = result_cache_path(trainer.ctx.folder, label)
+def open_result_cache(trainer: Trainer, label: str, *, is_unquantized: bool = False) -> ResultCache:
+    """Cached evaluation results of target `label` from earlier attempts; those of `tuned` are keyed by step.
+    `is_unquantized`: the results are not of the quantized base model of training, and so have a file of their own."""
+    path = result_cache_path(trainer.ctx.folder, f"{label}-unquantized" if is_unquantized else label)
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
     key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
     key += [trainer.job.quantization_settings] if label == "tuned" and trainer.job.quantize else []
-    if drops_quantization(trainer.job) and _fits_unquantized(trainer):
-        key.append("unquantized")
     if trainer.prepared.reference_examples is not None:  # earlier releases cached the outputs of all rows
         key.append("references")
     key += make_processor_key(trainer.prepared.tokenizer)

@@ -26,7 +26,7 @@ from lmray.job.best_metric import find_task
 from lmray.models.chat import RECORDED_FIELDS
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.models.registration import NOT_COMPARED, Candidate, Verification, register_model, verify_model
-from lmray.store.artifacts.artifact import Artifact, Artifacts, name_unquantized
+from lmray.store.artifacts.artifact import UNQUANTIZED, Artifact, Artifacts, name_unquantized
 from lmray.store.artifacts.evaluations import is_score
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.names import rename_scores
@@ -34,11 +34,11 @@ from lmray.store.storage.files import MANIFEST, folder_digests, write_json
 from lmray.store.storage.store import open_store
 from lmray.train.final_evaluation import (
     check_stop,
+    evaluate_as_served,
     evaluate_final_model,
     get_held_out,
     get_trained_prefix,
     quantize_final_model,
-    reopen_unquantized,
 )
 from lmray.train.initial_adapter import find_initial_adapter
 from lmray.train.interrupts import throttle
@@ -46,7 +46,7 @@ from lmray.train.method_scores import hash_method_score
 from lmray.train.planning.preflight import compute_cost
 from lmray.train.record import RESULT, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
-from lmray.train.result_validation import drops_quantization
+from lmray.train.result_validation import drops_quantization, is_qlora, must_validate_again
 from lmray.train.trained import TrainedModel
 from lmray.train.trainer import Trainer
 from lmray.train.validation_digests import hash_validation
@@ -63,8 +63,10 @@ def evaluate_and_register(
     started: float,
     eval_started: float,
     prepare_s: float,
+    is_site: bool = False,
 ) -> Result:
-    """Verifies the saved model, quantizes it if the job asks for that, evaluates it, and saves the run's result."""
+    """Verifies the saved model, quantizes it if the job asks for that, evaluates it, and saves the run's result.
+    `is_site`: the run is a site's part of a federation. Its result is never served, and its memory may be limited."""
     job = trainer.job
     ctx = trainer.ctx
     details = _collect_details(trainer, {}, peaks)
@@ -79,10 +81,12 @@ def evaluate_and_register(
                 unquantized = _register(job, kept, verifications[job.artifact_kind], is_result=False)
                 error.hint = f"{error.hint}; what was trained is registered as `{unquantized.ref}`"
             raise
-    elif drops_quantization(job):
+
+    if (is_qlora(job) and not is_site) or (drops_quantization(job) and not job.quantize):
         saved = kept.describe(storage=job.storage, trust_remote_code=job.model.trust_remote_code)
-        reopen_unquantized(trainer, trained, saved)
-    evaluations = evaluate_final_model(trainer, trained)
+        evaluations = evaluate_as_served(trainer, trained, saved)
+    else:
+        evaluations = evaluate_final_model(trainer, trained)
 
     verify_s = sum(verification.seconds for verification in verifications.values())
     events = EventLog(ctx.folder / "events.jsonl").read()
@@ -222,6 +226,8 @@ def _save_result(
     details["origin"]["score_digests"] = _hash_scores(trainer, metrics, evaluations)
     if drops_quantization(job) and trained.load_quantized is None:
         details["has_quantized_scores"] = True
+    if "quantization" in details["origin"]:
+        details["origin"]["scored_on"] = UNQUANTIZED if trained.has_left_quantized_base else job.model.quantization
     metrics["model.bytes"] = _count_model_bytes(folder / job.result_folder)
 
     ref = None
@@ -255,7 +261,7 @@ def _collect_model_metrics(
         **_train_metrics(trainer),
     }
 
-    if trained.load_quantized is not None:  # the evaluations during training measured another model than the result
+    if must_validate_again(trained):
         metrics = rename_scores(metrics, get_trained_prefix(trainer.job))
 
     for evaluation in evaluations.values():
@@ -271,6 +277,8 @@ def _hash_scores(
     prepared = trainer.prepared
     held_out = get_held_out(prepared)
     own = set(list_validation_metrics(job.method))  # the evaluation of a reopened model has them too
+    if job.method.rollout_config is not None:
+        own |= {name.replace("eval.", "base.") for name in own if name != "eval.loss"}
     if any(task.needs == "loss" for task in job.evaluate.tasks):
         own.discard("eval.loss")
     of_tasks = [name for evaluation in evaluations.values() for name in evaluation.metrics if name not in own]

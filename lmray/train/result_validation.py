@@ -1,5 +1,5 @@
 """A method's own validation metrics for a model other than the one in training: a merged or quantized result, or one
-that is saved for the original weights of a quantized base model.
+that is served on the original weights of a quantized base model.
 
 The code is that of a validation during training, with the same rows and seeds. Runs on rank 0 alone, which holds one
 model at a time: the reference model goes first, and only its outputs are kept.
@@ -21,10 +21,16 @@ from lmray.data.batching.batch import Batch, PackedDataset
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainJob
+from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.load import get_pad_token_id
+from lmray.models.loading.opened import attach_adapter
 from lmray.models.ops.distillation import SoftTargets
+from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.events import read_events
+from lmray.store.metrics.names import rename_scores
+from lmray.store.storage.store import open_store
 from lmray.train.example_values import ExampleValues
+from lmray.train.initial_adapter import find_initial_adapter
 from lmray.train.interrupts import StepAbortedError, throttle
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.model import free_memory, load_base_model
@@ -33,6 +39,7 @@ from lmray.train.policy import Policy
 from lmray.train.pooling import PoolingBatchSource
 from lmray.train.rollouts.buffer import RolloutBuffer
 from lmray.train.teacher import Teacher
+from lmray.train.trained import TrainedModel
 from lmray.train.trainer import BASELINE_METRIC, Trainer
 
 
@@ -89,9 +96,27 @@ def drops_quantization(job: TrainJob) -> bool:
     return bool(job.model.quantization) and (job.merges_adapter or job.adapter.init_reads_quantization_error)
 
 
+def is_qlora(job: TrainJob) -> bool:
+    """Whether the result is an adapter that runs on the quantized weights of its training, and on the original ones."""
+    return bool(job.model.quantization) and job.result_folder == "adapter" and not drops_quantization(job)
+
+
+def must_validate_again(trained: TrainedModel) -> bool:
+    """Whether the validations during training measured another model than the model that is evaluated."""
+    job = trained.job
+    if trained.load_quantized is None:
+        return False
+
+    config = job.method.rollout_config
+    if is_qlora(job) and config is not None and config.is_scored and job.resources.rollout_workers:
+        # An engine that loads the model itself, such as vLLM, has sampled from the original weights all along.
+        return config.engine.needs_weights
+    return True
+
+
 def as_saved(job: TrainJob) -> TrainJob:
-    """`job` with the base model that its result is saved for."""
-    if not drops_quantization(job):
+    """`job` with the base model on which its result is served."""
+    if not job.model.quantization:
         return job
     return job.model_copy(update={"model": job.model.model_copy(update={"quantization": None})})
 
@@ -133,6 +158,27 @@ def validate_model(trainer: Trainer, load: Callable[[], torch.nn.Module]) -> tup
         reference.is_recording = False
         free_memory()
     return validate(load())
+
+
+def validate_initial_model(trainer: Trainer) -> dict[str, float]:
+    """The `base.*` metrics that an online method takes before its first step, now on the original weights. Raises as
+    `validate_model`."""
+    job = as_saved(trainer.job)
+    device = trainer.ctx.device
+    if job.method.rollout_config is None or not job.evaluate.base:
+        return {}
+
+    def load() -> torch.nn.Module:
+        model = load_base_model(job, trainer.plan, trainer.prepared, device)
+        initial = find_initial_adapter(job)
+        if initial is None:
+            return model
+        folder = Artifacts(open_store(job.storage)).checkout(initial)
+        return attach_adapter(model, match_adapter_keys(folder, model))
+
+    free_memory()
+    metrics, _ = validate_model(trainer, load)
+    return rename_scores(metrics, "base.")
 
 
 def _validate_loss(collator: MicroBatchCollator, rows: PackedDataset) -> tuple[dict[str, float], ExampleValues]:

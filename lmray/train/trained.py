@@ -49,7 +49,7 @@ class TrainedModel:
     is_finalized: bool = False
     """Whether `weights` have been converted into the result."""
     load_quantized: Callable[[], torch.nn.Module] | None = None
-    """Loads the result, once that is a quantized model."""
+    """Loads the result, once that is quantized otherwise than the model in training."""
     warnings: list[str] = field(default_factory=list)
     """What the conversion has warned of."""
     _num_finalized: int | None = None
@@ -59,6 +59,11 @@ class TrainedModel:
     def num_parameters(self) -> int:
         """Parameters of the model, including the adapter's."""
         return self._num_finalized or self.plan.model.parameters
+
+    @property
+    def has_left_quantized_base(self) -> bool:
+        """Whether training had a quantized base model, and the evaluation has the original weights."""
+        return self.job.model.quantization is not None and self.load_quantized is not None
 
     def save(self, folder: Path, progress: ProgressCallback = ignore_progress) -> None:
         """Makes `folder` the run's result, atomically: what was trained, or its conversion. Idempotent."""

@@ -16,6 +16,7 @@ from lmray.models.merge_rounding import MergeRounding
 from lmray.models.pooling.spec import PoolingTask
 from lmray.models.rope import RopeScaling
 from lmray.models.saved import SavedModel
+from lmray.store.artifacts.artifact import Artifact
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class OpenedModel:
 
     def load(self, dtype: str = "auto", *, device: str = "cpu") -> PreTrainedModel:
         """The model with the head of its task, in eval mode. An adapter is attached to its base, which is quantized as
-        in training. Raises what `load_model` raises."""
+        it was for the adapter's scores. Raises what `load_model` raises."""
         from lmray.models.loading.adapter_keys import match_adapter_keys
         from lmray.models.loading.classifier import load_classifier
         from lmray.models.precision import resolve_dtype
@@ -71,7 +72,10 @@ class OpenedModel:
             return load_gguf(self.folder, dtype, device=device)
         if self.adapter is None:
             return self.load_weights(dtype, device=device, pooling=self.saved.pooling)
-        base = self.load_weights(dtype, device=device, quantization=self.saved.base.quantization)
+        quantization = self.saved.base.quantization
+        if isinstance(self.saved.location, Artifact):
+            quantization = self.saved.location.scored_quantization
+        base = self.load_weights(dtype, device=device, quantization=quantization)
         return attach_adapter(base, match_adapter_keys(self.adapter, base))
 
     def load_weights(

@@ -33,6 +33,8 @@ from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import build_once, folder_digests, sha256_file, sha256_json
 from lmray.store.storage.store import Store
 
+UNQUANTIZED = "unquantized"
+"""The `scored_on` in the origin of a QLoRA adapter whose scores are of the original weights."""
 KINDS = {"adapter": ("adapter_config.json",), "model": ("config.json", "*.safetensors", "tokenizer_config.json")}
 """Required files by artifact kind: an adapter in PEFT's layout, or a full model and tokenizer in Hugging Face's."""
 ALLOWED_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model")
@@ -100,6 +102,13 @@ class Artifact:
     @property
     def ref(self) -> str:
         return f"{self.name}@{self.id[:12]}"
+
+    @property
+    def scored_quantization(self) -> str | None:
+        """The quantization of the base model on which this adapter's scores were measured. Federations and earlier
+        releases record none, and scored an adapter as it was trained."""
+        scored_on = self.origin.get("scored_on", self.origin.get("quantization"))
+        return scored_on if self.kind == "adapter" and scored_on != UNQUANTIZED else None
 
     @property
     def num_bytes(self) -> int:

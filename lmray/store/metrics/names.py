@@ -259,7 +259,7 @@ _PLUGIN_METRICS: dict[str, Metric] = {}
 UNQUANTIZED_PREFIX = "train.unquantized_"
 """Replaces `eval.` in the validation metrics that a model had before `output.quantize`."""
 QUANTIZED_PREFIX = "train.quantized_"
-"""Replaces `eval.` in the metrics on a quantized base model, if the result is saved for the original weights."""
+"""Replaces `eval.` in the metrics on a quantized base model, if the result is scored on the original weights."""
 FINAL_PREFIX = "final."
 """Replaces `eval.` in the result's scores in a tracker, where the curves of the validations have those names."""
 

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from lmray.api.runner.in_process import run_in_process
-from lmray.context import LocalContext
+from lmray.context import LocalContext, Result
+from lmray.job import TrainJob
+from lmray.pipeline.gates import evaluate_gates
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
@@ -58,21 +60,81 @@ def test_production_of_another_kind_is_scored_on_the_new_rows(tiny_model, tmp_pa
     assert not RunComparison(records[:2]).best("eval.loss") and RunComparison(records[1:]).best("eval.loss")
 
 
-@pytest.mark.parametrize(("trained", "candidate"), [(None, "nf4"), ("nf4", None)])
-def test_production_keeps_its_own_quantization(fake, make, tmp_path, trained, candidate):
-    fake(make({"train": {"job": TRAIN}}, name="earlier"))
+ORIGINS = {
+    "lora": {},
+    "qlora": {"quantization": "nf4", "scored_on": "unquantized"},
+    "too large": {"quantization": "nf4", "scored_on": "nf4"},
+    "of 0.4.0": {"quantization": "nf4"},
+}
+UNQUANTIZED_LOSS = 1.0
+NF4_LOSS = 2.0
+
+
+@pytest.fixture
+def check_gate(tmp_path):
+    """Returns the value and the bound of a gate between two kinds of `ORIGINS`, and the quantizations of its jobs."""
     artifacts = Artifacts(open_store(str(tmp_path / "store")))
-    facts = {"metrics": {"train.steps": 1}, "origin": {"score_digests": {}, "quantization": trained}}
-    version = artifacts.register("colours", tmp_path / "adapter", base={"source": "x"}, run_key="first", **facts)
-    artifacts.promote(version.ref, "production")
-    used = {}
-    run = fake.run
 
-    def record(job):
-        used[job.name.rpartition(".")[2]] = job.model.quantization
-        return run(job)
+    def check(candidate, production, *, metric="loss", fits=True):
+        name = f"eval.{metric}"
+        digests = {name: "rows"}
+        ran = []
 
-    fake.run = record
-    job = TRAIN | {"model": {"source": "smollm2-135m", "quantization": candidate}}
-    fake(make({"train": {"job": job, "gate": ["eval.loss <= production.eval.loss"]}}))
-    assert used == {"train": candidate, "production": trained, "candidate": candidate}
+        def register(role, kind):
+            metrics = {"train.steps": 1, name: UNQUANTIZED_LOSS if kind in ("lora", "qlora") else NF4_LOSS}
+            if kind == "qlora":
+                metrics[f"train.quantized_{metric}"] = NF4_LOSS
+            folder = tmp_path / role
+            folder.mkdir()
+            (folder / "adapter_config.json").write_text(json.dumps({"role": role}))
+            origin = ORIGINS[kind] | {"score_digests": digests}
+            return artifacts.register("colours", folder, base={"source": "x"}, metrics=metrics, origin=origin)
+
+        def run(job):
+            ran.append(job.model.quantization)
+            if not fits:
+                raise MemoryError
+            metrics = {name: NF4_LOSS if job.model.quantization else UNQUANTIZED_LOSS}
+            return Result("succeeded", job.name, metrics=metrics, details={"score_digests": {"tuned": digests}})
+
+        artifacts.promote(register("production", production).ref, "production")
+        made = register("candidate", candidate)
+        model = {"source": "x", "quantization": ORIGINS[candidate].get("quantization")}
+        job = TrainJob.model_validate(TRAIN | {"name": "step", "model": model, "storage": artifacts.store.location})
+        gates = [f"{name} <= production.{name}"]
+        (verdict,) = evaluate_gates(gates, made.metrics, job, "colours", digests=digests, version=made.ref, run=run)
+        return verdict.value, verdict.bound, ran
+
+    return check
+
+
+@pytest.mark.parametrize(
+    ("candidate", "production", "loss", "jobs"),
+    [
+        ("qlora", "lora", UNQUANTIZED_LOSS, []),
+        ("lora", "qlora", UNQUANTIZED_LOSS, []),
+        ("qlora", "of 0.4.0", UNQUANTIZED_LOSS, [None]),
+        ("lora", "too large", UNQUANTIZED_LOSS, [None]),
+        ("too large", "of 0.4.0", NF4_LOSS, []),
+        ("too large", "qlora", NF4_LOSS, ["nf4"]),
+    ],
+)
+def test_both_versions_are_compared_on_one_base(check_gate, candidate, production, loss, jobs):
+    assert check_gate(candidate, production) == (loss, loss, jobs)
+
+
+@pytest.mark.parametrize(("candidate", "production"), [("qlora", "of 0.4.0"), ("too large", "qlora")])
+def test_a_score_of_training_is_compared_on_the_base_that_both_have(check_gate, candidate, production):
+    assert check_gate(candidate, production, metric="preference_loss") == (NF4_LOSS, NF4_LOSS, [])
+
+
+@pytest.mark.parametrize(
+    ("candidate", "production", "expected"),
+    [
+        ("too large", "lora", (NF4_LOSS, UNQUANTIZED_LOSS, [])),
+        ("lora", "of 0.4.0", (UNQUANTIZED_LOSS, NF4_LOSS, [None])),
+    ],
+)
+def test_without_room_each_version_keeps_its_base_with_a_warning(check_gate, caplog, candidate, production, expected):
+    assert check_gate(candidate, production, fits=False) == expected
+    assert "on nf4" in caplog.text and "on unquantized" in caplog.text

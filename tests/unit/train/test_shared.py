@@ -20,7 +20,8 @@ PRUNE = {"name": "prune", "multiple_of": 8}
     ("first", "second", "calls"),
     [
         ({}, {"adapter__r": 2}, ["load"]),
-        ({"model__quantization": "nf4"}, {"model__quantization": "nf4", "adapter__r": 2}, ["load"]),
+        # The rungs share the quantized model. A finished trial frees it, and is scored on the unquantized model.
+        ({"model__quantization": "nf4"}, {"model__quantization": "nf4", "adapter__r": 2}, ["load"] * 4),
         ({"adapter": "full"}, {}, ["load", "load", "load"]),
         (
             {"method": PRUNE},
