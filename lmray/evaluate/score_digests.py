@@ -59,6 +59,14 @@ def hash_scores(
     return {name: next((digest for task, digest in digests if task.reports(name)), of_all) for name in metrics}
 
 
+def hash_answer_score(task: Task, args: EvaluateArgs, examples: Sequence[Example]) -> str:
+    """The digest that `hash_scores` gives a score of answers or decisions, without few-shot examples or a judge."""
+    parts = [dump_for_run_key(task), *_list_row_inputs(task, args, examples)]
+    if task.needs == "answers":
+        parts.append(hash_splits([()]))
+    return make_digest(parts)
+
+
 def hash_loss(held_out: EvalData) -> str:
     """The digest of the per-token loss, whether the task `loss` or a validation pass of training measured it."""
     return make_digest(_list_loss_inputs(held_out))
@@ -80,11 +88,16 @@ def _list_inputs(
     if task.needs == "model":  # it brings its own rows, which its settings name
         return parts
 
-    parts += [hash_splits([held_out.examples]), _hash_columns(held_out.examples), args.max_examples]
-    if task.generates:
-        parts.append(args.max_new_tokens)
+    parts += _list_row_inputs(task, args, held_out.examples)
     if task.needs == "pooling":  # an embedder also searches among the documents of the training rows
         parts.append(hash_splits([held_out.train]))
+    return parts
+
+
+def _list_row_inputs(task: Task, args: EvaluateArgs, examples: Sequence[Example]) -> list[object]:
+    parts: list[object] = [hash_splits([examples]), _hash_columns(examples), args.max_examples]
+    if task.generates:
+        parts.append(args.max_new_tokens)
     return parts
 
 

@@ -43,17 +43,24 @@ class ChatReply:
 
 
 class ChatClient:
-    """Sends requests to one server. `role`, such as `judge`, names the server in errors."""
+    """Sends requests to one server. `role`, such as `judge`, names the server in errors. `api_key` takes the place
+    of the server's key file."""
 
-    def __init__(self, server: ChatServer, role: str):
+    def __init__(self, server: ChatServer, role: str, api_key: str | None = None):
         self._url = server.base_url
         self._role = role
-        self._key = read_server_key(server, role)
+        self._key = api_key or read_server_key(server, role)
         self._client = ServerClient(ServerAddress(self._url, self._key, read_timeout_s=server.timeout_s))
 
     async def complete(self, body: Mapping[str, object]) -> ChatReply:
         """Raises ConfigError if no request can succeed, DataError if this one cannot, RemoteError if a retry may."""
         response = await self._client.post("chat/completions", dict(body))
+        return self._read_response(response)
+
+    async def close(self) -> None:
+        await self._client.close()
+
+    def _read_response(self, response: Response) -> ChatReply:
         if response.status_code == 400 and _FILTERED.search(response.text):
             return ChatReply(self._make_error(response).found, is_refusal=True)
         if response.status_code != 200:
@@ -64,9 +71,6 @@ class ChatClient:
             return self._parse_reply(self._hide_key(response.text) if is_secret else response.text)
         except (ValueError, LookupError, TypeError, AttributeError):
             raise RemoteError(self._url, f"broken JSON: {self._hide_key(response.text)[:80]!r}") from None
-
-    async def close(self) -> None:
-        await self._client.close()
 
     def _parse_reply(self, content: str) -> ChatReply:
         response = json.loads(content)
