@@ -36,6 +36,11 @@ def choose_tasks(examples: Sequence[Example]) -> list[Any]:
     return [{"name": name, "labels": labels} if is_nested else name for name in ("accuracy", "macro_f1")]
 
 
+def has_labels_or_json(examples: Sequence[Example]) -> bool:
+    """Whether the reference answers are labels or JSON, rather than free text of any length."""
+    return choose_tasks(examples) not in ([], ["rouge"], ["exact_match"])
+
+
 def _find_labels(examples: Sequence[Example]) -> list[str]:
     """The distinct answers if they are few, and occur twice on average; else none."""
     labels: set[str] = set()

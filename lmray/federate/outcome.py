@@ -24,6 +24,7 @@ from lmray.models.registration import NOT_COMPARED, Candidate, register_model, v
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import replace_folder, sha256_json, write_json
 from lmray.store.storage.store import open_store
+from lmray.train.call import describe_job_call
 
 RESULT_FILE = "result.json"
 
@@ -64,6 +65,7 @@ def finalize_federation(
     adapter = folder / ADAPTER_FOLDER
     replace_folder(best_adapter, adapter)
     save_tokenizer(setup.tokenizer, adapter)
+    describe_job_call(job.job).save(adapter)
     if job.job.model.rope_scaling is not None:
         job.job.model.rope_scaling.save(adapter)
     metrics = _summarize_rounds(rounds)

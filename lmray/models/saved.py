@@ -1,4 +1,4 @@
-"""What a stored model is: its task, the form of its weights, and the base model that it was trained on.
+"""What a stored model is: its task, the form of its weights, the base model that it was trained on, and its call.
 
 The description is read from an artifact's record or a folder, and from a few JSON files. It needs neither weights nor
 torch. `open_saved_model` in `lmray.models.loading.source` brings the files to this machine.
@@ -8,19 +8,23 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
 
 from lmray.config import dump
 from lmray.errors import ArtifactError
-from lmray.models.chat import DECISION_FILE, DEFAULT_CHAT, ChatSettings
+from lmray.models.call import ModelCall
+from lmray.models.chat import CALL_FILES, DECISION_FILE, DEFAULT_CHAT, ChatSettings
 from lmray.models.pooling.layout import MODULES
 from lmray.models.pooling.spec import TOKENIZER, PoolingTask, infer_pooling_task
 from lmray.models.rope import RopeScaling
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.storage.files import read_json
+from lmray.store.storage.store import open_store
 
 ModelTask = Literal["generate", "decide", "reward", "embed", "rerank"]
 WeightForm = Literal["adapter", "full", "compressed", "gguf"]
@@ -174,6 +178,13 @@ class SavedModel:
             return f"artifact `{self.location.ref}`"
         return f"adapter in {self.location}" if self.is_adapter else f"model folder {self.location}"
 
+    @cached_property
+    def call(self) -> ModelCall | None:
+        """How the model is called; None if it records nothing. Raises ArtifactError if the record is corrupt."""
+        if isinstance(self.location, Path):
+            return ModelCall.from_folder(self.location)
+        return ModelCall.from_artifact(Artifacts(open_store(self.storage)), self.location)
+
     @property
     def is_adapter(self) -> bool:
         return self.weights == "adapter"
@@ -204,6 +215,13 @@ def read_base_source(adapter: Path, config: Mapping[str, Any]) -> dict[str, Any]
     if not isinstance(fields, dict):
         raise ArtifactError(str(path), "names no base model", hint=_CORRUPT_HINT)
     return fields
+
+
+def copy_call_files(source: Path, target: Path) -> None:
+    """Gives the model in `target`, which was made from the adapter or model in `source`, the same call."""
+    for name in CALL_FILES:
+        if (source / name).is_file():
+            shutil.copyfile(source / name, target / name)
 
 
 def is_saved_folder(folder: Path) -> bool:

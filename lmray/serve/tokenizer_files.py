@@ -10,11 +10,10 @@ from pathlib import Path
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS
-from lmray.models.chat import DECISION_FILE
 from lmray.models.loading.chat_folder import build_chat_folder
 from lmray.models.loading.source import open_saved_model
 from lmray.models.loading.tokenizer import load_tokenizer
-from lmray.models.saved import SavedModel
+from lmray.models.saved import SavedModel, copy_call_files
 from lmray.models.vision.processor import ImageProcessor, get_image_processor
 from lmray.scheduling.resources.torch_process import open_torch_process
 from lmray.serve.plan import ServePlan, check_out, get_artifact_ref
@@ -22,7 +21,7 @@ from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.storage.files import build_once, sha256_file
 from lmray.store.storage.store import open_store
 
-VERSION = "tokenizer-1"
+VERSION = "tokenizer-2"
 """Cache subfolder; bump the number when the content of these folders changes."""
 
 
@@ -90,5 +89,4 @@ def _write_merged_tokenizer(saved: SavedModel, target: Path) -> None:
     for name in ("config.json", "generation_config.json"):
         if (base / name).is_file():
             shutil.copyfile(base / name, target / name)
-    if (adapter / DECISION_FILE).is_file():
-        shutil.copyfile(adapter / DECISION_FILE, target / DECISION_FILE)
+    copy_call_files(adapter, target)

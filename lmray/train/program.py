@@ -2,7 +2,8 @@
 
 The run folder holds `job.yaml`, `plan.json`, `data.json`, `events.jsonl`, `progress.json`, `attempts.json`,
 checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `loss.png`, `report.html` and, written last, `result.json`.
-The last step adds `probe.json`. Validation adds `validation.json`, and `losses.json` or `example_metrics.json`.
+The last step adds `probe.json`, `call.json` and, for a decision model, `decision.json`.
+Validation adds `validation.json`, and `losses.json` or `example_metrics.json`.
 Quantization adds `quantized/`. Images add `thumbnails/`, pruning `masks.jsonl` and `pruned/`, an OOM
 `memory.json`, a hang `stacks-RANK.txt`, and profiling `trace-RANK.json.gz`. A run with a `result.json` is finished.
 """
@@ -31,11 +32,13 @@ from lmray.errors import CapacityError, DataError, DivergenceError
 from lmray.job import TrainJob
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
+from lmray.models.saved import copy_call_files
 from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.storage.files import read_json, write_atomic, write_json
 from lmray.store.storage.store import open_store
 from lmray.train.allocator import enable_expandable_segments
+from lmray.train.call import describe_call
 from lmray.train.callbacks.base import Callback, TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
 from lmray.train.callbacks.loss_scale import LossScaleCallback
@@ -260,10 +263,27 @@ def _train_and_finish(
     if not is_saved:
         check_stop(ctx)
         save_final_model(trained, ctx)
+    if federated_round is None:  # like a probe, the call has text of the rows
+        _save_call(trainer)
     trainer.warnings += trained.warnings
     return evaluate_and_register(
         trainer, trained, peaks=peaks, started=started, eval_started=eval_started, prepare_s=prepare_s
     )
+
+
+def _save_call(trainer: Trainer) -> None:
+    """Records beside the saved model how it is called. A quantized result takes the record from there."""
+    ctx = trainer.ctx
+    call = describe_call(trainer.job, trainer.prepared)
+    if call is None:
+        return
+
+    def save() -> None:
+        saved = ctx.folder / trainer.job.artifact_kind
+        call.save(saved)
+        copy_call_files(saved, ctx.folder)  # for reports, which are also written where the model's folder is not
+
+    ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))
 
 
 def _make_stopped_result(ctx: RunContext, started: float) -> Result:

@@ -25,6 +25,7 @@ class LabelTask(Task):
     """All class labels, at most 100. Default: the distinct reference answers of the held-out data."""
 
     needs = "answers"
+    has_exact_answers = True
 
     def for_examples(self, examples: Sequence[Example]) -> Self:
         references = {example.completion.strip(): example.where for example in reversed(examples)}

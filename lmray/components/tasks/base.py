@@ -59,6 +59,9 @@ class Task(ComponentConfig):
     values of a plug-in's metric count as better, unless `register_metric` says otherwise.
     """
 
+    has_exact_answers: ClassVar[bool] = False
+    """Whether an answer is either right or wrong, as a label is. An endpoint then decodes the model greedily."""
+
     needs_idle_machine: ClassVar[bool] = False
     """Whether the task's metrics depend on the machine's load. A sweep evaluates such a task after the trials."""
 

@@ -26,6 +26,7 @@ class Decision(Task):
     After training, it also fits the temperature that goes with the artifact."""
 
     needs = "decisions"
+    has_exact_answers = True
     metrics = ("accuracy", "macro_f1", "calibration_error", "log_loss")
 
     def for_examples(self, examples: Sequence[Example]) -> Self:

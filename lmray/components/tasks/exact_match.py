@@ -12,6 +12,7 @@ class ExactMatch(Task):
     `eval.exact_match_strict`: ignores only surrounding whitespace."""
 
     needs = "answers"
+    has_exact_answers = True
     metrics = ("exact_match", "exact_match_strict")
 
     def score(self, example: Example, completion: str) -> dict[str, float]:

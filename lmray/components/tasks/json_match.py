@@ -24,6 +24,7 @@ class JsonMatch(Task):
     """`eval.json_match`: the whole value is correct; `eval.json_name_match`: JSON that names the right function."""
 
     needs = "answers"
+    has_exact_answers = True
     metrics = ("json_match", "json_name_match")
 
     def score(self, example: Example, completion: str) -> dict[str, float]:

@@ -23,6 +23,7 @@ class MultipleChoice(Task):
     be one of the texts or labels."""
 
     needs = "choices"
+    has_exact_answers = True
     metrics = ("multiple_choice", "multiple_choice_norm")
 
     def choices(self, example: Example) -> tuple[str, ...]:

@@ -20,7 +20,7 @@ from lmray.common.heartbeat import HEARTBEAT
 from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, RemoteError
-from lmray.models.chat import DECISION_FILE
+from lmray.models.chat import CALL_FILES
 from lmray.scheduling.resources.disk import DiskNeed, check_disk
 from lmray.store.artifacts.artifact import OBJECTS, Artifact
 from lmray.store.storage.bucket_store import BucketStore, split_bucket_url
@@ -174,9 +174,9 @@ def _request_header(file: RemoteFile) -> dict[str, tuple[str, list[int]]]:
 
 
 def _list_gguf(store: BucketStore, key: str) -> dict[str, RemoteFile]:
-    """The file, and the question beside it if it is a decision model."""
+    """The file, and the files beside it that say how the model is called."""
     files = {}
-    for path in (Path(key), Path(key).with_name(DECISION_FILE)):
+    for path in (Path(key), *map(Path(key).with_name, CALL_FILES)):
         if (stamp := store.stamp(path.as_posix())) is not None:
             files[path.name] = RemoteFile(store.location, path.as_posix(), int(stamp[-1]), _get_etag(stamp))
     if Path(key).name not in files:

@@ -27,14 +27,13 @@ from lmray.common.heartbeat import HEARTBEAT
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.models.architectures import get_architecture
-from lmray.models.chat import DECISION_FILE
 from lmray.models.gguf_layout import make_name_map, reorder_rows
 from lmray.models.loading.lazy_model import LazyModel, Reader
 from lmray.models.loading.load import load_config, load_empty_model, make_model
 from lmray.models.loading.sharded_load import weights_on_meta
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.quiet import quiet
-from lmray.models.saved import BFLOAT16_DIGESTS, CONFIG, GGUF_CONFIGS
+from lmray.models.saved import BFLOAT16_DIGESTS, CONFIG, GGUF_CONFIGS, copy_call_files
 from lmray.store.artifacts.artifact import GGUF_FILE
 from lmray.store.storage.files import replace_folder, sha256_file, write_json
 
@@ -66,8 +65,7 @@ def convert_gguf(gguf: Path, folder: Path) -> None:
         else:
             tokenizer = AutoTokenizer.from_pretrained(gguf.parent, gguf_file=gguf.name, trust_remote_code=False)
         tokenizer.save_pretrained(target)
-        if (gguf.parent / DECISION_FILE).is_file():
-            shutil.copyfile(gguf.parent / DECISION_FILE, target / DECISION_FILE)
+        copy_call_files(gguf.parent, target)
         replace_folder(target, folder)
         shutil.rmtree(target)
 

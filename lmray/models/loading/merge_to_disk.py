@@ -17,7 +17,6 @@ from safetensors import SafetensorError, safe_open
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.models.chat import DECISION_FILE
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.adapter_keys import match_adapter_keys
 from lmray.models.loading.classifier import add_score_head, to_classifier
@@ -40,6 +39,7 @@ from lmray.models.peft_internals import BaseTunerLayer, ParamWrapper, TrainableT
 from lmray.models.pooling.spec import PoolingTask
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
+from lmray.models.saved import copy_call_files
 from lmray.models.vision.processor import ImageProcessor
 from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
@@ -121,9 +121,7 @@ def write_merged(
         processor.save(target)
     if (base / PRUNING_FILE).is_file():
         shutil.copy(base / PRUNING_FILE, target)
-    question = (adapter or base) / DECISION_FILE  # an adapter outdates the question and temperature of its base model
-    if question.is_file():
-        shutil.copyfile(question, target / DECISION_FILE)
+    copy_call_files(adapter or base, target)  # an adapter outdates the call of its base model
     return meter.summarize()
 
 

@@ -23,7 +23,7 @@ from lmray.config.paths import JOB_FOLDER
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS, BuiltinModel
-from lmray.models.chat import DECISION_FILE, DEFAULT_CHAT, ChatSettings
+from lmray.models.chat import CALL_FILE, CALL_FILES, DEFAULT_CHAT, ChatSettings
 from lmray.models.loading.bucket_models import open_bucket_model, open_registered_model
 from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
 from lmray.models.loading.opened import OpenedModel
@@ -285,7 +285,9 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
         if (configs := opened.folder / GGUF_CONFIGS).is_file():
             write_atomic(target / GGUF_CONFIGS, configs.read_bytes())
 
-    folder = build_once(cache_root() / "models" / MERGED / digest, merge)
+    # A merge that an earlier release has cached lacks the adapter's call.
+    name = f"{digest}-call" if CALL_FILE in artifact.files else digest
+    folder = build_once(cache_root() / "models" / MERGED / name, merge)
     _warn_of_rounding(folder, artifact.ref)
     return ResolvedModel(pinned, None, folder, digest, (artifact.ref,))
 
@@ -318,8 +320,9 @@ def _from_path(path: Path) -> Path:
     if not path.is_file():
         raise ArtifactError(f"model `{path}`", "no such file")
     name = f"gguf-3-{_hash_files([path])[path.name][:16]}"
-    if path.with_name(DECISION_FILE).is_file():  # it goes into the converted folder
-        name += f"-{sha256_file(path.with_name(DECISION_FILE))[:8]}"
+    for record in map(path.with_name, CALL_FILES):
+        if record.is_file():  # it goes into the converted folder
+            name += f"-{sha256_file(record)[:8]}"
     if path.with_name("config.json").is_file():  # so do the model's own configs and its tokenizer
         beside = {file.name: sha256_file(file) for pattern in GGUF_COMPANIONS for file in path.parent.glob(pattern)}
         name += f"-{sha256_json(beside)[:16]}"

@@ -1,0 +1,127 @@
+"""Finds out from a run's job and rows how its model is called."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from itertools import chain
+
+from lmray.components.tasks._labels import LabelTask
+from lmray.data.base import Example
+from lmray.data.caching.examples import deduplicate
+from lmray.data.chat.template import SYSTEM, TOOLS
+from lmray.data.mappings.columns import Columns
+from lmray.data.mappings.decision import Decision
+from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
+from lmray.data.tokenization.tokenize import encode_prompt
+from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.task_choice import SAMPLE_SIZE, has_labels_or_json
+from lmray.job import TrainJob
+from lmray.models.call import DECISION_ROUTE, EMBED_ROUTE, RERANK_ROUTE, TEXT_ROUTE, ModelCall, RowPart
+from lmray.train.planning.prepare import PreparedTraining
+
+
+def describe_job_call(job: TrainJob) -> ModelCall:
+    """The part of the call that follows from the job alone. A federation records no more, as its rows are private."""
+    if job.method.pooling:
+        return ModelCall(EMBED_ROUTE if job.method.pooling == "embed" else RERANK_ROUTE)
+    if job.data.question is not None:
+        return ModelCall(DECISION_ROUTE, "greedy", labels=job.data.question.labels)
+
+    is_exact = any(task.has_exact_answers for task in job.evaluate.tasks)
+    rollouts = job.method.rollout_config
+    has_episodes = rollouts is not None and rollouts.episodes is not None
+    return ModelCall(decoding="greedy" if is_exact else "sampling", has_episodes=has_episodes)
+
+
+def describe_call(job: TrainJob, prepared: PreparedTraining) -> ModelCall | None:
+    """The call of the model that `job` trains. A reward model has none: no route takes its conversations."""
+    call = describe_job_call(job)
+    if job.method.pooling:
+        return call
+    if not job.method.is_generative:
+        return None
+
+    tables = [part.examples for part in (prepared.train, prepared.eval) if len(part.examples)]
+    longest_row = max(int(table.lengths.max()) for table in tables)
+    longest_row = min(longest_row, job.data.max_length)  # a longer text was cut into chunks
+    call = replace(call, max_row_tokens=longest_row)
+    if prepared.examples.has_chats:
+        call = replace(
+            _add_conversations(call, job, prepared),
+            max_row_tokens=max(longest_row, _measure_longest_prompt(job, prepared)),
+            max_answer_tokens=min(longest_row, max(int(table.supervised.max()) for table in tables)),
+        )
+    else:
+        call = replace(call, route=TEXT_ROUTE)
+
+    # The rows of a pruning job may be general text that only calibrates and recovers a tuned model. They replace its
+    # call only if they bring another system message, or if answers to them are scored.
+    if job.method.prunes and job.data.question is None and not _scores_answers(job):
+        dense = ModelCall.from_folder(prepared.model.folder)
+        if dense is not None and dense.route != DECISION_ROUTE and call.system_message in (None, dense.system_message):
+            return dense
+    return call
+
+
+def _add_conversations(call: ModelCall, job: TrainJob, prepared: PreparedTraining) -> ModelCall:
+    """Adds what the job's conversations have in common. Replayed rows do not count: no app sends such requests."""
+    examples = prepared.examples
+    rows, _ = deduplicate(examples.train)
+    mappings = [source.mapping for source in job.data.train]
+    layouts = {mapping.input_columns if isinstance(mapping, Columns | Decision) else () for mapping in mappings}
+    if len(layouts) == 1:
+        call = replace(call, input_columns=layouts.pop())
+    if call.route == DECISION_ROUTE:
+        return call
+
+    system_message = _find_shared_system_message(chain(examples.eval, rows))
+    parts: list[RowPart] = []
+    if system_message is None and SYSTEM in examples.features:
+        parts.append("system")
+    if TOOLS in examples.features or call.has_episodes:
+        parts.append("tools")
+    if examples.has_images:
+        parts.append("images")
+    if all(isinstance(mapping, Columns) and mapping.choices is not None for mapping in mappings):
+        parts.append("choices")
+    call = replace(call, system_message=system_message, row_parts=tuple(parts))
+
+    for task in job.evaluate.tasks:
+        if isinstance(task, LabelTask):
+            return replace(call, labels=task.labels or tuple(sorted(set(chain(*examples.label_counts)))))
+
+    # A sweep's trial may have only the loss, and a pipeline may score in a later step. Then the answers tell.
+    if not _scores_answers(job) and has_labels_or_json(sample_evenly(rows, SAMPLE_SIZE)):
+        return replace(call, decoding="greedy")
+    return call
+
+
+def _scores_answers(job: TrainJob) -> bool:
+    return any(task.generates or task.has_exact_answers for task in job.evaluate.tasks)
+
+
+def _find_shared_system_message(examples: Iterable[Example]) -> str | None:
+    """The system message with which all `examples` begin. Reads no further than to the first that differs."""
+    shared = None
+    for example in examples:
+        if not example.messages or example.messages[0]["role"] != SYSTEM:
+            return None
+        message = example.messages[0]["content"]
+        if shared not in (None, message):
+            return None
+        shared = message
+    return shared
+
+
+def _measure_longest_prompt(job: TrainJob, prepared: PreparedTraining) -> int:
+    """The tokens of the longest prompt that is scored. Unlike a trained row, it may exceed `data.max_length`."""
+    if not _scores_answers(job):
+        return 0
+
+    tokenizer = prepared.tokenizer
+    scored = [row for row in sample_evenly(prepared.scored_examples, job.evaluate.max_examples) if row.messages[:-1]]
+    if job.data.question is not None:
+        prompt = DecisionPrompt(tokenizer, pose_question(tokenizer, job.data.question))
+        return max((len(prompt.encode(get_input(row))) for row in scored), default=0)
+    return max((len(encode_prompt(tokenizer, row.prompt, row.tools)) for row in scored), default=0)
