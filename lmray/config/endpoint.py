@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer, model_validator
 
 from lmray.config.annotations import HoldsPath, OmitDefaultFromRunKey
 from lmray.config.base import Config
@@ -80,6 +80,31 @@ class Gateways(Config):
         return self
 
 
+class RequestDefaults(Config):
+    """What a request gets for the fields that it omits. These values apply to every model of the job."""
+
+    from_version: bool = True
+    """Use the system message and the decoding that each trained version records. False: no system message, and the
+    sampling parameters of `generation_config`."""
+    system_message: str | None = None
+    """The system message of a conversation that has none. `""`: no system message. Empty: the version's."""
+    temperature: Annotated[float | None, Field(ge=0.0, le=2.0)] = None
+    """Sampling temperature; 0 is greedy. Empty: the version's, or else that of `generation_config`."""
+    top_p: Annotated[float | None, Field(gt=0.0, le=1.0)] = None
+    """The probability mass of nucleus sampling. Empty: that of `generation_config`."""
+    repetition_penalty: Annotated[float | None, Field(ge=0.1, le=2.0)] = None
+    """Penalty of repeated tokens; 1 is none. Empty: the version's, or else that of `generation_config`."""
+
+    @property
+    def sampling(self) -> dict[str, float]:
+        """The sampling parameters that are set."""
+        values = {"temperature": self.temperature, "top_p": self.top_p, "repetition_penalty": self.repetition_penalty}
+        return {name: value for name, value in values.items() if value is not None}
+
+
+NO_OVERRIDES = RequestDefaults()
+
+
 class Http(Config):
     host: str = "127.0.0.1"
     """The address to listen on. `0.0.0.0` accepts requests from other machines."""
@@ -102,8 +127,8 @@ class Http(Config):
     separate_reasoning: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
     generation_config: Annotated[GenerationConfigUse, OmitDefaultFromRunKey()] = "auto"
-    """The defaults of sampling parameters that a request omits. `auto`: those in the base model's
-    `generation_config.json`, as in vLLM. `ignore`: OpenAI's, such as a `temperature` of 1."""
+    """The defaults of sampling parameters that a request omits. `auto`: greedy decoding for a version that records it,
+    else those in the base model's `generation_config.json`. `ignore`: OpenAI's, such as a `temperature` of 1."""
     limits: HttpLimits = HttpLimits()
     """Size limits and timeouts of each request."""
     stream_interval_s: Annotated[float, Field(ge=0.0, le=10.0)] = 0.1
@@ -112,6 +137,16 @@ class Http(Config):
     allowed_image_hosts: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
     """Hosts from which the endpoint downloads `image_url`s, each exactly `HOST` or `HOST:PORT`; redirects are not
     followed. Empty: only `data:` URLs."""
+    defaults: Annotated[RequestDefaults, OmitDefaultFromRunKey()] = NO_OVERRIDES
+    """Overrides or turns off the system message and the decoding that a request gets from its version."""
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, object]:
+        """A submission's id is a hash of the dump, and must stay what it was before jobs had this field."""
+        fields = handler(self)
+        if self.defaults == NO_OVERRIDES:
+            fields.pop("defaults", None)
+        return fields
 
     @field_validator("route_prefix")
     @classmethod

@@ -123,10 +123,14 @@ def find_availability(engine: str, where: str = "this machine", python: str | No
 
 
 def choose_engine(
-    job: SingleModelJob, model: PreTrainedModel, availability: Availability, check: Callable[[SingleModelJob], None]
+    job: SingleModelJob,
+    model: PreTrainedModel,
+    availability: Availability,
+    check: Callable[[SingleModelJob], None],
+    min_length: int = 0,
 ) -> EngineChoice:
     """The preferred engine if the nodes have it and `check` accepts the job with it; else the built-in one. `model` has
-    no weights. Raises ConfigError."""
+    no weights. `min_length` raises the default context; vLLM takes the longest that fits anyway. Raises ConfigError."""
     name = get_preferred_engine(job)
     is_pooling = get_pooling_task(model.config) is not None
     refused_by = None
@@ -138,7 +142,7 @@ def choose_engine(
         reason = "`q4_k_m` needs `llama-quantize`, which is not on all of the replicas' nodes"
     else:
         try:
-            engine = _make_engine(name, job, model)
+            engine = _make_engine(name, job, model, min_length)
             check(job.model_copy(update={"engine": engine}))
         except (ArtifactError, CapacityError, ConfigError) as error:
             reason = f"{_LABELS[name]} cannot run this job: {error.where}: {error.found}"
@@ -151,7 +155,8 @@ def choose_engine(
     if 0 < job.resources.num_gpus < 1:
         found = f"only vLLM stays within {job.resources.num_gpus} of a GPU, and {reason}"
         raise ConfigError("resources.gpus_per_worker", found, hint="set `resources.gpus_per_worker=1`")
-    return EngineChoice(_make_engine("pooling" if is_pooling else "native", job, model), reason, refused_by)
+    engine = _make_engine("pooling" if is_pooling else "native", job, model, min_length)
+    return EngineChoice(engine, reason, refused_by)
 
 
 def _describe_preferred(name: str, model: PreTrainedModel, availability: Availability) -> str:
@@ -165,14 +170,15 @@ def _describe_preferred(name: str, model: PreTrainedModel, availability: Availab
     return f"{found}, and it runs this job"
 
 
-def _make_engine(name: str, job: SingleModelJob, model: PreTrainedModel) -> EngineConfig:
+def _make_engine(name: str, job: SingleModelJob, model: PreTrainedModel, min_length: int) -> EngineConfig:
     """The engine `name` with those of its fields that the job sets. Raises ConfigError if it refuses the job."""
     known = ENGINES.load(name).model_fields.keys()
     fields = {field: getattr(job.engine, field) for field in known & job.engine.model_fields_set}
     if name == "pooling":  # several models may share one `engine` section
         fields.pop("max_adapters", None)
     elif name != "vllm":
-        fields.setdefault("max_length", min(job.engine.max_length, get_context_length(model) or job.engine.max_length))
+        length = max(job.engine.max_length, min_length)
+        fields.setdefault("max_length", min(length, get_context_length(model) or length))
 
     engine = decode(ENGINES.load(name), Document("engine", fields))
     try:

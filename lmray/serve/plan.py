@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.config.endpoint import GenerationConfigUse, HttpLimits
+from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, HttpLimits, RequestDefaults
 from lmray.data.filters.base import TextFilter
 from lmray.errors import ArtifactError
 from lmray.inference.engines._vllm.defaults import Gpu, GpuDefaults
@@ -133,6 +133,7 @@ class ServePlan:
     """The models that the resumed endpoint started without: each one's name in requests, and the cause."""
     unmerged: UnmergedModel | None = field(default=None, repr=False)
     """While its version is in `adapters`, `source` and `model_name` are those of that adapter's base model."""
+    request_defaults: RequestDefaults = field(default=NO_OVERRIDES, repr=False)
 
     def resolve_sampling_defaults(self) -> SamplingDefaults:
         """The defaults for requests to the base model and its adapters, merged or not. Raises ArtifactError."""
@@ -157,6 +158,7 @@ class ServePlan:
         reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
         reset |= {"separate_reasoning": False, "allowed_image_hosts": (), "fine_tuning": None, "gpu_defaults": None}
         reset |= {"generation_config": "auto", "model_sampling": None, "engine_choice": None, "nodes": UNKNOWN_NODES}
+        reset["request_defaults"] = NO_OVERRIDES
         return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1, unavailable=())
 
     @property

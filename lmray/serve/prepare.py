@@ -51,6 +51,7 @@ from lmray.serve.keys import ApiKey
 from lmray.serve.later_adapters import list_template_targets, sample_later_adapters
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan
+from lmray.serve.trained_length import compute_needed_length, find_length_warning, read_served_calls
 from lmray.serve.unmerged import plan_unmerged, swap_adapter
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.artifacts.served import ServedAdapter
@@ -258,6 +259,7 @@ def _prepare_gateway(job: ServeJob, keys: tuple[ApiKey, ...], admin_keys: tuple[
         "page": job.http.page,
         "separate_reasoning": job.http.separate_reasoning,
         "generation_config": job.http.generation_config,
+        "request_defaults": job.http.defaults,
         "monitor": job.monitor,
         "allowed_image_hosts": job.http.allowed_image_hosts,
         "unavailable": (),
@@ -397,7 +399,8 @@ def _plan_engine(
     later = sample_later_adapters(plan, model, store) if is_checked else {}
     targets = list_template_targets(job, plan, base.folder) if candidate == "vllm" else {}
 
-    choice = _choose_engine(job, plan, model, later, targets)
+    calls = read_served_calls(job, base.folder)
+    choice = _choose_engine(job, plan, model, later, targets, min_length=compute_needed_length(calls))
     job = apply_choice(job, choice)
     gpu_defaults = _choose_gpu_defaults(job, plan.model_name, model, store, nodes.gpus)
     job = apply_defaults(job, gpu_defaults)
@@ -418,6 +421,8 @@ def _plan_engine(
         nodes.availability.check_templates(engine, model, targets)
         for error in _find_refused_adapters(engine.fit_to(model), model, later, nodes.availability):
             logger.warning("%s %s, so it and others like it will not be served", error.where, error.found)
+    if warning := find_length_warning(calls, max_length):
+        logger.warning("model `%s`: %s", plan.model_name, warning)
 
     plan = replace(plan, max_length=max_length, gpu_defaults=gpu_defaults or smaller_cache)
     merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
@@ -451,6 +456,8 @@ def _choose_engine(
     model: PreTrainedModel,
     later: Mapping[str, Path],
     targets: Mapping[str, Sequence[str]],
+    *,
+    min_length: int,
 ) -> EngineChoice | None:
     """None if the job names its engine. `later` and `targets` are from `lmray.serve.later_adapters`."""
     if not isinstance(job.engine, BestAvailable):
@@ -473,7 +480,7 @@ def _choose_engine(
         for error in _find_refused_adapters(engine, model, folders, strict):
             raise error
 
-    return choose_engine(job, model, plan.nodes.availability, check)
+    return choose_engine(job, model, plan.nodes.availability, check, min_length)
 
 
 def _find_refused_adapters(

@@ -1,4 +1,5 @@
-"""Names the running endpoints that cannot follow a promotion or a rollback. Reads only the store, without torch.
+"""Says how a promotion or a rollback changes the call, and names the running endpoints that cannot follow it. Reads
+only the store, without torch.
 
 Whether a version fits an engine and its GPUs shows only on the endpoint, in `lmray endpoints status`.
 """
@@ -7,29 +8,86 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
+from lmray.data.question import PosedQuestion, format_choice
 from lmray.errors import ArtifactError
+from lmray.inference.engines.base import DEFAULT_MAX_LENGTH
+from lmray.models.call import DECISION_ROUTE, ModelCall
+from lmray.models.chat import CALL_FILES, DECISION_FILE
 from lmray.models.pooling.spec import LABELS
 from lmray.models.saved import SavedBase, SavedModel
 from lmray.serve.stage_followers import Follower, list_followers
-from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.serve.trained_length import compute_needed_length
+from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.artifacts.leases import list_driverless_endpoints, list_leases
-from lmray.store.artifacts.stages import STAGES
+from lmray.store.artifacts.stages import STAGES, list_earlier_versions
 from lmray.store.storage.files import sha256_json
 
 DRIVER_HINT = "`lmray endpoints update CONFIG` starts one; a Serve config must be deployed again"
 
 
 def list_promotion_warnings(registry: Artifacts, version: Artifact, stage: str) -> list[str]:
-    """A message for each endpoint that will not serve `version`, which `stage` holds now. An unreadable store gives a
-    message too, and no error: the stage has changed all the same."""
+    """A message for each endpoint that will not serve `version`, which `stage` holds now, and one if its call differs.
+    An unreadable store gives a message too, and no error: the stage has changed all the same."""
     warnings = []
     try:
         for warning in _find_warnings(registry, version, stage):
             warnings.append(warning)
     except (ArtifactError, OSError) as error:
         warnings.append(f"cannot tell whether every endpoint follows {version.name}@{stage}: {error}")
-    return warnings
+    return warnings + list_call_warnings(registry, version, stage)
+
+
+def list_call_warnings(registry: Artifacts, version: Artifact, stage: str) -> list[str]:
+    """A message if `version`, which `stage` holds now, is called differently than the version before it."""
+    try:
+        earlier = list_earlier_versions(registry.stage_history(version.name), stage)
+        if not earlier:
+            return []
+        previous = registry.find(ArtifactRef(version.name, earlier[0]))
+        changes = _list_call_changes(registry, previous, version)
+    except (ArtifactError, OSError) as error:
+        return [f"cannot tell whether the call of {version.name}@{stage} has changed: {error}"]
+
+    if not changes:
+        return []
+    return [f"{version.ref} is called differently than {previous.ref}: {'; '.join(changes)}"]
+
+
+def _list_call_changes(registry: Artifacts, old: Artifact, new: Artifact) -> list[str]:
+    if {*old.files, *new.files}.isdisjoint(CALL_FILES):
+        return []
+    old_call = _read_call(registry, old, like=new)
+    new_call = _read_call(registry, new, like=old)
+    changes = new_call.list_changes(old_call)
+    if (new_call.max_row_tokens or 0) > max(DEFAULT_MAX_LENGTH, compute_needed_length([old_call])):
+        changes.append(f"its rows have up to {new_call.max_row_tokens:,} tokens, which the engine's context must hold")
+
+    questions = [_read_question(registry, version) for version in (old, new)]
+    if len({question.instructions.strip() for question in questions if question is not None}) > 1:
+        changes.append("its question has other instructions")
+    return changes
+
+
+def _read_call(registry: Artifacts, version: Artifact, *, like: Artifact) -> ModelCall:
+    """The call of `version`. Without a record, its inputs are unknown, and are taken to be those of `like`."""
+    call = ModelCall.from_artifact(registry, version)
+    if call is not None:
+        return call
+
+    other = ModelCall.from_artifact(registry, like) or ModelCall()
+    call = ModelCall(input_columns=other.input_columns, row_parts=other.row_parts)
+    question = _read_question(registry, version)
+    if question is not None:
+        labels = tuple(map(format_choice, question.choices))
+        return replace(call, route=DECISION_ROUTE, decoding="greedy", labels=labels)
+    return call if other.route == DECISION_ROUTE else replace(call, route=other.route)
+
+
+def _read_question(registry: Artifacts, version: Artifact) -> PosedQuestion | None:
+    content = registry.read_file(version, DECISION_FILE)
+    return None if content is None else PosedQuestion.from_json(content, f"{version.ref}: {DECISION_FILE}")
 
 
 def _find_warnings(registry: Artifacts, version: Artifact, stage: str) -> Iterator[str]:

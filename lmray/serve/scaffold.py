@@ -201,7 +201,7 @@ def _describe(group: Versions, saved: Mapping[ArtifactRef, SavedModel], entry: M
         if is_colleague(artifact.owner):
             lines.append(f"owner      {artifact.ref} was made by {format_owner(artifact.owner)}")
         if saved[ref].task == "decide":
-            lines.append(f"decisions  {ref}: ask it at /v1/decisions, since its chat may be nonsense")
+            lines.append(f"decisions  {ref}: a chat returns its label, and /v1/decisions the probabilities too")
     if len(group) > 1:
         lines.append("           these follow only adapters of this model; `lmray new serve NAME` also a pruned model")
     return lines

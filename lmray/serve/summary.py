@@ -11,9 +11,11 @@ from lmray.inference.protocol.sampling_defaults import describe_sampling_default
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.serve.engine_choice import describe_engine
+from lmray.serve.first_promotion import assume_first_versions
 from lmray.serve.gpu_defaults import describe_defaults, get_engine_name
 from lmray.serve.keys import count_keys, requires_key
 from lmray.serve.plan import ServePlan, check_out
+from lmray.serve.trained_length import read_served_calls
 
 
 def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any], list[str]]:
@@ -43,10 +45,26 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
     if plan.pooling is None:
         value["sampling_defaults"] = plan.resolve_sampling_defaults()
         lines.append(describe_sampling_defaults(value["sampling_defaults"]))
+        lines += _describe_request_defaults(job, plan)
     if warnings := _find_chat_warnings(plan):
         value["chat_warnings"] = warnings
         lines += [f"warning    {warning}" for warning in warnings]
     return value | defaults, lines
+
+
+def _describe_request_defaults(job: SingleModelJob, plan: ServePlan) -> list[str]:
+    """What comes before the base model's sampling parameters. No system message is quoted."""
+    overrides = plan.request_defaults
+    calls = read_served_calls(assume_first_versions(job), check_out(plan)) if overrides.from_version else []
+    facts = [f"{name} {value}, from the job" for name, value in overrides.sampling.items()]
+    may_be_greedy = plan.generation_config == "auto" and overrides.temperature is None
+    if may_be_greedy and any(call.decoding == "greedy" for call in calls):
+        facts.append("greedy decoding, for the versions that record it")
+    if overrides.system_message:
+        facts.append("the job's system message")
+    elif overrides.system_message is None and any(call.system_message is not None for call in calls):
+        facts.append("the system message that its version records")
+    return [f"           but a request first gets {'; '.join(facts)}"] if facts else []
 
 
 def _find_chat_warnings(plan: ServePlan) -> list[str]:

@@ -77,6 +77,8 @@ def swap_adapter(job: SingleModelJob, old: ServePlan, new: ServePlan) -> ServePl
         return None
     if get_engine_name(job, old) != get_engine_name(job, new):
         return None
+    if get_engine_name(job, new) != "vllm" and (new.max_length or 0) > (old.max_length or 0):
+        return None  # the new version was trained on longer rows; vLLM's context does not follow those
 
     store = open_store(old.store)
     artifact = Artifacts(store).find(new.unmerged.source.removeprefix(ARTIFACT_PREFIX))

@@ -30,8 +30,8 @@ class BestAvailable(EngineConfig):
 
     spans_gpus: ClassVar[bool] = True
     max_length: Annotated[int, Field(ge=16)] = 4096
-    """Maximum tokens per sequence, prompt and completion together. The default is capped at the model's context length;
-    `vllm`, embedders and rerankers have their own."""
+    """Maximum tokens per sequence, prompt and completion together. The default grows to hold the longest trained row,
+    and is capped at the model's context length; `vllm`, embedders and rerankers have their own."""
     max_lora_rank: Literal[1, 8, 16, 32, 64, 128, 256, 320, 512] = 64
     """Maximum LoRA rank, if `vllm` is chosen."""
     gguf_type: Literal["q8_0", "q4_k_m", "f16", "bf16", "f32"] | None = None

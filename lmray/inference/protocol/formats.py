@@ -17,7 +17,7 @@ from transformers import PreTrainedTokenizerBase
 from lmray.data.chat.contents import IMAGE_MARK, list_images
 from lmray.data.chat.control_tokens import find_prompt_block
 from lmray.data.chat.template import Messages, render
-from lmray.data.chat.tool_calls import order_results
+from lmray.data.chat.tool_calls import order_results, read_tools
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import FINAL_HEADER, ChannelStream, ReasoningStream, has_channels
 from lmray.data.response_template import ResponseStream
@@ -26,12 +26,15 @@ from lmray.data.tokenization.spans import encode
 from lmray.errors import LmrayError
 from lmray.inference.engines.base import Request
 from lmray.inference.protocol.completion import CompletionBuilder, DelayedStops, Delta, TokenizedPrompt
+from lmray.inference.protocol.decision_chat import LabelBuilder, list_unused_fields, make_decision_request
 from lmray.inference.protocol.failures import RequestError, make_too_long_error
 from lmray.inference.protocol.json_text import map_json_values
 from lmray.inference.protocol.messages import remove_marks
 from lmray.inference.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest
 from lmray.inference.protocol.tokens import TokenInfo, chat_logprobs, prompt_logprobs, text_logprobs
 from lmray.inference.protocol.tool_formats import TAGGED, get_tool_format, make_fallback_format
+from lmray.inference.protocol.trained import AS_SENT, Prompting
+from lmray.models.call import supply_system_message
 from lmray.models.vision.image import Image
 
 Choice = dict[str, Any]
@@ -100,15 +103,31 @@ class ApiFormat(Protocol):
         ...
 
 
+def make_response_id(prefix: str) -> str:
+    return f"{prefix}{uuid.uuid4().hex}"
+
+
 class ChatFormat:
     """The request and response format of `POST /v1/chat/completions`."""
 
+    id_prefix = "chatcmpl-"
     param = "messages"
     response_object = "chat.completion"
     chunk_object = "chat.completion.chunk"
 
-    def __init__(self, body: ChatRequest, tokenizer: PreTrainedTokenizerBase, *, separate_reasoning: bool = False):
-        self.id = f"chatcmpl-{uuid.uuid4().hex}"
+    def __init__(
+        self,
+        body: ChatRequest,
+        tokenizer: PreTrainedTokenizerBase,
+        *,
+        separate_reasoning: bool = False,
+        prompting: Prompting = AS_SENT,
+    ):
+        self.id = make_response_id(self.id_prefix)
+        self._prompting = prompting
+        self._sent = body
+        if prompting.decision is not None:
+            body = make_decision_request(body, prompting.decision)
         self._separate_reasoning = separate_reasoning
         self.request = body
         self._tokenizer = tokenizer
@@ -130,7 +149,10 @@ class ChatFormat:
         messages = []
         remaining = iter(images)
         for item in self.request.messages:
-            message = item.to_template_dict(developer=self._kwargs.developer_role)
+            if self._prompting.as_row:
+                message = item.to_row_turn()
+            else:
+                message = item.to_template_dict(developer=self._kwargs.developer_role)
             if attached := tuple(islice(remaining, len(item.image_urls))):
                 message["images"] = attached
             messages.append(_add_thinking(message) if self._has_channels else message)
@@ -138,7 +160,17 @@ class ChatFormat:
 
     @property
     def ignored(self) -> Iterable[str]:
+        if self._prompting.decision is not None:
+            return list_unused_fields(self._sent)
         return (*self.request.ignored_fields(), *self._kwargs.ignored)
+
+    @property
+    def supplied_text(self) -> str:
+        """The text in the prompt that comes from the version, and not from the client."""
+        if self._prompting.decision is not None:
+            return self._prompting.decision.question.preamble
+        messages = supply_system_message(self._messages, self._prompting.system_message)
+        return messages[0]["content"] if len(messages) > len(self._messages) else ""
 
     def rewrite(self, change: Callable[[str], str]) -> bool:
         """Covers messages and tool call arguments, but not tool definitions, which the application wrote."""
@@ -148,6 +180,8 @@ class ChatFormat:
 
     def tokenize_prompts(self, *, as_prompt: bool = True) -> list[TokenizedPrompt]:
         """`as_prompt`: whether the opening of the model's turn follows the messages."""
+        if self._prompting.decision is not None:
+            return [TokenizedPrompt(self._prompting.decision.encode(self._messages[-1]["content"]), "")]
         if problem := find_response_problem(self._tokenizer):
             hint = "use `/v1/completions`, or train it again with `model.chat_template=chatml`"
             raise RequestError("model", f"lmray cannot serve this model for chat: {problem}", hint=hint)
@@ -173,8 +207,10 @@ class ChatFormat:
         That may depend on the conversation, as where tools go into a user's turn. So this one is rendered again without
         them, which takes a small part of the time that tokenizing does.
         """
-        messages = self._messages
+        messages: Messages = supply_system_message(self._messages, self._prompting.system_message)
         tools = self.request.offered_tools
+        if tools and self._prompting.as_row:
+            tools = read_tools([{"function": tool.function.as_sent} for tool in self.request.tools], "tools")
         text = render_chat(messages, tools=tools)
         if tools and render_chat(messages) == text:
             hint = "remove them, or serve a model that was trained to call functions"
@@ -231,6 +267,9 @@ class ChatFormat:
 
     def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
         """Tool calls are parsed in the template's format, or in the one that a grammar enforces instead."""
+        if self._prompting.decision is not None:
+            return LabelBuilder(self._tokenizer, self._prompting.decision, filters)
+
         request = self.request
         calls = None
         reasoning = None
@@ -290,12 +329,13 @@ class ChatFormat:
 class CompletionFormat:
     """The request and response format of `POST /v1/completions`."""
 
+    id_prefix = "cmpl-"
     param = "prompt"
     response_object = "text_completion"
     chunk_object = "text_completion"
 
     def __init__(self, body: CompletionRequest, tokenizer: PreTrainedTokenizerBase):
-        self.id = f"cmpl-{uuid.uuid4().hex}"
+        self.id = make_response_id(self.id_prefix)
         self.request = body
         self._tokenizer = tokenizer
         self._prompts = body.prompt

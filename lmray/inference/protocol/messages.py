@@ -6,9 +6,19 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    JsonValue,
+    ModelWrapValidatorHandler,
+    PrivateAttr,
+    field_validator,
+    model_validator,
+)
 
 from lmray.data.chat.contents import IMAGE_MARK
+from lmray.data.chat.turns import REASONING_KEYS, Turn, read_turns
 from lmray.inference.protocol.fields import UNSUPPORTED_FIELDS, UnsupportedField
 from lmray.inference.protocol.json_text import MAX_DEPTH, parse_strict_json
 
@@ -112,6 +122,20 @@ class Function(NestedRequestModel):
     parameters: dict[str, Any] = {}
     strict: bool | None = None
     """Whether the arguments are guaranteed to match `parameters`."""
+    _as_sent: dict[str, JsonValue] = PrivateAttr(default_factory=dict)
+
+    @property
+    def as_sent(self) -> dict[str, JsonValue]:
+        """The function with the client's own keys, in their order. A training row's prompt has it that way."""
+        return self._as_sent
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _keep_as_sent(cls, raw: object, handler: ModelWrapValidatorHandler[Self]) -> Self:
+        function = handler(raw)
+        if isinstance(raw, dict):
+            function._as_sent = raw
+        return function
 
     @field_validator("parameters")
     @classmethod
@@ -167,7 +191,7 @@ class Called(NestedRequestModel):
         text = raw if isinstance(raw, str) else json.dumps(raw)
         if text.strip() and not isinstance(parse_strict_json(text, max_depth=MAX_DEPTH), dict):
             raise ValueError("must be a JSON object")
-        return text
+        return text if text.strip() else ""
 
     def to_template_dict(self, call_id: str) -> dict[str, Any]:
         """The call in the format of chat templates, with the arguments as an object."""
@@ -237,6 +261,17 @@ class ChatMessage(NestedRequestModel):
         }
         present = {name: value for name, value in optional.items() if value is not None}
         return {"role": role, "content": text or remove_marks(self.refusal or "")} | present
+
+    def to_row_turn(self) -> Turn:
+        """The message as training reads it from a row, with an `IMAGE_MARK` for each image."""
+        turn = self.to_template_dict()
+        # `to_template_dict` fills in ids and drops empty or differently named reasoning, and training does neither.
+        turn.pop("tool_call_id", None)
+        turn.pop("tool_calls", None)
+        own_keys = {"tool_call_id", "tool_calls", "function_call", *REASONING_KEYS}
+        turn |= self.model_dump(exclude_unset=True, include=own_keys)
+        (read,) = read_turns([turn], "messages")
+        return read
 
     @property
     def image_urls(self) -> dict[int, str]:

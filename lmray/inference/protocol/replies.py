@@ -41,6 +41,17 @@ class ErrorReply(ResponseModel):
     error: Error
 
 
+class PublishedCall(ResponseModel):
+    route: str
+    request: dict[str, Any]
+    """A body for `route` that repeats the version's score, with placeholders in angle brackets."""
+    decoding: Literal["greedy", "sampling"] | None = None
+    """How a request without a temperature is decoded, unless the endpoint's job overrides it."""
+    labels: list[str] | None = None
+    max_row_tokens: Count | None = None
+    """The length of the longest row that was trained or scored."""
+
+
 class ModelCard(ResponseModel):
     id: str
     object: Literal["model"]
@@ -58,6 +69,8 @@ class ModelCard(ResponseModel):
     """The question that it was trained on, as `/v1/decisions` takes it. Not in the list of all models."""
     version: str | None = None
     """The first 12 digits of the served artifact's version, or else of the digest of the weights."""
+    call: PublishedCall | None = None
+    """How the version was called when it was scored. Not in the list of all models."""
 
 
 class ModelList(ResponseModel):

@@ -124,6 +124,8 @@ def _make_settings(model: ModelReplicas, catalog: AdapterCatalog) -> GatewaySett
         sheds_load=True,
         max_wait_s=model.max_wait_s,
         max_joined=max_joined,
+        generation_config=plan.generation_config,
+        request_defaults=plan.request_defaults,
     )
 
 
@@ -156,7 +158,15 @@ def _load_tokenizers(
         fleet.observe = observer
 
     by_adapter = AdapterTokenizers(tokenizer, merged, fleet.catalog, store, fine_tuned=fine_tuned)
-    return ModelTokenizers(tokenizer, by_adapter, TrainedQuestions(store))
+    tokenizers = ModelTokenizers(tokenizer, by_adapter, TrainedQuestions(store))
+
+    # Replicas preload the named adapters, which must answer even if the store is down at their first request.
+    for name in plan.adapters:
+        entry = fleet.catalog.get_entry(name)
+        if entry is not None and entry.current is not None:
+            with suppress(RemoteError):  # it is logged, and each request tries again
+                tokenizers.open_version(name, entry.current.ref)
+    return tokenizers
 
 
 def _load_tokenizer(plan: ServePlan) -> PreTrainedTokenizerBase:

@@ -30,8 +30,7 @@ from lmray.inference.protocol.decisions import DecisionRequest, make_answer, mat
 from lmray.inference.protocol.failures import RequestError, make_too_long_error
 from lmray.inference.protocol.fields import ignored_header
 from lmray.inference.protocol.openai import parse_request
-from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.fleet.retry import RequestGroup, choose_version
+from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.disconnect import merge_streams
 from lmray.serve.http.intake import Intake, check_task, make_version_header, resolve_model
@@ -97,21 +96,8 @@ class DecisionRoutes:
 async def describe_trained_question(route: Route) -> dict[str, Any]:
     """The `question` of a model's card, if it has one. Raises RemoteError."""
     tokenizers = await route.model.get_tokenizers()
-    trained = await asyncio.to_thread(_find_trained_question, route, tokenizers, _get_expected_version(route))
+    trained = await asyncio.to_thread(_find_trained_question, route, tokenizers, route.adapter_ref)
     return {} if trained is None else {"question": trained.to_request()}
-
-
-def _get_expected_version(route: Route) -> str | None:
-    """The `NAME@VERSION` of the adapter that `route` names, canaries' shares aside. None for a base or merged model."""
-    if route.team:
-        return route.adapter
-    catalog = route.model.catalog
-    entry = catalog.get_entry(route.adapter) if catalog and route.adapter else None
-    if entry is None or entry.current is None:
-        return None
-    if entry.canary and entry.settings and entry.settings.stage == route.stage:
-        return entry.canary.ref
-    return entry.current.ref
 
 
 def _find_trained_question(route: Route, tokenizers: ModelTokenizers, version: str | None) -> PosedQuestion | None:
@@ -137,7 +123,7 @@ class _Decision:
         self._filters = PromptFilters(route.model.settings.filters, tokenizers.base)
         self._id = _make_id()
         self._text = ""
-        self.version = _get_expected_version(route)
+        self.version = route.adapter_ref
         """The version that is expected to answer, and at last the one that did."""
 
     def prepare(self) -> _Prompts:
@@ -171,19 +157,12 @@ class _Decision:
 
     async def _follow_split(self, first: _Prompts, group: RequestGroup) -> _Prompts:
         """The prompts for the canary, if the request is in its share and it can answer; otherwise `first`."""
-        fleet = self._route.model.backend
-        name = self._route.adapter
-        if not isinstance(fleet, Fleet) or name is None or group.stage:
-            return first
-        entry = fleet.catalog.get_entry(name)
-        if entry is None or entry.canary is None:
-            return first
-        chosen, _ = choose_version(name, entry, self._id, group, fleet.canaries)
-        if chosen.ref == self.version:
+        canary = self._route.choose_canary(self._id, group)
+        if canary is None:
             return first
 
         def make_prompts() -> _Prompts:
-            trained = _find_trained_question(self._route, self._tokenizers, chosen.ref)
+            trained = _find_trained_question(self._route, self._tokenizers, canary)
             return replace(first, trained=trained) if first.fits(trained) else self._make_prompts(trained)
 
         try:
@@ -193,7 +172,7 @@ class _Decision:
             return first
         except RemoteError:  # its question cannot be read; a replica's failure then counts against it
             return first
-        self.version = chosen.ref
+        self.version = canary
         return prompts
 
     def _make_request_id(self, round_index: int, prompt_index: int) -> str:

@@ -7,11 +7,14 @@ is off on purpose: pages of other origins get no access. The middleware keeps ea
 
 from __future__ import annotations
 
+import asyncio
 import time
+from pathlib import Path
 from typing import Any
 
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, Response
+from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
 from lmray import __version__
@@ -35,9 +38,14 @@ from lmray.serve.openapi import openapi_document
 from lmray.serve.shared import flush_documents
 
 
-def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: GatewaySettings) -> FastAPI:
-    """Builds the app of `make_routed_app` for a single base model."""
-    model = RoutedModel(backend, settings, lambda: ModelTokenizers(tokenizer, settings.tokenizers))
+def make_app(
+    backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: GatewaySettings, call_folder: Path | None = None
+) -> FastAPI:
+    """Builds the app of `make_routed_app` for a single base model. `call_folder` is that of an adapter which `backend`
+    applies to every request."""
+    model = RoutedModel(
+        backend, settings, lambda: ModelTokenizers(tokenizer, settings.tokenizers, call_folder=call_folder)
+    )
     model.load()
     return make_routed_app(ModelRouter([model]))
 
@@ -102,6 +110,23 @@ async def _openapi(http: Request) -> Response:
     return JSONResponse(document)
 
 
+async def _describe_call(name: str, route: Route) -> dict[str, JsonValue]:
+    """The `call` in the card of the model `name`, if its version records one. Raises RemoteError."""
+    tokenizers = await route.model.get_tokenizers()
+    version = await asyncio.to_thread(tokenizers.open_version, route.name, route.adapter_ref)
+    call = version.call
+    if call is None:
+        return {}
+
+    question = None if version.question is None else version.question.to_request()
+    described: dict[str, JsonValue] = {"route": call.route, "request": call.make_request(name, question)}
+    if route.model.settings.pooling is None:
+        described["decoding"] = call.decoding
+        described["labels"] = list(call.labels)
+        described["max_row_tokens"] = call.max_row_tokens
+    return {"call": described}
+
+
 class _StatusRoutes:
     """The routes that tell what the endpoint serves, and how it does."""
 
@@ -142,7 +167,8 @@ class _StatusRoutes:
     async def model(self, http: Request, name: str) -> dict[str, Any]:
         key = self._auth.authenticate(http)
         route = await resolve_model(http, name, key)
-        return self._make_model_card(name, route) | await describe_trained_question(route)
+        card = self._make_model_card(name, route) | await describe_trained_question(route)
+        return card | await _describe_call(name, route)
 
     def _make_model_card(self, name: str, route: Route) -> dict[str, Any]:
         """The object that describes the model `name` in `/v1/models`."""
@@ -157,7 +183,9 @@ class _StatusRoutes:
         }
         if model.settings.pooling is not None:
             card["task"] = model.settings.pooling.task
-        if route.version is not None:
+        if route.adapter_ref is not None:
+            card["version"] = route.adapter_ref.partition("@")[2]
+        elif route.version is not None:
             card["version"] = route.version
         if model.takes_images:
             card["supports_images"] = True

@@ -1,16 +1,19 @@
 """The routes that generate text: chat completions, completions and responses.
 
 A request is authenticated and admitted, then parsed, and its `model` is resolved to a `Route`: a base model with an
-adapter, not a path of the app. Its prompts are tokenized and charged, the replicas stream tokens, and a renderer turns
-those into the reply; `GenerationRoutes._generate` has these steps.
+adapter, not a path of the app. The version is chosen next, because the chat template and the defaults are its own. The
+prompts are tokenized and charged, the replicas stream tokens, and a renderer turns those into the reply.
+
+Another version may answer after all: a fallback, or one that was promoted meanwhile. If it is called differently, its
+first token is dropped, and it is asked again in its own way.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Generic, TypeVar
@@ -19,7 +22,7 @@ from fastapi import Request
 from fastapi.responses import Response, StreamingResponse
 from transformers import PreTrainedTokenizerBase
 
-from lmray.errors import RemoteError
+from lmray.errors import DataError, RemoteError
 from lmray.inference.engines.base import Request as EngineRequest
 from lmray.inference.engines.base import TokenEvent
 from lmray.inference.protocol.completion import CacheHits, CompletionBuilder, Delta, TokenizedPrompt
@@ -32,10 +35,12 @@ from lmray.inference.protocol.formats import (
     CompletionFormat,
     make_cache_salt,
     make_engine_requests,
+    make_response_id,
     name_session,
 )
 from lmray.inference.protocol.images import ImageReader, ImageSource
 from lmray.inference.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest, parse_request
+from lmray.inference.protocol.trained import CallDefaults, TrainedVersion
 from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.body import check_text_length, parse_body, read_body
@@ -63,10 +68,32 @@ class _ParsedRequest(Generic[F]):
     """A request whose model, and so its tokenizer, is not resolved yet."""
 
     request: GenerationRequest
-    make_format: Callable[[PreTrainedTokenizerBase], F]
+    make_format: Callable[[TrainedVersion, CallDefaults], F]
+    response_id: str
+    """A canary's share of the requests is chosen by it."""
     images: Sequence[ImageSource] = ()
     num_bytes: int = 0
     """The size of its body."""
+
+
+@dataclass(frozen=True)
+class _Prompts(Generic[F]):
+    """A request as one version gets it."""
+
+    ref: str | None
+    """The adapter's `NAME@VERSION`; None for a base or merged model."""
+    version: TrainedVersion
+    formatted: F
+    requests: EngineRequests
+
+    @property
+    def num_tokens(self) -> int:
+        """Each prompt is in `n` engine requests, but counts once."""
+        return sum(len(request.prompt_ids) for request, _ in self.requests) // self.formatted.request.n
+
+
+class _OtherCallError(Exception):
+    """The version that has begun to answer is called differently than the version whose prompts it got."""
 
 
 class GenerationRoutes:
@@ -81,15 +108,27 @@ class GenerationRoutes:
     async def chat(self, http: Request) -> Response:
         def parse(body: object) -> _ParsedRequest[ChatFormat]:
             request = parse_request(ChatRequest, body, self._settings.limits)
-            make_format = partial(ChatFormat, request, separate_reasoning=self._settings.separate_reasoning)
-            return _ParsedRequest(request, make_format, request.image_sources)
+
+            def make_format(version: TrainedVersion, defaults: CallDefaults) -> ChatFormat:
+                return ChatFormat(
+                    defaults.fill_sampling(request, version),
+                    version.tokenizer,
+                    separate_reasoning=self._settings.separate_reasoning,
+                    prompting=defaults.choose_prompting(version),
+                )
+
+            return _ParsedRequest(request, make_format, make_response_id(ChatFormat.id_prefix), request.image_sources)
 
         return await self._generate(http, parse)
 
     async def complete(self, http: Request) -> Response:
         def parse(body: object) -> _ParsedRequest[CompletionFormat]:
             request = parse_request(CompletionRequest, body)
-            return _ParsedRequest(request, partial(CompletionFormat, request))
+
+            def make_format(version: TrainedVersion, defaults: CallDefaults) -> CompletionFormat:
+                return CompletionFormat(defaults.fill_sampling(request, version), version.tokenizer)
+
+            return _ParsedRequest(request, make_format, make_response_id(CompletionFormat.id_prefix))
 
         return await self._generate(http, parse)
 
@@ -101,7 +140,12 @@ class GenerationRoutes:
             nonlocal translation
             translation = ChatTranslation(body, self._settings.limits)
             chat = translation.chat
-            return _ParsedRequest(chat, partial(ResponsesFormat, translation), chat.image_sources)
+            return _ParsedRequest(chat, make_format, make_response_id(ResponsesFormat.id_prefix), chat.image_sources)
+
+        def make_format(version: TrainedVersion, defaults: CallDefaults) -> ResponsesFormat:
+            assert translation is not None
+            chat = defaults.fill_sampling(translation.chat, version)
+            return ResponsesFormat(translation, version.tokenizer, chat, defaults.choose_prompting(version))
 
         try:
             return await self._generate(http, parse, ResponseRenderer)
@@ -120,24 +164,62 @@ class GenerationRoutes:
         prompts are tokenized."""
         key, charge_prompt = await self._intake.admit(http)
         stats: RequestStats = http.state.stats
-        limits = self._settings.limits
 
         parsed = await self._read_request(http, parse)
         route = await resolve_model(http, parsed.request.model, key)
         stats.model = route.label
         check_task(route, None)
-        parsed.request.apply_defaults(route.model.settings.sampling_defaults)
 
-        formatted, requests = await self._tokenize(http, parsed, route)
-        # Each prompt is in `n` engine requests, but is charged once.
-        num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // formatted.request.n
-        await charge_prompt(num_prompt_tokens)
+        group = RequestGroup(route.stage, stats.key)
+        prompts = await self._tokenize_for_split(http, parsed, route, group)
+        await charge_prompt(prompts.num_tokens)
+        with suppress(_OtherCallError):
+            return await self._answer(http, prompts, route, group, make_renderer)
+
+        prompts = await self._tokenize(http, parsed, route, group.version)
+        stats.num_prompt_tokens = prompts.num_tokens
+        # A replica may not have dropped the first requests yet, and a canary comparison has counted them already.
+        requests = [(replace(request, id=f"{request.id}-again"), prompt) for request, prompt in prompts.requests]
+        group = RequestGroup(route.stage, stats.key, version=group.version, counted_id="")
+        return await self._answer(http, replace(prompts, requests=requests), route, group, make_renderer)
+
+    async def _tokenize_for_split(
+        self, http: Request, parsed: _ParsedRequest[F], route: Route, group: RequestGroup
+    ) -> _Prompts[F]:
+        """The prompts for the canary, if the request is in its share and it can take it; else for the named version."""
+        canary = route.choose_canary(parsed.response_id, group)
+        if canary is not None:
+            try:
+                return await self._tokenize(http, parsed, route, canary)
+            except (DataError, RemoteError):  # its template has no place for tools, say, or cannot be read
+                group.skips_canary = True
+        return await self._tokenize(http, parsed, route, route.adapter_ref)
+
+    async def _answer(
+        self,
+        http: Request,
+        prompts: _Prompts[F],
+        route: Route,
+        group: RequestGroup,
+        make_renderer: Callable[[F, CacheHits], Renderer],
+    ) -> Response:
+        """Sends `prompts` to the replicas, and renders their tokens. Raises _OtherCallError before anything is sent to
+        the client."""
+        stats: RequestStats = http.state.stats
+        formatted = prompts.formatted
+        requests = prompts.requests
+
+        async def check_version() -> None:
+            if group.version in (None, prompts.ref):
+                return
+            tokenizers = await route.model.get_tokenizers()
+            if await asyncio.to_thread(tokenizers.open_version, route.name, group.version) != prompts.version:
+                raise _OtherCallError
 
         filters = select_completion_filters(self._settings.filters)
-        group = RequestGroup(route.stage, stats.key)
         builders = [formatted.make_builder(prompt, filters) for _, prompt in requests]
         streams = [
-            _decode_stream(route.model.stream(request, group), builder, stats)
+            _decode_stream(route.model.stream(request, group), builder, stats, check_version)
             for (request, _), builder in zip(requests, builders, strict=True)
         ]
         max_concurrent = route.model.settings.max_concurrent_completions
@@ -145,7 +227,7 @@ class GenerationRoutes:
             http,
             streams,
             max_concurrent=max_concurrent,
-            timeout_s=limits.answer_timeout_s,
+            timeout_s=self._settings.limits.answer_timeout_s,
             get_allowance_s=route.model.get_start_allowance_s,
         )
         stats.exit_stack.push_async_callback(deltas.aclose)
@@ -181,19 +263,22 @@ class GenerationRoutes:
 
         return await self._intake.run_by_size(http, len(content), parse_checked)
 
-    async def _tokenize(self, http: Request, parsed: _ParsedRequest[F], route: Route) -> tuple[F, EngineRequests]:
-        """The request in its format, with the tokenizer of `route`, and its engine requests. Raises LmrayError."""
+    async def _tokenize(self, http: Request, parsed: _ParsedRequest[F], route: Route, ref: str | None) -> _Prompts[F]:
+        """The request as the version `ref` of the route's model gets it. Raises LmrayError."""
         tokenizers = await route.model.get_tokenizers()
+        version = await self._intake.open_version(http, route, ref)
 
         def make_format() -> F:
-            return parsed.make_format(tokenizers.select(route.adapter or route.model.name))
+            formatted = parsed.make_format(version, route.model.settings.call_defaults)
+            formatted.id = parsed.response_id
+            return formatted
 
-        def build(formatted: F) -> tuple[F, EngineRequests]:
-            return formatted, self._build_requests(http, formatted, route, tokenizers.base)
+        def build(formatted: F) -> _Prompts[F]:
+            return _Prompts(ref, version, formatted, self._build_requests(http, formatted, route, tokenizers.base))
 
         if not parsed.images:
-            route_key = (route.model.name, route.adapter, route.version)
-            if route_key in self._warm_routes and self._is_quick_to_tokenize(parsed):
+            route_key = (route.model.name, route.adapter, ref)
+            if route_key in self._warm_routes and self._is_quick_to_tokenize(parsed, version):
                 return build(make_format())
 
             self._intake.check_threads()
@@ -212,9 +297,12 @@ class GenerationRoutes:
         formatted.set_images(images)
         return await self._intake.run_in_thread(http, lambda: build(formatted))
 
-    def _is_quick_to_tokenize(self, parsed: _ParsedRequest[F]) -> bool:
+    def _is_quick_to_tokenize(self, parsed: _ParsedRequest[F], version: TrainedVersion) -> bool:
         """Whether the work is bounded by a small body. That of a grammar or a prompt filter is not."""
-        if parsed.num_bytes > MAX_INLINE_SIZE or select_prompt_filters(self._settings.filters):
+        supplied = self._settings.call_defaults.choose_system_message(version.call) or ""
+        if version.question is not None:
+            supplied = version.question.preamble
+        if parsed.num_bytes + len(supplied) > MAX_INLINE_SIZE or select_prompt_filters(self._settings.filters):
             return False
         return not parsed.request.may_have_grammar
 
@@ -259,12 +347,17 @@ def _choose_pacing(request: GenerationRequest, settings: GatewaySettings, *, has
 
 
 async def _decode_stream(
-    events: AsyncGenerator[TokenEvent, None], decoder: CompletionBuilder, stats: RequestStats
+    events: AsyncGenerator[TokenEvent, None],
+    decoder: CompletionBuilder,
+    stats: RequestStats,
+    on_first_event: Callable[[], Awaitable[None]],
 ) -> AsyncGenerator[Delta, None]:
     """Decodes `events` into deltas up to the finish reason. Closing it, or a stop string, cancels the request."""
     previous_s = None
     async with aclosing(events):
         async for event in events:
+            if previous_s is None:
+                await on_first_event()
             previous_s = stats.record_event(event, previous_s)
 
             # Decoding a whole prompt or a long completion would block the event loop.

@@ -13,6 +13,7 @@ from fastapi import Request
 from lmray.inference.protocol.failures import RequestError
 from lmray.inference.protocol.fields import VERSION_HEADER
 from lmray.inference.protocol.pooling import ROUTES
+from lmray.inference.protocol.trained import TrainedVersion
 from lmray.models.pooling.spec import LABELS, PoolingTask
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.disconnect import await_unless_disconnected
@@ -92,6 +93,15 @@ class Intake:
         if size <= MAX_INLINE_SIZE:
             return work()
         return await self.run_in_thread(http, work)
+
+    async def open_version(self, http: Request, route: Route, ref: str | None) -> TrainedVersion:
+        """The version `ref` of the model of `route`; see `ModelTokenizers.open_version`. Raises RemoteError."""
+        tokenizers = await route.model.get_tokenizers()
+        version = tokenizers.get_open_version(route.name, ref)
+        if version is not None:
+            return version
+        self.check_threads()
+        return await self.run_in_thread(http, lambda: tokenizers.open_version(route.name, ref))
 
     async def run_in_thread(self, http: Request, work: Callable[[], T]) -> T:
         """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects."""

@@ -10,7 +10,7 @@ from lmray.data.filters.base import TextFilter
 from lmray.inference.protocol.completion import TokenizedPrompt
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.inference.protocol.filters import FilterChain, select_completion_filters, select_prompt_filters
-from lmray.inference.protocol.formats import ApiFormat
+from lmray.inference.protocol.formats import ApiFormat, ChatFormat
 from lmray.serve.http.request_stats import RequestStats
 
 
@@ -43,11 +43,13 @@ class PromptFilters:
         if not self._rejecting:
             return
 
+        # A match in the version's own system message would reject every request, and no client could avoid it.
+        supplied = formatted.supplied_text.strip() if isinstance(formatted, ChatFormat) else ""
         for prompt in prompts:
             text = self._tokenizer.decode(
                 list(prompt.ids), skip_special_tokens=False, clean_up_tokenization_spaces=False
             )
-            self._reject(str(text), stats, formatted.param)
+            self._reject(str(text).replace(supplied, "", 1), stats, formatted.param)
 
     def filter_text(self, text: str, stats: RequestStats, param: str) -> str:
         """Returns `text` after redaction. Raises HttpError (400) if a filter rejects what is left."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
 
 from lmray.common.logs import get_logger
-from lmray.errors import RemoteError
+from lmray.errors import ArtifactError, RemoteError
 from lmray.inference.engines.base import Request, TokenEvent
 from lmray.inference.protocol.completion import Backend
+from lmray.inference.protocol.trained import TrainedVersion
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.vision.processor import ImageProcessor, get_image_processor
 from lmray.serve.fleet.fleet import Fleet
@@ -20,7 +22,9 @@ from lmray.serve.fleet.single_flight import SingleFlightCache
 from lmray.serve.http.batching import EmbeddingBatcher
 from lmray.serve.http.settings import GatewaySettings
 from lmray.serve.models.questions import TrainedQuestions
+from lmray.serve.models.tokenizers import AdapterTokenizers
 
+MAX_OPEN_VERSIONS = 16384
 logger = get_logger(__name__)
 
 
@@ -32,10 +36,44 @@ class ModelTokenizers:
     by_adapter: Mapping[str, PreTrainedTokenizerBase]
     questions: TrainedQuestions = field(default_factory=TrainedQuestions)
     """What the prompts of decisions are built from, beside a tokenizer."""
+    call_folder: Path | None = None
+    """The folder that records the call of the only model, if that is not the folder of its tokenizer."""
+    _versions: dict[tuple[str, str | None], TrainedVersion] = field(default_factory=dict, init=False)
 
     def select(self, name: str) -> PreTrainedTokenizerBase:
         """The tokenizer for an adapter or the base model. May read the store."""
         return self.by_adapter.get(name, self.base)
+
+    def get_open_version(self, name: str, ref: str | None) -> TrainedVersion | None:
+        """What `open_version` has returned, if it is still cached. Never blocks."""
+        return self._versions.get((name, ref))
+
+    def open_version(self, name: str, ref: str | None) -> TrainedVersion:
+        """The version `ref` of the adapter `name`. A base or merged model has no `ref`, as a gateway serves only one
+        version of it. May read the store, and raises RemoteError."""
+        version = self.get_open_version(name, ref)
+        if version is not None:
+            return version
+
+        try:
+            version = self._read_version(name, ref)
+        except (ArtifactError, OSError) as error:  # which names paths that clients must not see
+            logger.error("the chat template or the call of `%s` cannot be read: %s", ref or name, error)
+            raise RemoteError(name, "its chat template or its call cannot be read; see the gateway's log") from error
+        if len(self._versions) >= MAX_OPEN_VERSIONS:
+            self._versions.clear()
+        self._versions[name, ref] = version
+        return version
+
+    def _read_version(self, name: str, ref: str | None) -> TrainedVersion:
+        if ref is not None and isinstance(self.by_adapter, AdapterTokenizers):
+            return self.by_adapter.open_version(name, ref, self.questions)
+
+        tokenizer = self.select(name)
+        if ref is not None:
+            return TrainedVersion(tokenizer, question=self.questions.find_in_artifact(ref))
+        folder = self.call_folder or tokenizer.name_or_path
+        return TrainedVersion.from_folder(tokenizer, Path(folder)) if folder else TrainedVersion(tokenizer)
 
 
 class RoutedModel:

@@ -14,6 +14,8 @@ from typing import Any
 
 from lmray.errors import LmrayError, RemoteError, did_you_mean
 from lmray.inference.protocol.failures import HttpError, error_body
+from lmray.serve.fleet.fleet import Fleet
+from lmray.serve.fleet.retry import RequestGroup, choose_version
 from lmray.serve.http.readiness import Readiness
 from lmray.serve.http.routed_model import RoutedModel
 from lmray.serve.keys import ApiKey, get_team
@@ -40,10 +42,9 @@ class Route:
     @property
     def label(self) -> str:
         """The name in metrics and logs: the same for all versions."""
-        name = self.adapter or self.model.name
         if self.team:
-            return name.partition("@")[0]
-        return name
+            return self.name.partition("@")[0]
+        return self.name
 
     @property
     def version(self) -> str | None:
@@ -60,6 +61,34 @@ class Route:
         if entry is None or entry.current is None:
             return None
         return entry.current.ref.partition("@")[2]
+
+    @property
+    def name(self) -> str:
+        return self.adapter or self.model.name
+
+    @property
+    def adapter_ref(self) -> str | None:
+        """The `NAME@VERSION` of the adapter that answers, canaries' shares aside. None for a base or merged model."""
+        if self.team:
+            return self.adapter
+        catalog = self.model.catalog
+        entry = catalog.get_entry(self.adapter) if catalog and self.adapter else None
+        if entry is None or entry.current is None:
+            return None
+        if entry.canary and entry.settings and entry.settings.stage == self.stage:
+            return entry.canary.ref
+        return entry.current.ref
+
+    def choose_canary(self, response_id: str, group: RequestGroup) -> str | None:
+        """The `NAME@VERSION` of the canary, if the traffic split gives it the request with this response."""
+        fleet = self.model.backend
+        if not isinstance(fleet, Fleet) or self.adapter is None or group.stage:
+            return None
+        entry = fleet.catalog.get_entry(self.adapter)
+        if entry is None or entry.current is None or entry.canary is None:
+            return None
+        chosen, _ = choose_version(self.adapter, entry, response_id, group, fleet.canaries)
+        return None if chosen.ref == entry.current.ref else chosen.ref
 
     def is_allowed(self, key: ApiKey | None) -> bool:
         """Whether `key` may use this route. A fine-tuned model is for its team's keys that may use its base model."""

@@ -8,9 +8,10 @@ from dataclasses import dataclass, field
 
 from transformers import PreTrainedTokenizerBase
 
-from lmray.config.endpoint import HttpLimits
+from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, HttpLimits, RequestDefaults
 from lmray.data.filters.base import TextFilter
 from lmray.inference.protocol.sampling_defaults import SamplingDefaults
+from lmray.inference.protocol.trained import CallDefaults
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.keys import ApiKey
 
@@ -60,7 +61,13 @@ class GatewaySettings:
     max_joined: int | None = None
     """The most such requests that may be unanswered. None: no limit."""
     sampling_defaults: SamplingDefaults = field(default_factory=dict)
-    """The values of the sampling parameters that a request omits."""
+    """The base model's values for the sampling parameters that a request omits."""
+    generation_config: GenerationConfigUse = "auto"
+    request_defaults: RequestDefaults = NO_OVERRIDES
+
+    @property
+    def call_defaults(self) -> CallDefaults:
+        return CallDefaults(self.sampling_defaults, self.generation_config, self.request_defaults)
 
     @property
     def max_inputs_per_call(self) -> int:

@@ -9,13 +9,13 @@ from typing import TypeVar
 
 from fastapi import Request
 from fastapi.responses import Response
-from transformers import PreTrainedTokenizerBase
 
 from lmray.inference.protocol.fields import ignored_header
 from lmray.inference.protocol.formats import ChatFormat, check_token_ids
 from lmray.inference.protocol.images import ImageReader
 from lmray.inference.protocol.openai import parse_request
 from lmray.inference.protocol.tokenization import DetokenizeRequest, TokenizeChatRequest, TokenizeTextRequest
+from lmray.inference.protocol.trained import TrainedVersion
 from lmray.models.vision.processor import get_image_processor
 from lmray.serve.http.body import check_text_length, parse_body, read_body
 from lmray.serve.http.disconnect import await_unless_disconnected
@@ -40,11 +40,12 @@ class TokenizationRoutes:
                 return parse_request(TokenizeChatRequest, body, self._settings.limits)
             return parse_request(TokenizeTextRequest, body)
 
-        request, route, tokenizer = await self._accept(http, parse)
+        request, route, version = await self._accept(http, parse)
+        tokenizer = version.tokenizer
         filters = PromptFilters(self._settings.filters, tokenizer)
         chat = None
         if isinstance(request, TokenizeChatRequest):
-            chat = await self._read_chat(http, request, route, tokenizer)
+            chat = await self._read_chat(http, request, route, version)
 
         def encode() -> Sequence[int]:
             """After the prompt filters, so that the count is that of a completion's `usage`."""
@@ -68,7 +69,8 @@ class TokenizationRoutes:
         return Response(body, media_type="application/json", headers=ignored_header(ignored))
 
     async def detokenize(self, http: Request) -> Response:
-        request, _, tokenizer = await self._accept(http, lambda body: parse_request(DetokenizeRequest, body))
+        request, _, version = await self._accept(http, lambda body: parse_request(DetokenizeRequest, body))
+        tokenizer = version.tokenizer
 
         def render() -> str:
             check_token_ids(request.tokens, tokenizer, "tokens")
@@ -78,8 +80,8 @@ class TokenizationRoutes:
         body = await self._intake.run_in_thread(http, render)
         return Response(body, media_type="application/json", headers=ignored_header(request.ignored_fields()))
 
-    async def _accept(self, http: Request, parse: Callable[[object], R]) -> tuple[R, Route, PreTrainedTokenizerBase]:
-        """Admits and parses a request, and finds its model's route and tokenizer, which may be an adapter's own."""
+    async def _accept(self, http: Request, parse: Callable[[object], R]) -> tuple[R, Route, TrainedVersion]:
+        """Admits and parses a request, and finds its model's route and version, which may have its own template."""
         key, _ = await self._intake.admit(http)
         limits = self._settings.limits
         content = await read_body(http, limits, with_images=any(model.takes_images for model in self._router.models))
@@ -95,18 +97,20 @@ class TokenizationRoutes:
         request = await self._intake.run_by_size(http, len(content), parse_checked)
         route = await resolve_model(http, request.model or self._router.models[0].name, key)
         http.state.stats.model = route.label
-
-        tokenizers = await route.model.get_tokenizers()
-        name = route.adapter or route.model.name
-        return request, route, await self._intake.run_in_thread(http, lambda: tokenizers.select(name))
+        return request, route, await self._intake.open_version(http, route, route.adapter_ref)
 
     async def _read_chat(
-        self, http: Request, request: TokenizeChatRequest, route: Route, tokenizer: PreTrainedTokenizerBase
+        self, http: Request, request: TokenizeChatRequest, route: Route, version: TrainedVersion
     ) -> ChatFormat:
         """The conversation with its images, whose size decides their number of tokens."""
         check_task(route, None)
-        chat = await self._intake.run_in_thread(http, lambda: ChatFormat(request, tokenizer))
+
+        def make_format() -> ChatFormat:
+            prompting = route.model.settings.call_defaults.choose_prompting(version)
+            return ChatFormat(request, version.tokenizer, prompting=prompting)
+
+        chat = await self._intake.run_in_thread(http, make_format)
         if request.image_sources:
-            processor = get_image_processor(tokenizer) if route.model.image_processor else None
+            processor = get_image_processor(version.tokenizer) if route.model.image_processor else None
             chat.set_images(await await_unless_disconnected(http, self._images.read(request.image_sources, processor)))
         return chat

@@ -11,8 +11,12 @@ import copy
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from lmray.inference.protocol.trained import TrainedVersion
+from lmray.models.call import ModelCall
+from lmray.models.chat import DECISION_FILE
 from lmray.models.vision.processor import get_image_processor, set_image_processor
 from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.models.questions import TrainedQuestions
 from lmray.serve.models.team_models import TeamModels
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.storage.store import Store
@@ -56,6 +60,26 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
             artifact = self._fine_tuned.get_version(name)
         if artifact is None or TEMPLATE not in artifact.files:
             raise KeyError(name)
+        return self._get_tokenizer(artifact)
+
+    def open_version(self, name: str, ref: str, questions: TrainedQuestions) -> TrainedVersion:
+        """The version `ref` of the unmerged adapter `name`. Reads only small files, and raises the store's errors."""
+        artifact = self._find_artifact(name, ref)
+        tokenizer = self._get_tokenizer(artifact) if TEMPLATE in artifact.files else self._base
+        question = questions.find_in_artifact(ref) if DECISION_FILE in artifact.files else None
+        return TrainedVersion(tokenizer, ModelCall.from_artifact(self._artifacts, artifact), question)
+
+    def _find_artifact(self, name: str, ref: str) -> Artifact:
+        entry = self._catalog.get_entry(name)
+        known = [] if entry is None else [entry.current, entry.canary]
+        if self._fine_tuned is not None:
+            known.append(self._fine_tuned.get_version(ref))
+        for artifact in known:
+            if artifact is not None and artifact.ref == ref:
+                return artifact
+        return self._artifacts.find(ref)  # its stage has moved on during the request
+
+    def _get_tokenizer(self, artifact: Artifact) -> PreTrainedTokenizerBase:
         digest = artifact.files[TEMPLATE]["sha256"]
         if digest not in self._by_digest:
             self._by_digest[digest] = self._with_template(artifact)
@@ -68,7 +92,7 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
         return len(list(iter(self)))
 
     def _with_template(self, artifact: Artifact) -> PreTrainedTokenizerBase:
-        template = (self._artifacts.checkout(artifact) / TEMPLATE).read_text(encoding="utf-8")
+        template = (self._artifacts.read_file(artifact, TEMPLATE) or b"").decode()
         if template == self._base.chat_template:
             return self._base
         tokenizer = copy.copy(self._base)

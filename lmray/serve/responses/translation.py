@@ -13,6 +13,7 @@ from lmray.inference.protocol.failures import RequestError
 from lmray.inference.protocol.fields import check_unsupported_field
 from lmray.inference.protocol.formats import ChatFormat
 from lmray.inference.protocol.openai import ChatRequest, parse_request
+from lmray.inference.protocol.trained import AS_SENT, Prompting
 from lmray.serve.responses.request import (
     LOGPROBS,
     UNSUPPORTED_FIELDS,
@@ -82,7 +83,9 @@ class ChatTranslation:
         else:
             for index, item in enumerate(request.input):
                 self._add_item(item, f"input.{index}")
-        functions = (tool.model_dump(exclude_unset=True, include=_FUNCTION_FIELDS) for tool in request.tools)
+        functions = []
+        for tool in request.tools:
+            functions.append({key: value for key, value in tool.as_sent.items() if key in _FUNCTION_FIELDS})
         own = {
             "messages": self._messages,
             "max_completion_tokens": request.max_output_tokens,
@@ -138,9 +141,17 @@ class ChatTranslation:
 class ResponsesFormat(ChatFormat):
     """`POST /v1/responses`. Reasoning is always separated from the text, as it is an item of its own."""
 
-    def __init__(self, translation: ChatTranslation, tokenizer: PreTrainedTokenizerBase):
-        super().__init__(translation.chat, tokenizer, separate_reasoning=True)
-        self.id = self.id.replace("chatcmpl-", "resp_")
+    id_prefix = "resp_"
+
+    def __init__(
+        self,
+        translation: ChatTranslation,
+        tokenizer: PreTrainedTokenizerBase,
+        chat: ChatRequest | None = None,
+        prompting: Prompting = AS_SENT,
+    ):
+        """`chat` is the translated request with the defaults of the version that answers."""
+        super().__init__(chat or translation.chat, tokenizer, separate_reasoning=True, prompting=prompting)
         self.translation = translation
 
     @property

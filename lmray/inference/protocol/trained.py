@@ -1,0 +1,99 @@
+"""A version of a model as requests meet it: its chat template, and the values of whatever a request omits."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TypeVar
+
+from transformers import PreTrainedTokenizerBase
+
+from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, RequestDefaults
+from lmray.data.question import PosedQuestion
+from lmray.data.tokenization.decisions import DecisionPrompt
+from lmray.inference.protocol.openai import ChatRequest, GenerationRequest
+from lmray.inference.protocol.sampling_defaults import MAX_NEW_TOKENS, SamplingDefaults
+from lmray.models.call import ModelCall
+
+R = TypeVar("R", bound=GenerationRequest)
+PENALTIES = ("repetition_penalty", "presence_penalty", "frequency_penalty")
+
+
+@dataclass(frozen=True)
+class TrainedVersion:
+    """What the prompts of one version are built from. Versions that compare equal get the same engine requests."""
+
+    tokenizer: PreTrainedTokenizerBase
+    call: ModelCall | None = None
+    question: PosedQuestion | None = None
+
+    @classmethod
+    def from_folder(cls, tokenizer: PreTrainedTokenizerBase, folder: Path) -> TrainedVersion:
+        """The adapter or model in `folder`. Raises ArtifactError if its record is corrupt."""
+        return cls(tokenizer, ModelCall.from_folder(folder), PosedQuestion.from_folder(folder))
+
+    @cached_property
+    def decision(self) -> DecisionPrompt | None:
+        return None if self.question is None else DecisionPrompt(self.tokenizer, self.question)
+
+
+@dataclass(frozen=True)
+class Prompting:
+    """How a conversation becomes a prompt, apart from the chat template."""
+
+    system_message: str | None = None
+    """It is put before a conversation that has none."""
+    as_row: bool = False
+    """Whether the messages and tools are read by the code that reads a training row."""
+    decision: DecisionPrompt | None = None
+    """The prompt of a decision model, which takes the conversation's place."""
+
+
+AS_SENT = Prompting()
+
+
+@dataclass(frozen=True)
+class CallDefaults:
+    """The sources of what a request omits. The job's overrides come first, then the version, then its base model."""
+
+    base_sampling: SamplingDefaults = field(default_factory=dict)
+    generation_config: GenerationConfigUse = "auto"
+    overrides: RequestDefaults = NO_OVERRIDES
+
+    def choose_prompting(self, version: TrainedVersion) -> Prompting:
+        call = version.call
+        as_row = call is not None and not call.has_episodes
+        return Prompting(self.choose_system_message(call), as_row, version.decision)
+
+    def choose_system_message(self, call: ModelCall | None) -> str | None:
+        if self.overrides.system_message is not None:
+            return self.overrides.system_message or None
+        if call is None or not self.overrides.from_version:
+            return None
+        return call.system_message
+
+    def fill_sampling(self, request: R, version: TrainedVersion) -> R:
+        """A copy of `request` with the sampling parameters that it omits. Raises RequestError."""
+        if version.question is not None and isinstance(request, ChatRequest):  # a decision takes none of them
+            return request.model_copy()
+
+        temperature = request.temperature if "temperature" in request.model_fields_set else self.overrides.temperature
+        filled = request.model_copy()  # another version may get the request after this one
+        filled.apply_defaults(self._choose_sampling(version.call, temperature) | self.overrides.sampling)
+        return filled
+
+    def _choose_sampling(self, call: ModelCall | None, temperature: float | None) -> dict[str, float]:
+        sampling = dict(self.base_sampling)
+        if call is None or not self.overrides.from_version or self.generation_config == "ignore":
+            return sampling
+
+        # Scores are greedy and have no penalties, and OpenAI's client has no argument that turns off the base model's.
+        if call.decoding == "greedy" or temperature == 0:
+            sampling = {name: value for name, value in sampling.items() if name not in PENALTIES}
+            sampling["temperature"] = 0.0
+
+        # The base model's limit must not cut off answers as long as the trained ones.
+        if MAX_NEW_TOKENS in sampling and sampling[MAX_NEW_TOKENS] < (call.max_answer_tokens or 0):
+            del sampling[MAX_NEW_TOKENS]
+        return sampling
