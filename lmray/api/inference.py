@@ -67,6 +67,11 @@ class LocalModel:
         return self._opened.load(device=self._device)
 
     @cached_property
+    def _system_message(self) -> str | None:
+        call = self._opened.saved.call
+        return None if call is None else call.system_message
+
+    @cached_property
     def _mappings(self) -> list[RowMapping]:
         """The mappings of the model's training data, as its artifact records them.
 
@@ -79,8 +84,8 @@ class LocalModel:
 
     def generate(self, items: Sequence[object], sampling: SamplingParams, *, batch_size: int) -> list[str]:
         dataset = self._read_prompts(items)
-        prompts = [row.prompt for row in dataset]
-        if self._origin.get("has_system_messages") and SYSTEM not in dataset.features:
+        prompts = [row.prompt.with_system_message(self._system_message) for row in dataset]
+        if self._system_message is None and self._origin.get("has_system_messages") and SYSTEM not in dataset.features:
             logger.warning("the training data had system messages and these prompts have none; pass lists of messages")
 
         tokenizer = copy(self._tokenizer)  # the shims are for these prompts only
@@ -191,6 +196,8 @@ class LocalModel:
         if rows[0].keys() >= {"role", "content"} and not self._mappings:
             raise DataError("prompts", "is one conversation", hint="put it into a list: `[messages]`")
         for mapping in self._mappings:
+            if isinstance(mapping, Columns) and mapping.system and self._system_message is not None:
+                rows = [_complete_system(row, mapping.system, self._system_message) for row in rows]
             if isinstance(mapping, Preference):
                 rows = [_complete_pair(row, mapping) for row in rows]
         return rows, self._choose_mapping(DataRow("prompt 1", rows[0]))
@@ -214,7 +221,8 @@ class LocalModel:
 
     def _check_takes_text(self, mappings: Sequence[RowMapping]) -> None:
         """Raises DataError if a text alone would leave out a part of every prompt that the model was trained on."""
-        columns = min(map(_list_prompt_columns, mappings), key=len, default=())
+        needed = [_list_prompt_columns(mapping, with_system=self._system_message is None) for mapping in mappings]
+        columns = min(needed, key=len, default=())
         if len(columns) > 1:
             found = f"are texts, but {self._opened.saved} was trained on the columns {', '.join(columns)}"
             row = ", ".join(f"{column!r}: ..." for column in columns)
@@ -253,12 +261,18 @@ def _complete_pair(row: dict[str, Any], mapping: Preference) -> dict[str, Any]:
     return row | {mapping.chosen: "unused", mapping.rejected: "unused"}
 
 
-def _list_prompt_columns(mapping: RowMapping) -> tuple[str, ...]:
+def _complete_system(row: dict[str, object], column: str, system_message: str) -> dict[str, object]:
+    """Adds the system `column`, which a mapping requires, to a row that lacks it."""
+    return row if has_field(row, column) else row | {column: system_message}
+
+
+def _list_prompt_columns(mapping: RowMapping, *, with_system: bool) -> tuple[str, ...]:
     """The columns that every prompt is made of, for the mappings that can require several."""
     if isinstance(mapping, Decision):
         return mapping.input_columns
     if isinstance(mapping, Columns):
-        names = (mapping.system, *mapping.input_columns, *list_names(mapping.choices or ()), mapping.image)
+        system = mapping.system if with_system else None
+        names = (system, *mapping.input_columns, *list_names(mapping.choices or ()), mapping.image)
     elif isinstance(mapping, Preference):
         names = (mapping.prompt, mapping.image)  # its system column is optional, and named even if the data has none
     else:

@@ -54,7 +54,7 @@ def chat(
     message: MessageArgument = None,
     model: ServedName = None,
     api_key_file: KeyFile = None,
-    system: Annotated[str, typer.Option(help="System message.")] = "",
+    system: Annotated[str, typer.Option(help="System message. Default: the one that the model records.")] = "",
     max_tokens: Annotated[int, typer.Option(min=1, help="Maximum length of a response, in tokens.")] = 256,
     temperature: Annotated[float, typer.Option(min=0.0, max=2.0, help="Sampling temperature; 0 is greedy.")] = 0.0,
     as_json: AsJson = False,

@@ -15,10 +15,9 @@ from lmray.cli.output import print_stderr
 from lmray.errors import CapacityError, ConfigError, RemoteError
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
-
     from lmray.inference.engines.base import Engine
     from lmray.inference.protocol.images import ImageReader
+    from lmray.inference.protocol.trained import CallDefaults, TrainedVersion
     from lmray.models.loading.opened import OpenedModel
     from lmray.serve.client import ChatDelta
 
@@ -75,6 +74,7 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
 
     from lmray.inference.engines.native import Native
     from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
+    from lmray.inference.protocol.trained import CallDefaults, TrainedVersion
     from lmray.models.loading.load import get_stop_token_ids
     from lmray.models.precision import resolve_dtype
     from lmray.models.rope import get_max_positions
@@ -83,11 +83,6 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
 
     source, ref = _split_target(target)
     model = _open_target(source, ref, trust_remote_code=trust_remote_code)
-    if model.saved.task == "decide":
-        print_stderr(
-            f"warning: {target} was trained to answer at /v1/decisions, so its chat may be nonsense; "
-            "`lmray new train --generate` trains one that writes its labels"
-        )
     device = "cuda" if torch.cuda.is_available() else "cpu"
     try:
         check_cuda()
@@ -105,8 +100,11 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
             if model.adapter is not None:
                 runner.run(engine.add_adapter(ref, model.adapter))
             print_stderr(f"{target}: {model.folder}, {device}")
-            fields = read_sampling_defaults(model.folder) | sampling  # as at an endpoint
-            local = _LocalBackend(engine, tokenizer, source, fields, _make_image_reader())
+            versions = {source: TrainedVersion.from_folder(tokenizer, model.folder)}
+            if model.adapter is not None:
+                versions[ref] = TrainedVersion.from_folder(tokenizer, model.adapter)
+            defaults = CallDefaults(read_sampling_defaults(model.folder))  # as at an endpoint
+            local = _LocalBackend(engine, versions, source, sampling, defaults, _make_image_reader())
             yield ChatBackend(ref or source, lambda: [source, *([ref] if ref else [])], local.bind(runner))
         finally:
             runner.run(engine.close())
@@ -128,10 +126,11 @@ class _LocalBackend:
     """Adapts an in-process engine to the chat interface."""
 
     engine: Engine
-    tokenizer: PreTrainedTokenizerBase
+    versions: Mapping[str, TrainedVersion]
     source: str
     """Name of the base model; any other name is an adapter."""
     sampling: Mapping[str, Any]
+    defaults: CallDefaults
     images: ImageReader
 
     def bind(self, runner: asyncio.Runner) -> StreamChat:
@@ -157,9 +156,12 @@ class _LocalBackend:
         from lmray.serve.client import ChatDelta
 
         body = {"model": name, "messages": [dict(message) for message in messages], **self.sampling}
-        chat = ChatFormat(parse_request(ChatRequest, body), self.tokenizer, separate_reasoning=True)
+        version = self.versions[name]
+        filled = self.defaults.fill_sampling(parse_request(ChatRequest, body), version)
+        prompting = self.defaults.choose_prompting(version)
+        chat = ChatFormat(filled, version.tokenizer, separate_reasoning=True, prompting=prompting)
         if sources := chat.request.image_sources:
-            chat.set_images(await self.images.read(sources, get_image_processor(self.tokenizer)))
+            chat.set_images(await self.images.read(sources, get_image_processor(version.tokenizer)))
         adapter = None if name == self.source else name
         [(request, prompt)] = make_engine_requests(chat, adapter, self.engine.capabilities.max_length)
         completion = chat.make_builder(prompt, ())

@@ -6,7 +6,7 @@ import json
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from collections.abc import Mapping as Mapping_
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -14,6 +14,7 @@ from lmray.config import ComponentConfig, OmitDefaultFromRunKey
 from lmray.data.question import Question
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
+from lmray.models.call import supply_system_message
 from lmray.models.vision.image import Image
 
 
@@ -137,6 +138,12 @@ class Prompt:
     """`file:row`, for error messages."""
     tools: tuple[dict[str, Any], ...] | None = None
     text: str | None = None
+
+    def with_system_message(self, system_message: str | None) -> Prompt:
+        """The prompt after `system_message`, unless it has a system message of its own or is plain text."""
+        if self.text is not None:
+            return self
+        return replace(self, messages=tuple(supply_system_message(self.messages, system_message)))
 
     @property
     def images(self) -> tuple[Image, ...]:

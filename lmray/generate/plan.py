@@ -12,7 +12,7 @@ from lmray.components.recipes._pairs import SCHEMA as PAIR_SCHEMA
 from lmray.components.recipes._pairs import PairRecipe
 from lmray.components.tasks._judge.chat import read_server_key
 from lmray.config import dump_for_run_key
-from lmray.data.chat.template import add_template_shims
+from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import PromptDataset, read_prompts
 from lmray.data.responses import check_responses
@@ -32,6 +32,7 @@ from lmray.inference.protocol.sampling_defaults import (
 )
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.job.synthesize import has_server_teacher
+from lmray.models.call import ModelCall
 from lmray.models.kinds import get_image_inputs
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
@@ -66,6 +67,8 @@ class PreparedGeneration:
     pooling: PoolingSpec | None = None
     sampling_defaults: SamplingDefaults = field(default_factory=dict)
     """For a job with `requests`: the values of the sampling parameters that they omit."""
+    system_messages: Mapping[str | None, str] = field(default_factory=dict)
+    """The system message for a prompt without one, by the keys of `adapters`. The model's own is under None."""
 
 
 @dataclass(frozen=True)
@@ -146,6 +149,9 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         check_tool_format(tokenizer, f"model `{job.model.source}`", row=prompts.first_with_tools)
     pinned = {text: adapter.name for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
+    system_messages = _read_system_messages(job, model, adapters)
+    if system_messages and prompts.has_chats:
+        add_template_shims(tokenizer, prompts.features | {SYSTEM})
     trust_remote_code = job.model.trust_remote_code
     scaling = job.model.rope_scaling
     meta_model = load_empty_model(
@@ -163,7 +169,24 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     make_sampling_params(job, 0, 0)
     _check_schema(job, tokenizer, get_json_schema(job, prompts))
     sampling_defaults = {} if pooling else _choose_sampling_defaults(job, model, plan)
-    return PreparedGeneration(model, tokenizer, prompts, adapters, pooling, sampling_defaults)
+    return PreparedGeneration(model, tokenizer, prompts, adapters, pooling, sampling_defaults, system_messages)
+
+
+def _read_system_messages(
+    job: BatchJob, model: ResolvedModel, adapters: Mapping[str, ResolvedAdapter]
+) -> dict[str | None, str]:
+    """What the model and its adapters record. A recipe writes its own prompts, and `requests` go through a gateway."""
+    if not isinstance(job, GenerateJob) or job.requests is not None:
+        return {}
+
+    folders: dict[str | None, Path] = {name: adapter.folder for name, adapter in adapters.items()}
+    folders[None] = model.folder
+    messages = {}
+    for name, folder in folders.items():
+        call = ModelCall.from_folder(folder)
+        if call is not None and call.system_message is not None:
+            messages[name] = call.system_message
+    return messages
 
 
 def _choose_sampling_defaults(job: BatchJob, model: ResolvedModel, plan: GeneratePlan | None) -> SamplingDefaults:

@@ -76,8 +76,10 @@ class Responder:
             sampling_defaults=sampling_defaults or {},
             pooling=pooling,
             versions=(version, requests.model.partition("@")[2]) if pooling else (),
+            generation_config=job.requests.generation_config,
+            request_defaults=job.requests.defaults,
         )
-        self._transport = httpx.ASGITransport(make_app(self._backend, tokenizer, settings))
+        self._transport = httpx.ASGITransport(make_app(self._backend, tokenizer, settings, adapter and adapter.folder))
 
     async def respond(self, rows: Sequence[int]) -> list[OutputRow]:
         """The output lines of `rows`, each also with its `usage`. Raises the engine's error if it fails."""

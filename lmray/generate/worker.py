@@ -117,7 +117,10 @@ class GenerateWorker:
     async def _run_rows(self, rows: Mapping[int, PromptRow], salt: str) -> list[OutputRow]:
         """Tokenizes all prompts first, so that the engine receives them together. The prefix cache is salted per shard,
         so that completions do not depend on earlier shards."""
-        encoded = {row: tokenize_prompt(self._prepared.tokenizer, item.prompt) for row, item in rows.items()}
+        encoded = {}
+        for row, item in rows.items():
+            system_message = self._prepared.system_messages.get(item.adapter or self._job.adapter or None)
+            encoded[row] = tokenize_prompt(self._prepared.tokenizer, item.prompt.with_system_message(system_message))
         return await gather_or_cancel(self._run_row(row, item, encoded[row], salt) for row, item in rows.items())
 
     async def _run_row(self, row: int, item: PromptRow, ids: tuple[int, ...] | DataError, salt: str) -> OutputRow:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, cast
 
-from pydantic import Field, model_validator
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from lmray.component_types import ENGINES, FILTERS
 from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
-from lmray.config.endpoint import GenerationConfigUse, HttpLimits
+from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, HttpLimits, RequestDefaults
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.filters.base import TextFilter
 from lmray.data.spec import PromptSpec
@@ -35,6 +35,16 @@ class BatchRequests(Config):
     """The defaults of sampling parameters that a request omits, as in an endpoint's `http.generation_config`."""
     limits: HttpLimits = HttpLimits()
     """Size limits of each request. The timeouts do not apply."""
+    defaults: Annotated[RequestDefaults, OmitDefaultFromRunKey()] = NO_OVERRIDES
+    """Overrides or turns off what a request gets from its version, as an endpoint's `http.defaults` does."""
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, object]:
+        """A submission's id is a hash of the dump, and must stay what it was before jobs had this field."""
+        fields = handler(self)
+        if self.defaults == NO_OVERRIDES:
+            fields.pop("defaults", None)
+        return fields
 
 
 class GenerateJob(Job):

@@ -7,6 +7,7 @@ from typing import Any
 
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.keys import ApiKey, get_team
+from lmray.serve.promotion_warnings import list_call_warnings
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.store.runs.index import select_finite
 from lmray.teams.fine_tuned import FineTunedModel, list_fine_tuned
@@ -45,13 +46,17 @@ def change_production(
     if is_rollback != (at == STAGE):
         raise RequestError("model", f"is `{name}`", allowed=before["name"] if is_rollback else ", ".join(versions))
     if not is_rollback:
-        registry.promote(ArtifactRef(model.artifact, at), STAGE)
+        version = registry.promote(ArtifactRef(model.artifact, at), STAGE)
     elif before["previous"] is None:
         message = f"`{name}` has no previous version to roll back to"
         raise HttpError(409, error_body(message, code="not_done", param="model"))
     else:
-        registry.rollback(model.artifact, STAGE)
-    return _describe_model(registry, model, _find_jobs(jobs, team))
+        version = registry.rollback(model.artifact, STAGE)
+
+    described = _describe_model(registry, model, _find_jobs(jobs, team))
+    if warnings := list_call_warnings(registry, version, STAGE):
+        described["warnings"] = warnings
+    return described
 
 
 def find_version(jobs: JobRecords, name: str, key: ApiKey | None) -> tuple[FineTunedModel, str]:

@@ -15,6 +15,16 @@ export async function getSample(job, signal) {
   return { system: find("system"), input: find("user") };
 }
 
+/** `sample` for the model `name`: without its system prompt, unless each request to that model must bring one. The
+ * gateway supplies a recorded system message, which may differ from version to version. */
+export async function fitSample(sample, name, signal) {
+  if (!sample.system) return sample;
+  // A version that cannot be served has no card, and its first request shows why.
+  const { call } = await get(`../v1/models/${encodeURIComponent(name)}`, signal).catch(() => ({}));
+  const needsOwn = !call || call.request.messages?.[0].content === "<SYSTEM MESSAGE>";
+  return needsOwn ? sample : { ...sample, system: "" };
+}
+
 export function toMessages(system, ...turns) {
   return [...(system ? [{ role: "system", content: system }] : []), ...turns];
 }

@@ -1,6 +1,6 @@
 // The team's models: their versions, promotion and rollback, and how to call them.
 
-import { getSample, streamAnswer, toMessages } from "./answers.js";
+import { fitSample, getSample, streamAnswer, toMessages } from "./answers.js";
 import { get, post, request } from "./api.js";
 import { answerFilePanel, exportPanel } from "./apply.js";
 import { actionButton, announce, badge, empty, fill, h, heading, table } from "./dom.js";
@@ -88,16 +88,17 @@ export async function modelPanel(id, { session, signal }, shown) {
     }
     const model = await post(`api/models/${action}`, { model: name }, signal);
     announce(`Version ${findVersion(model, model.production).number} is in production`);
-    show(model);
+    await show(model);
     fill(errors, ...(model.warnings ?? []).map((warning) => h("div.notice.warn", warning)));
   }
-  function show(model) {
+  async function show(model) {
     const name = model.production ? model.name : shown ?? model.versions.at(-1).name;
-    const messages = toMessages(sample.system, { role: "user", content: sample.input });
     const version = findVersion(model, shown ?? model.production) ?? model.versions.at(-1);
+    const asked = await fitSample(sample, name, signal), applied = await fitSample(sample, version.name, signal);
+    const messages = toMessages(asked.system, { role: "user", content: asked.input });
     return fill(node, status(model, change, errors), errors, versionsTable(model, shown, change, errors),
-      askForm(name, sample, signal), snippet(name, messages, session.key !== null),
-      answerFilePanel(version, sample, signal),
+      askForm(name, asked, signal), snippet(name, messages, session.key !== null),
+      answerFilePanel(version, applied, signal),
       exportPanel(version, modelName(model), { session, signal }));
   }
   return show(first);
