@@ -71,6 +71,7 @@ nav:
       - generation.md
   - Serve:
       - serving.md
+      - calls.md
       - endpoints.md
       - engines.md
       - fine-tuning-api.md

@@ -13,12 +13,13 @@ from lmray.context import Result
 from lmray.evaluate.headline import choose_headline_metric, render_headline
 from lmray.federate.plan import get_plans
 from lmray.federate.privacy import compute_epsilon
-from lmray.federate.record import RoundRecord, SiteOutcome
+from lmray.federate.record import ADAPTER_FOLDER, RoundRecord, SiteOutcome
 from lmray.job import FederateJob
 from lmray.store.metrics import page
 from lmray.store.metrics.page import Cell, number_cell
 from lmray.store.metrics.plots import render_png, set_fonts
 from lmray.store.storage.files import write_atomic
+from lmray.train.reporting.call import render_call_section
 
 STATUS_LABELS = {"counted": "", "refused": "rejected", "failed": "failed", "late": "late"}
 
@@ -27,7 +28,7 @@ def write_report(folder: Path, job: FederateJob, rounds: Sequence[RoundRecord], 
     """Writes both files into the run folder."""
     png = plot_rounds(job, rounds)
     write_atomic(folder / "federate.png", png)
-    write_atomic(folder / "report.html", page.render_page(job.name, _render_body(job, rounds, result, png)))
+    write_atomic(folder / "report.html", page.render_page(job.name, _render_body(folder, job, rounds, result, png)))
 
 
 def plot_rounds(job: FederateJob, rounds: Sequence[RoundRecord]) -> bytes:
@@ -65,7 +66,9 @@ def _has_loss(record: RoundRecord, site: str) -> bool:
     return site in record.sites and "train.loss" in record.sites[site].numbers
 
 
-def _render_body(job: FederateJob, rounds: Sequence[RoundRecord], result: Result | None, png: bytes) -> Iterator[str]:
+def _render_body(
+    folder: Path, job: FederateJob, rounds: Sequence[RoundRecord], result: Result | None, png: bytes
+) -> Iterator[str]:
     yield page.render_heading(job.name, 1)
     counted = sum(record.counts for record in rounds)
     last = rounds[-1] if rounds else None
@@ -82,6 +85,8 @@ def _render_body(job: FederateJob, rounds: Sequence[RoundRecord], result: Result
     if result is not None and (metrics := {name: value for name, value in result.metrics.items() if "." in name}):
         yield page.render_heading("Metrics")
         yield page.render_table([[name, number_cell(f"{value:,.4g}")] for name, value in sorted(metrics.items())])
+    if result is not None:
+        yield from render_call_section(folder / ADAPTER_FOLDER, result.artifact)
     names = [site.name for site in job.sites]
     yield page.render_heading("Sites")
     head = ["site", number_cell("rows"), number_cell("weight"), "work"]

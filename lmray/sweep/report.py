@@ -36,6 +36,7 @@ from lmray.sweep.sampler import compute_importances
 from lmray.sweep.staged import RANK, RATE, SIZE
 from lmray.sweep.summary import Summary, summarize_sweep
 from lmray.train.record import read_record
+from lmray.train.reporting.call import render_call_section
 
 STYLE = """
 .trial { cursor: pointer } svg.focused .trial { opacity: .12 } svg.focused .trial.on { opacity: 1 }
@@ -69,11 +70,14 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial], summary: 
     marks = _make_marks(job, trials)
     seconds = sum(trial.seconds for trial in trials) * job.job.resources.workers.max
     totals = f"{len(trials)} trials, {human_seconds(seconds)} of worker time."
-    if pick_best(job, trials) is not None:
+    best = pick_best(job, trials)
+    if best is not None:
         totals += " best.yaml is the winner as a training job."
     yield page.render_heading(job.name, 1)
     yield page.render_paragraph(totals, "quiet")
     yield from render_summary(summary)
+    if best is not None:
+        yield from render_call_section(folder / "trials" / best.id, job.job.output and job.job.output.artifact)
     yield from _render_heat_map(job, trials, marks)
     yield _render_legend(trials)
     yield from _render_objectives(folder, job, trials, marks)
