@@ -12,7 +12,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable
 from pathlib import Path
 
 from lmray.common.logs import get_logger
@@ -31,12 +31,20 @@ NAMED_TEMPLATES = "additional_chat_templates/*"
 logger = get_logger(__name__)
 
 
-def name_base(adapter: Path, base: SavedBase, model: ResolvedModel | None, *, copy_into: Path | None) -> None:
+def name_base(
+    adapter: Path,
+    base: SavedBase,
+    model: ResolvedModel | None,
+    *,
+    copy_into: Path | None,
+    restore: Callable[[Path], None] | None = None,
+) -> None:
     """Rewrites the config in the folder `adapter`, and adds the chat settings of its training.
 
     Args:
         model: `base` on this machine; None if it was not found.
         copy_into: the folder that gets a copy of `model`, if the adapter needs one. No weights are downloaded for it.
+        restore: rewrites the config and the tokenizer in the folder of that copy.
     """
     config = read_json(adapter / ADAPTER_CONFIG, hint="register the adapter again")
     if BASE_NAME_KEY not in config or base.source is None:
@@ -50,7 +58,7 @@ def name_base(adapter: Path, base: SavedBase, model: ResolvedModel | None, *, co
         if trained_on == base.source or not Path(trained_on).is_absolute():
             return  # an imported adapter keeps the name that its author gave
         if copy_into is not None and model is not None and _has_weights(model.folder):
-            copy = _copy_model(model, copy_into)
+            copy = _copy_model(model, copy_into, restore)
             write_json(adapter / BASE_SOURCE_FILE, names)
             names = {BASE_NAME_KEY: str(copy), "revision": None}
             logger.warning("%s, so the adapter's base model is in %s; share both folders", obstacle, copy)
@@ -113,22 +121,26 @@ def _has_weights(folder: Path) -> bool:
     return all((folder / name).is_file() for name in list_shards(folder))
 
 
-def _copy_model(model: ResolvedModel, parent: Path) -> Path:
+def _copy_model(model: ResolvedModel, parent: Path, restore: Callable[[Path], None] | None) -> Path:
     """A copy of `model` in `parent`, which all adapters that are exported there share until someone changes it."""
     folder = model.folder
     shards = list_shards(folder)
     metadata = [path for path in (*folder.iterdir(), *folder.glob(NAMED_TEMPLATES)) if path.suffix in METADATA_SUFFIXES]
-    names = [*shards, *(str(path.relative_to(folder)) for path in metadata if path.is_file())]
-    target = _choose_folder(model, names, parent)
-    if target.exists():
-        return target
-
     is_large = sum((folder / name).stat().st_size for name in shards) > MAX_COPIED_BYTES
     with tempfile.TemporaryDirectory(dir=parent, prefix=".export-") as scratch:
         written = Path(scratch, "base")
-        for name in names:
+        for path in metadata:
+            if path.is_file():
+                write_atomic(written / path.relative_to(folder), path.read_bytes())
+        if restore is not None:
+            restore(written)
+
+        target = _choose_folder(model, written, parent)
+        if target.exists():
+            return target
+        for name in shards:
             (written / name).parent.mkdir(parents=True, exist_ok=True)
-            if is_large and name in shards:
+            if is_large:
                 _link((folder / name).resolve(), written / name)
             else:
                 shutil.copyfile(folder / name, written / name)
@@ -138,12 +150,15 @@ def _copy_model(model: ResolvedModel, parent: Path) -> Path:
     return target
 
 
-def _choose_folder(model: ResolvedModel, names: Sequence[str], parent: Path) -> Path:
-    """A folder in `parent` that has the files `names` of `model` unchanged, or else one that does not exist."""
+def _choose_folder(model: ResolvedModel, metadata: Path, parent: Path) -> Path:
+    """A folder in `parent` with the weights of `model` and the files in `metadata`, or else one that does not exist."""
+    shards = list_shards(model.folder)
+    names = [str(path.relative_to(metadata)) for path in metadata.rglob("*") if path.is_file()]
     key = sha256_json([model.digest, str(model.folder)])
     while (target := parent / f"base-{key[:12]}").exists():
-        _, changed, missing = filecmp.cmpfiles(model.folder, target, names)  # it does not read links to one file
-        if not changed and not missing:
+        same_shards, _, _ = filecmp.cmpfiles(model.folder, target, shards)  # it does not read links to one file
+        same_names, _, _ = filecmp.cmpfiles(metadata, target, names, shallow=False)
+        if len(same_shards) == len(shards) and len(same_names) == len(names):
             break
         key = sha256_json(key)
     return target

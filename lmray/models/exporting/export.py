@@ -6,10 +6,13 @@ import shutil
 import tempfile
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, LmrayError
 from lmray.models.exporting.adapter_base import find_base_config, name_base
+from lmray.models.exporting.base_files import restore_base_files
 from lmray.models.exporting.compressed_tensors import copy_metadata
 from lmray.models.exporting.fidelity import Fidelity, Sequences, check_fidelity
 from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapter
@@ -34,6 +37,7 @@ GGUF_TYPES = ("auto", *TENSOR_TYPES, *K_QUANT_TYPES)
 QUANTIZED_TYPES = ("q8_0", *K_QUANT_TYPES)
 FIDELITY_FILE = "quantization.json"
 REFUSED_HINT = "choose another scheme; `--no-compare` writes this one as it is"
+logger = get_logger(__name__)
 
 
 def export(
@@ -58,7 +62,8 @@ def export(
     `gguf-lora`: the adapter as a GGUF file. With `compare`, a quantized file is compared with the original on the token
     ids `sequences`, or else on general texts; the result is returned and written beside it.
     `trust_remote_code` lets the Python code of the model, or of its base, run for a merge. With `copy_base`, `peft`
-    puts the base model beside `target` if transformers cannot load it by name; see `name_base`.
+    puts the base model beside `target` if transformers cannot load it by name; see `name_base`. The config and the
+    tokenizer are the base model's own files, with the changes of the job; see `restore_base_files`.
 
     Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, a base model that is missing
     or has changed since training, or a quantized file that is far from the original; CapacityError if `gguf_type` needs
@@ -91,6 +96,9 @@ def export(
         else:
             _copy_files(artifacts.checkout(artifact), written, artifact, progress)
             save_prompts(written, {})  # an imported embedder, or one of an earlier release, may lack `document`
+
+        is_merged = format not in ADAPTER_FORMATS
+        restore_base_files(artifacts, artifact, written, for_merge=is_merged, trust_remote_code=trust_remote_code)
         move_folder(written, target)
     return fidelity
 
@@ -132,7 +140,11 @@ def _write_adapter(
     if folder is not None:
         adapter = match_adapter_to_base(adapter, folder)
     _copy_files(adapter, target, artifact, progress)
-    name_base(target, base, model, copy_into=copy_into)
+    restore = partial(restore_base_files, artifacts, artifact, for_merge=False, trust_remote_code=trust_remote_code)
+    name_base(target, base, model, copy_into=copy_into, restore=restore)
+    if base.rope_scaling is not None:
+        hint = f"load the base model with {{{base.rope_scaling}}}, or use `--format hf`, whose config has it"
+        logger.warning("%s was trained with RoPE scaling, which PEFT does not apply; hint: %s", artifact.ref, hint)
 
 
 def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:

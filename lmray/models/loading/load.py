@@ -161,15 +161,8 @@ def load_config(
 ) -> Any:
     """The model's config, with optional RoPE scaling. Raises ArtifactError if it is unreadable, needs untrusted code
     or, without `pooling`, describes a model that does not generate; and ConfigError for unsupported RoPE scaling."""
+    config = load_any_config(folder, trust_remote_code=trust_remote_code)
     with quiet():
-        try:
-            if is_hetero(folder):  # a pruned model whose layers differ in width
-                config: Any = HeteroConfig.from_pretrained(folder, local_files_only=True)
-            else:
-                config = AutoConfig.from_pretrained(folder, trust_remote_code=trust_remote_code, local_files_only=True)
-        except Exception as error:  # a corrupt file can raise anything
-            raise make_load_error(folder, error) from None
-
         # An embedder or a reranker need not generate, so the checks below do not apply to it.
         if pooling is not None:
             setattr(config, CONFIG_KEY, pooling)
@@ -186,6 +179,17 @@ def load_config(
         if rope_scaling is not None:
             rope_scaling.apply(config)
     return config
+
+
+def load_any_config(folder: Path, *, trust_remote_code: bool = False) -> PreTrainedConfig:
+    """The config of a model of any task. Raises ArtifactError if it is unreadable or needs untrusted code."""
+    with quiet():
+        try:
+            if is_hetero(folder):  # a pruned model whose layers differ in width
+                return HeteroConfig.from_pretrained(folder, local_files_only=True)
+            return AutoConfig.from_pretrained(folder, trust_remote_code=trust_remote_code, local_files_only=True)
+        except Exception as error:  # a corrupt file can raise anything
+            raise make_load_error(folder, error) from None
 
 
 def _check_causal(config: PreTrainedConfig, folder: Path) -> None:
