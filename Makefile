@@ -39,6 +39,10 @@ CONDA_PACKAGES := kubernetes-server kubernetes-client etcd seaweedfs
 DRY_RUN := .venv/dry-run
 TRITON := triton==3.9.0
 
+# What many users load an export with. Its tests put this folder before the packages of .venv.
+TRANSFORMERS_4 := .venv/transformers-4
+TRANSFORMERS_4_PACKAGES := transformers==4.57.6 tokenizers==0.22.2 huggingface-hub==0.36.0 peft==0.17.1
+
 LLAMA_CPP := llama.cpp=9222=cpu*
 OLLAMA := ollama=0.24.0=cpu*
 
@@ -115,7 +119,7 @@ test-integration: $(READY)  ## the other tests that guard a commit: models on di
 test-shard: $(READY)  ## CI's slow tests: 15 minutes for the last day's commits, 10 in rotation; SHARD=0 runs one shard
 	@$(BIN)/python -m tests.shards $(if $(SHARD),--shard=$(SHARD)) $(if $(DEADLINE),--deadline=$(DEADLINE))
 
-test-unit: $(READY) $(DOCS)/.ready .venv/.optimizers  ## slow tests without Ray or ranks, the manual's site, and the optimizers of the extra `optimizers`
+test-unit: $(READY) $(DOCS)/.ready .venv/.optimizers $(TRANSFORMERS_4)/.ready  ## slow tests without Ray or ranks, the manual's site, and the optimizers of the extra `optimizers`
 	@$(GROUP)unit $(IN_TWO) $(ARGS)
 ifeq ($(ARGS),)
 	@$(BIN)/python -m pytest -m "not gpu and not slow" tests/contracts/test_optimizers.py
@@ -123,6 +127,12 @@ endif
 
 .venv/.optimizers: $(READY)
 	@$(INSTALL) --editable ".[dev,optimizers]"
+	@touch $@
+
+$(TRANSFORMERS_4)/.ready: Makefile | $(READY)
+	@rm -rf $(TRANSFORMERS_4)
+	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --no-compile \
+	  --target $(TRANSFORMERS_4) $(TRANSFORMERS_4_PACKAGES)
 	@touch $@
 
 test-distributed: $(READY)  ## DDP, FSDP2 and DeepSpeed on two to four ranks
