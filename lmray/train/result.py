@@ -63,10 +63,8 @@ def evaluate_and_register(
     started: float,
     eval_started: float,
     prepare_s: float,
-    is_site: bool = False,
 ) -> Result:
-    """Verifies the saved model, quantizes it if the job asks for that, evaluates it, and saves the run's result.
-    `is_site`: the run is a site's part of a federation. Its result is never served, and its memory may be limited."""
+    """Verifies the saved model, quantizes it if the job asks for that, evaluates it, and saves the run's result."""
     job = trainer.job
     ctx = trainer.ctx
     details = _collect_details(trainer, {}, peaks)
@@ -82,7 +80,8 @@ def evaluate_and_register(
                 error.hint = f"{error.hint}; what was trained is registered as `{unquantized.ref}`"
             raise
 
-    if (is_qlora(job) and not is_site) or (drops_quantization(job) and not job.quantize):
+    # A site's own adapter is never served, and the site may have quantized to stay within its memory limit.
+    if (is_qlora(job) and not trainer.is_site) or (drops_quantization(job) and not job.quantize):
         saved = kept.describe(storage=job.storage, trust_remote_code=job.model.trust_remote_code)
         evaluations = evaluate_as_served(trainer, trained, saved)
     else:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import torch
 
@@ -41,6 +41,9 @@ from lmray.train.rollouts.buffer import RolloutBuffer
 from lmray.train.teacher import Teacher
 from lmray.train.trained import TrainedModel
 from lmray.train.trainer import BASELINE_METRIC, Trainer
+
+if TYPE_CHECKING:
+    from lmray.models.types import HFModel
 
 
 @dataclass
@@ -174,7 +177,7 @@ def validate_initial_model(trainer: Trainer) -> dict[str, float]:
         if initial is None:
             return model
         folder = Artifacts(open_store(job.storage)).checkout(initial)
-        return attach_adapter(model, match_adapter_keys(folder, model))
+        return attach_adapter(cast("HFModel", model), match_adapter_keys(folder, model))
 
     free_memory()
     metrics, _ = validate_model(trainer, load)

@@ -14,6 +14,7 @@ from lmray.api.runner.in_process import run_in_process
 from lmray.federate import site_worker
 from lmray.federate.jobs import make_site_job
 from lmray.federate.record import read_rounds
+from lmray.models.call import ModelCall
 from lmray.models.tensors import load_tree
 from lmray.pipeline.rescoring import make_evaluation, read_scores, score_version
 from lmray.store.artifacts.artifact import Artifacts
@@ -47,6 +48,9 @@ def test_loss_falls_over_rounds(make, run):
     assert rounds[-1].best_loss < rounds[0].best_loss
     assert list(Path(result.run).glob("sites/*/from-*/result.json")), "a site's last round finishes its run"
     assert not list(Path(result.run).rglob("probe.json")), "it would hold the site's rows"
+    adapter = Path(result.details["adapter"])
+    assert list(Path(result.run).rglob("call.json")) == [adapter / "call.json"]
+    assert ModelCall.from_folder(adapter) == ModelCall(), "not even the lengths of the rows are recorded"
 
 
 @pytest.mark.slow
@@ -107,7 +111,11 @@ def test_shared_data_is_partitioned_by_prompt_without_held_out_rows(make, run, t
 
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
-def test_sites_train_on_quantized_base_model(make, run, wide_model, quantization):
+def test_sites_train_on_quantized_base_model(make, run, wide_model, quantization, monkeypatch):
+    def refuse(*args):
+        pytest.fail("a site may have no memory for the unquantized model")
+
+    monkeypatch.setattr("lmray.train.final_evaluation.reopen_unquantized", refuse)
     pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     job = make(count=2, job={"model__source": str(wide_model), "model__quantization": quantization})
     rounds = read_rounds(Path(run(job)[0].run))

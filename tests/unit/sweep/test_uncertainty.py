@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import runpy
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -78,6 +79,10 @@ def test_the_report_begins_with_the_answer(make, trials, tmp_path):
     assert "003" in list_caveats(job, compared)[0] and "within the noise" in list_caveats(job, compared)[0]
     stopped = [Trial(f"s{n}", trials[0].values, "stopped") for n in range(5)]
     assert "optimistic" in list_caveats(job, compared + stopped)[-1] and len(list_caveats(job, compared)) == 2
+
+    on_nf4 = replace(compared[0], details={"kind": "adapter", "origin": {"quantization": "nf4"}})
+    warning = list_caveats(job, [on_nf4, *compared[1:]])[0]
+    assert "nf4" in warning and on_nf4.id in warning
     write_outcome(tmp_path, job, rank_trials(job, compared), status="succeeded", artifact=None)
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert (

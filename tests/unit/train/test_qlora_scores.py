@@ -20,6 +20,7 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import final_evaluation
 from lmray.train.example_values import read_example_values
 from lmray.train.planning.prepare import prepare_training
+from tests.support.ranks import train_ranks
 
 pytest.importorskip("bitsandbytes")
 SLOW = pytest.mark.slow
@@ -127,3 +128,13 @@ def test_an_online_method_scores_its_base_unquantized_too(make, tmp_path):
     plain = run_here(make(name="plain", model__quantization=None, **fields), tmp_path / "scratch")
     assert quantized.metrics["base.reward"] == plain.metrics["base.reward"] != curve(job, "base.reward")[0]
     assert quantized.details["origin"]["score_digests"] == plain.details["origin"]["score_digests"]
+
+    continued = make(name="continued", adapter__init_from=quantized.artifact, **fields)
+    assert run_here(continued, tmp_path / "scratch").metrics["base.reward"] == quantized.metrics["eval.reward"]
+
+
+@SLOW
+def test_the_losses_of_quantized_shards_do_not_pass_for_the_results(make):
+    job = make(sharding="fsdp2", resources__workers=2)
+    train_ranks(job)
+    check_scored_on(None, job)
