@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import chain
+from pathlib import Path
 
 from lmray.components.tasks._labels import LabelTask
 from lmray.data.base import Example
@@ -12,12 +13,14 @@ from lmray.data.caching.examples import deduplicate
 from lmray.data.chat.template import SYSTEM, TOOLS
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
+from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.task_choice import SAMPLE_SIZE, has_labels_or_json
 from lmray.job import TrainJob
 from lmray.models.call import DECISION_ROUTE, EMBED_ROUTE, RERANK_ROUTE, TEXT_ROUTE, ModelCall, RowPart
+from lmray.models.saved import copy_call_files
 from lmray.train.planning.prepare import PreparedTraining
 
 
@@ -59,9 +62,20 @@ def describe_call(job: TrainJob, prepared: PreparedTraining) -> ModelCall | None
     # call only if they bring another system message, or if answers to them are scored.
     if job.method.prunes and job.data.question is None and not _scores_answers(job):
         dense = ModelCall.from_folder(prepared.model.folder)
-        if dense is not None and dense.route != DECISION_ROUTE and call.system_message in (None, dense.system_message):
+        if dense is not None and call.system_message in (None, dense.system_message):
             return dense
     return call
+
+
+def save_call(call: ModelCall, job: TrainJob, prepared: PreparedTraining, run: Path) -> None:
+    """Writes `call` beside the model that is saved in the folder `run`. Idempotent."""
+    saved = run / job.artifact_kind
+    call.save(saved)
+    if call.route == DECISION_ROUTE and job.data.question is None:  # a decision model was pruned on other rows
+        question = PosedQuestion.from_folder(prepared.model.folder)
+        if question is not None:
+            replace(question, calibration=None).save(saved)  # the temperature was fitted to the dense model
+    copy_call_files(saved, run)  # for reports, which are also written where the model's folder is not
 
 
 def _add_conversations(call: ModelCall, job: TrainJob, prepared: PreparedTraining) -> ModelCall:

@@ -32,13 +32,12 @@ from lmray.errors import CapacityError, DataError, DivergenceError
 from lmray.job import TrainJob
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
-from lmray.models.saved import copy_call_files
 from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.storage.files import read_json, write_atomic, write_json
 from lmray.store.storage.store import open_store
 from lmray.train.allocator import enable_expandable_segments
-from lmray.train.call import describe_call
+from lmray.train.call import describe_call, save_call
 from lmray.train.callbacks.base import Callback, TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
 from lmray.train.callbacks.loss_scale import LossScaleCallback
@@ -275,15 +274,9 @@ def _save_call(trainer: Trainer) -> None:
     """Records beside the saved model how it is called. A quantized result takes the record from there."""
     ctx = trainer.ctx
     call = describe_call(trainer.job, trainer.prepared)
-    if call is None:
-        return
-
-    def save() -> None:
-        saved = ctx.folder / trainer.job.artifact_kind
-        call.save(saved)
-        copy_call_files(saved, ctx.folder)  # for reports, which are also written where the model's folder is not
-
-    ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))
+    if call is not None:
+        save = partial(save_call, call, trainer.job, trainer.prepared, ctx.folder)
+        ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))
 
 
 def _make_stopped_result(ctx: RunContext, started: float) -> Result:

@@ -107,6 +107,15 @@ def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
     assert ModelCall.from_folder(find_model("artifact:small", storage=workspace.store).folder) == call
 
 
+def test_a_decision_model_that_is_pruned_on_text_still_decides(workspace):
+    workspace.train("router", mapping={"name": "decision", "label": "team", "choices": ["net", "hr"]})
+    method = {"name": "prune", "remaining": 0.75, "multiple_of": 8}
+    workspace.train("small-router", mapping="text", model__source="artifact:router", method=method)
+
+    saved = SavedModel.from_artifact(workspace.registry, workspace.registry.find("small-router"))
+    assert (saved.task, saved.call.route, saved.call.labels) == ("decide", "/v1/decisions", ("net", "hr"))
+
+
 def test_python_and_the_chat_supply_the_system_message(workspace, run, monkeypatch):
     monkeypatch.setenv("LMRAY_STORE", workspace.store)
     scored = read_completions(run)["tuned"][0]
