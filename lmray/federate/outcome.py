@@ -18,6 +18,7 @@ from lmray.federate.record import ADAPTER_FOLDER, RoundRecord, get_round_folder,
 from lmray.federate.report import write_report
 from lmray.federate.setup import FederationSetup
 from lmray.job import FederateJob
+from lmray.models.call import TEXT_ROUTE, ModelCall
 from lmray.models.loading.load import save_tokenizer
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model, verify_model
@@ -65,7 +66,7 @@ def finalize_federation(
     adapter = folder / ADAPTER_FOLDER
     replace_folder(best_adapter, adapter)
     save_tokenizer(setup.tokenizer, adapter)
-    describe_job_call(job.job).save(adapter)
+    _describe_call(job).save(adapter)
     if job.job.model.rope_scaling is not None:
         job.job.model.rope_scaling.save(adapter)
     metrics = _summarize_rounds(rounds)
@@ -99,6 +100,13 @@ def finalize_federation(
     write_report(folder, job, rounds, result)
     write_json(folder / RESULT_FILE, result.to_json())
     return result
+
+
+def _describe_call(job: FederateJob) -> ModelCall:
+    """The call as far as the job tells it. Nothing from a site's rows enters the record."""
+    call = describe_job_call(job.job)
+    is_plain_text = job.job.method.concat_mode is not None
+    return replace(call, route=TEXT_ROUTE) if is_plain_text else call
 
 
 def _find_quantization(job: FederateJob, plans: Mapping[str, SitePlan]) -> str | None:
