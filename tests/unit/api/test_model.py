@@ -87,6 +87,14 @@ def test_a_stopped_job_has_no_model():
         lmray.open_model(Result("stopped", "run"))
 
 
+def test_prompts_must_bring_a_system_message_that_the_rows_do_not_share(model_folder, tmp_path, caplog):
+    _, model = train(model_folder, tiny_rows(), {"prompt": "prompt", "system": "topic"}, tmp_path)
+    model.generate([[{"role": "user", "content": "say it"}]], max_tokens=1)
+    assert "system messages" in caplog.text
+    with pytest.raises(DataError, match="topic, prompt"):
+        model.generate(["say it"])
+
+
 def test_rows_are_prompted_as_in_training(model_folder, tmp_path, caplog):
     rows = [row | {"rules": "Be brief."} for row in tiny_rows()]
     mapping = {"prompt": ["topic", "prompt"], "completion": "completion", "system": "rules"}
@@ -100,11 +108,11 @@ def test_rows_are_prompted_as_in_training(model_folder, tmp_path, caplog):
     assert model.generate(frame, max_tokens=12) == [expected]
     assert model.generate([messages], max_tokens=12) == [expected]
     assert lmray.open_model(tmp_path / "out").generate([messages], max_tokens=12) == [expected]
+    assert model.generate(frame.drop(columns="rules"), max_tokens=12) == [expected]
+    assert model.generate([messages[1:]], max_tokens=12) == [expected]
     assert "system messages" not in caplog.text
-    model.generate([messages[1:]], max_tokens=1)
-    assert "system messages" in caplog.text
 
-    with pytest.raises(DataError, match="rules, topic, prompt"):
+    with pytest.raises(DataError, match="columns topic, prompt"):
         model.generate(["say it"])
     with pytest.raises(DataError, match=r"^prompt 2"):
         model.generate([rows[0], {"prompt": "say it"}])

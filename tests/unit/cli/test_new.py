@@ -181,7 +181,7 @@ def test_generated_serve_job_passes_check(cli, register):
     assert [one.artifact for one in load(written(cli("new", "serve", "faq"))).adapters] == ["faq"]
 
 
-def test_new_serve_and_chat_say_that_a_model_makes_decisions(cli, register, tiny_model, tmp_path):
+def test_new_serve_names_a_decision_model_and_chat_prints_its_label(cli, register, tiny_model, tmp_path):
     register("faq")
     registry = Artifacts(open_store())
     PosedQuestion("Spam?", (True, False), ("Y", "N"), "Spam?").save(tmp_path / "faq")
@@ -189,8 +189,8 @@ def test_new_serve_and_chat_say_that_a_model_makes_decisions(cli, register, tiny
 
     notes = cli("new", "serve").err
     assert "decisions  spam" in notes and "decisions  faq" not in notes
-    assert "/v1/decisions" in cli("chat", f"{tiny_model}:spam", "hi", "--max-tokens", "1").err
-    assert "/v1/decisions" not in cli("chat", f"{tiny_model}:faq", "hi", "--max-tokens", "1").err
+    assert cli("chat", f"{tiny_model}:spam", "hi", "--max-tokens", "1").out in ("true\n", "false\n")
+    assert cli("chat", f"{tiny_model}:faq", "hi", "--max-tokens", "1").out not in ("true\n", "false\n")
 
 
 def test_adapter_with_other_chat_template_is_served_merged(cli, register):
