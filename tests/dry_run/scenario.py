@@ -9,6 +9,7 @@ import random
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 
@@ -24,6 +25,7 @@ from lmray.models import probe_comparison
 from lmray.scheduling.resources.hardware import Machine
 from lmray.testing.families import make_image_bytes
 from lmray.testing.jobs import write_jsonl
+from lmray.train import final_evaluation
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.planning.evaluation import merges_on_disk
 from lmray.train.planning.memory import CUDA_OVERHEAD
@@ -92,9 +94,13 @@ def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
 
     # A merge on disk uses no GPU, and would write the whole model. The matrix runs it on a small one.
     stops = plan.sharding["name"] == "fsdp2" or merges_on_disk(job, plan.loading)
-    report = run_job(job, plan, prepared, meter, folder, stops=stops)
     shipped_nodes = make_nodes(GPUS[shipped.resources.accelerator_type or "H100"])
     shipped_plan = make_plan(shipped.changed({"train.max_steps": 100}), machines=shipped_nodes)
+
+    # A QLoRA model that is cut to a few layers is scored unquantized only if the whole model would be.
+    fraction = final_evaluation.MAX_WEIGHTS_FRACTION * plan.model.parameters / shipped_plan.model.parameters
+    with mock.patch.object(final_evaluation, "MAX_WEIGHTS_FRACTION", fraction):
+        report = run_job(job, plan, prepared, meter, folder, stops=stops)
     return report | {
         "shipped_bytes": shipped_plan.memory_bytes["total"],
         "shipped_sharding": shipped_plan.sharding["name"],
