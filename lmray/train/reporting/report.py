@@ -16,6 +16,7 @@ from lmray.evaluate.headline import choose_headline_metric, render_headline
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, select_table_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
+from lmray.store.artifacts.artifact import UNQUANTIZED
 from lmray.store.metrics.events import read_events
 from lmray.store.metrics.names import get_metric, is_metric
 from lmray.store.metrics.page import (
@@ -36,6 +37,7 @@ from lmray.store.storage.files import write_atomic
 from lmray.train.out_of_memory import describe_oom
 from lmray.train.planning.statistics import MAX_FILES
 from lmray.train.record import DATA, RunRecord, read_record
+from lmray.train.reporting.call import render_call_section
 
 MAX_SHOWN_PROMPTS = 8
 MAX_ROW_LIST_CHARS = 400
@@ -63,11 +65,13 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         render_paragraph(_format_status(run), "quiet"),
         *_divergence_section(run.diverged),
         *_headline_section(run),
+        *_scored_base_section(run),
         *_attempts_section(run),
         *_oom_section(run),
         *render_base_vs_tuned(run.metrics, run.deltas),
         *render_confusions(dict(reversed([*run.completions.items()]))),  # `tuned` first
         *render_judge_section(folder),
+        *render_call_section(folder, run.result and run.result.artifact),
         render_heading("Training curves"),
         render_cards(_list_training_figures(run)),
         *_score_curves_section(run),
@@ -146,6 +150,23 @@ def _headline_section(run: RunRecord) -> Iterator[str]:
         if run.plan.fields.get("train.load_best_model_at_end") and "train.best_step" in run.metrics:
             chosen = f"The result is step {run.metrics['train.best_step']:.0f}, which the validation rows chose"
             yield render_paragraph(f"{chosen}, so new rows may score a little worse.", "quiet")
+
+
+def _scored_base_section(run: RunRecord) -> Iterator[str]:
+    """For a QLoRA adapter, the base model on which its scores were measured."""
+    if run.result is None or run.result.details.get("kind") != "adapter":
+        return
+    origin = run.result.details.get("origin", {})
+    quantization = origin.get("quantization")
+    if quantization is None or not any(name.startswith("eval.") for name in run.metrics):
+        return
+
+    if origin.get("scored_on") == UNQUANTIZED:
+        text = "The scores are of the unquantized base model, which endpoints serve by default."
+        yield render_paragraph(f"{text} The curves are of the training, in {quantization}.", "quiet")
+    else:
+        text = f"The scores are of the base model in {quantization}."
+        yield render_paragraph(f"{text} Endpoints serve it unquantized by default, so answers may differ.", "bad")
 
 
 def _score_curves_section(run: RunRecord) -> Iterator[str]:
