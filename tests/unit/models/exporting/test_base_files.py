@@ -70,7 +70,7 @@ def save_old_tokenizer(folder: Path, **changes: object) -> Path:
     ],
 )
 def test_config_differs_from_the_bases_only_by_the_jobs_changes(changes, written, tmp_path):
-    assert change_config(tmp_path, LLAMA | {"_name_or_path": "/home/someone"}, changes) == LLAMA | written
+    assert change_config(tmp_path, LLAMA | {"_name_or_path": "/models/base"}, changes) == LLAMA | written
 
 
 def test_changes_go_where_the_base_has_its_decoder(tmp_path):
