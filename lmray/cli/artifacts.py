@@ -261,6 +261,10 @@ def export(
     store: StoreOption = None,
     as_json: AsJson = False,
     trust_remote_code: TrustRemoteCode = False,
+    with_system_message: Annotated[
+        bool,
+        typer.Option("--with-system-message", help="With --push: also upload the system message of the training rows."),
+    ] = False,
 ) -> None:
     """Export an artifact to a folder or to the Hugging Face Hub."""
     if (target is None) == (push is None):
@@ -268,6 +272,8 @@ def export(
         raise ConfigError("lmray artifacts export", problem, allowed="FOLDER, or --push hf:OWNER/NAME")
     if private and push is None:
         raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
+    if with_system_message and push is None:
+        raise ConfigError("--with-system-message", "applies only with --push", hint="a folder always has the message")
     from lmray.api.runner.downloads import DOWNLOAD
     from lmray.api.runner.export import ExportOptions, export_for_download, export_to_folder, export_to_hub
 
@@ -284,7 +290,9 @@ def export(
     version = registry.find(artifact)
     if push is not None:
         with clean_stdout(True):
-            url = export_to_hub(registry, version, push, options, private=private)
+            url = export_to_hub(
+                registry, version, push, options, private=private, with_system_message=with_system_message
+            )
         emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
 

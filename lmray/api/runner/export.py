@@ -157,7 +157,13 @@ def _count_merged_weights(registry: Artifacts, base: SavedBase, *, trust_remote_
 
 
 def export_to_hub(
-    registry: Artifacts, version: Artifact, repository: str, options: ExportOptions, *, private: bool
+    registry: Artifacts,
+    version: Artifact,
+    repository: str,
+    options: ExportOptions,
+    *,
+    private: bool,
+    with_system_message: bool = False,
 ) -> str:
     """Pushes `version` to the Hub, and returns its URL."""
     from lmray.models.exporting.publish import publish
@@ -172,6 +178,7 @@ def export_to_hub(
             repository,
             options.format,
             private=private,
+            with_system_message=with_system_message,
             dtype=options.dtype,
             gguf_type=options.gguf_type,
             compare=options.compare,

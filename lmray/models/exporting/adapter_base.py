@@ -17,6 +17,7 @@ from pathlib import Path
 
 from lmray.common.logs import get_logger
 from lmray.models.builtin import BUILTIN_MODELS
+from lmray.models.chat import CALL_FILE
 from lmray.models.loading.chat_folder import METADATA_SUFFIXES
 from lmray.models.loading.hub_models import list_shards
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_model
@@ -130,7 +131,7 @@ def _copy_model(model: ResolvedModel, parent: Path, restore: Callable[[Path], No
     with tempfile.TemporaryDirectory(dir=parent, prefix=".export-") as scratch:
         written = Path(scratch, "base")
         for path in metadata:
-            if path.is_file():
+            if path.is_file() and path.name != CALL_FILE:  # the base model's own system message may be confidential
                 write_atomic(written / path.relative_to(folder), path.read_bytes())
         if restore is not None:
             restore(written)

@@ -19,7 +19,8 @@ from lmray.common.redaction import redact_urls
 from lmray.common.units import human_count
 from lmray.errors import ArtifactError, LmrayError
 from lmray.models.builtin import BUILTIN_MODELS
-from lmray.models.chat import DECISION_FILE
+from lmray.models.call import ModelCall
+from lmray.models.chat import CALL_FILE, DECISION_FILE
 from lmray.models.exporting.export import ADAPTER_FORMATS
 from lmray.models.kinds import CausalLm, ImageTextToText, get_model_kind
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation, parse_cached_repo_id
@@ -153,6 +154,11 @@ class ModelCard:
     def _render_usage(self) -> Iterator[str]:
         if note := TASK_NOTES.get(self._saved.task):
             yield note
+        call = ModelCall.from_folder(self.folder) or ModelCall()
+        if call.system_message:
+            yield f"It was trained with the system message in `{CALL_FILE}`. Begin each conversation with that message."
+        elif "system" in call.row_parts:
+            yield "It was trained with a system message, which this repository does not include."
         if self.format.startswith("gguf"):
             (file,) = (path.name for path in self.folder.glob("*.gguf"))
             merged = f"--hf-repo {self.repo} --hf-file {file}"

@@ -19,13 +19,14 @@ from lmray.models.exporting.gguf_adapter import ADAPTER_TYPES, write_gguf_adapte
 from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, TENSOR_TYPES, check_architecture, write_gguf
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program
 from lmray.models.exporting.modelfile import MODELFILE, render_modelfile
+from lmray.models.exporting.system_message import remove_system_message, report_system_message
 from lmray.models.loading.adapter_keys import match_adapter_to_base
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_base, open_saved_model
 from lmray.models.pooling.spec import save_prompts
-from lmray.models.saved import SavedBase, SavedModel
+from lmray.models.saved import SavedBase, SavedModel, copy_call_files
 from lmray.store.artifacts.artifact import GGUF_FILE, Artifact, Artifacts, name_unquantized
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.store.storage.files import move_folder, write_json
@@ -53,6 +54,7 @@ def export(
     progress: ProgressCallback = ignore_progress,
     trust_remote_code: bool = False,
     copy_base: bool = True,
+    with_system_message: bool = True,
 ) -> Fidelity | None:
     """Writes `artifact` to the folder `target`, atomically.
 
@@ -63,7 +65,8 @@ def export(
     ids `sequences`, or else on general texts; the result is returned and written beside it.
     `trust_remote_code` lets the Python code of the model, or of its base, run for a merge. With `copy_base`, `peft`
     puts the base model beside `target` if transformers cannot load it by name; see `name_base`. The config and the
-    tokenizer are the base model's own files, with the changes of the job; see `restore_base_files`.
+    tokenizer are the base model's own files, with the changes of the job; see `restore_base_files`. Without
+    `with_system_message`, no file holds the system message that the version records; see `remove_system_message`.
 
     Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, a base model that is missing
     or has changed since training, or a quantized file that is far from the original; CapacityError if `gguf_type` needs
@@ -80,7 +83,6 @@ def export(
         fidelity = None
         if saved.weights == "gguf":
             _copy_files(artifacts.checkout(artifact), written, artifact, progress)
-            (written / MODELFILE).write_text(render_modelfile(written, GGUF_FILE), encoding="utf-8")
         elif format == "gguf":
             opened = open_saved_model(saved, for_merge=True)
             fidelity = _write_gguf(
@@ -99,6 +101,12 @@ def export(
 
         is_merged = format not in ADAPTER_FORMATS
         restore_base_files(artifacts, artifact, written, for_merge=is_merged, trust_remote_code=trust_remote_code)
+        if not with_system_message:
+            remove_system_message(written, where=f"artifact `{artifact.ref}`")
+        if format == "gguf":  # only now, because the Modelfile repeats the system message
+            name = GGUF_FILE if saved.weights == "gguf" else f"{artifact.name}.gguf"
+            (written / MODELFILE).write_text(render_modelfile(written, name), encoding="utf-8")
+        report_system_message(written)
         move_folder(written, target)
     return fidelity
 
@@ -199,6 +207,7 @@ def _write_gguf_adapter(opened: OpenedModel, artifact: Artifact, target: Path, t
         hint = "merge it: `--format gguf`"
         raise ArtifactError(f"artifact `{artifact.ref}`", found, hint=hint)
     target.mkdir()
+    copy_call_files(opened.adapter, target)
     write_gguf_adapter(
         opened.adapter,
         load_empty_model(opened.folder),
@@ -218,7 +227,7 @@ def _write_gguf(
     sequences: Sequences,
     progress: ProgressCallback,
 ) -> Fidelity | None:
-    """Writes a folder with the GGUF file, its Modelfile, its fidelity if measured, and the model's other files."""
+    """Writes a folder with the GGUF file, its fidelity if measured, and the model's other files."""
     model = opened.folder
     check_architecture(model)
     if opened.adapter is not None:
@@ -228,7 +237,6 @@ def _write_gguf(
     target.mkdir()
     file = target / f"{artifact.name}.gguf"
     write_gguf(model, file, type=type, name=artifact.name, progress=progress)
-    (target / MODELFILE).write_text(render_modelfile(model, file.name), encoding="utf-8")
     copy_metadata(model, target)
     if not compare or type not in QUANTIZED_TYPES:
         return None

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 from jinja2 import TemplateError
 
 from lmray.common.logs import get_logger
+from lmray.models.call import ModelCall
+from lmray.models.chat import CALL_FILE
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
 
 if TYPE_CHECKING:
@@ -56,7 +58,21 @@ def render_modelfile(folder: Path, gguf_name: str) -> str:
     stops = [tokenizer.decode([token_id]) for token_id in stop_ids]
     lines += [f'PARAMETER stop "{stop}"' for stop in stops if re.fullmatch(r'[^"\n]+', stop)]
     lines.append("PARAMETER repeat_penalty 1")  # Ollama's default of 1.1 changes even greedy completions
+
+    call = ModelCall.from_folder(folder) or ModelCall()
+    if call.decoding == "greedy":
+        lines.append("PARAMETER temperature 0")
+    if message := call.system_message:
+        if _can_quote(message):
+            lines.append(f'SYSTEM """{message}"""')
+        else:
+            logger.warning(f"a {MODELFILE} cannot quote the system message in {CALL_FILE}; send it with each request")
     return "\n".join(lines) + "\n"
+
+
+def _can_quote(text: str) -> bool:
+    """Whether Ollama reads `text` unchanged between triple quotes. It has no escapes, and drops what is unprintable."""
+    return '"""' not in text and all(character.isprintable() or character in "\t\r\n" for character in text)
 
 
 def make_go_template(tokenizer: PreTrainedTokenizerBase) -> str | None:

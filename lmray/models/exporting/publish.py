@@ -51,12 +51,13 @@ def publish(
     sequences: Sequences = (),
     progress: ProgressCallback = ignore_progress,
     trust_remote_code: bool = False,
+    with_system_message: bool = False,
 ) -> str:
     """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), creating it if needed, and returns its URL.
 
-    The other arguments are those of `export`; by default an adapter is not merged. Raises what `export` raises,
-    ArtifactError if the Hub rejects a request or a `private` push meets a public repository, and RemoteError if the Hub
-    is unreachable.
+    The other arguments are those of `export`; by default an adapter is not merged, and the system message is left out.
+    Raises what `export` raises, ArtifactError if the Hub rejects a request or a `private` push meets a public
+    repository, and RemoteError if the Hub is unreachable.
     """
     location = HubLocation.parse(target)
     if not target.startswith(HUB_PREFIX) or location.folder or location.revision:
@@ -83,6 +84,7 @@ def publish(
             progress=progress,
             trust_remote_code=trust_remote_code,
             copy_base=False,
+            with_system_message=with_system_message,
         )
         if fidelity is not None:
             logger.info(f"{gguf_type} against the original: {fidelity}")
