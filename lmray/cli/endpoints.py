@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from lmray.cli.endpoint_check import check
 from lmray.cli.output import Address, AsJson, Overrides, emit, format_table
 from lmray.cli.run import ConfigArgument
 from lmray.errors import ConfigError
@@ -15,7 +16,7 @@ from lmray.errors import ConfigError
 if TYPE_CHECKING:
     from lmray.on_ray.serve_state import DeploymentStatus, EndpointStatus
 
-app = typer.Typer(help="List, inspect, update or stop the endpoints of a cluster.", no_args_is_help=True)
+app = typer.Typer(help="List, inspect, check, update or stop the endpoints of a cluster.", no_args_is_help=True)
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The `name` of the endpoint's job.")]
 
 
@@ -64,6 +65,9 @@ def logs(
         text = "(cannot be read: its node may be gone)" if log.text is None else log.text or "(empty)"
         sections.append(f"==> {log.role} ({log.state}): {log.source} <==\n{text}")
     emit({"name": name, "logs": [asdict(log) for log in found]}, "\n\n".join(sections), as_json=as_json)
+
+
+app.command()(check)
 
 
 @app.command()

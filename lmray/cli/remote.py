@@ -190,6 +190,11 @@ def run_on_cluster(arguments: Sequence[str], address: str | None, transfer: Tran
     raise typer.Exit
 
 
+def forward_command(context: typer.Context, values: Mapping[str, object], address: str | None) -> NoReturn:
+    """Runs the command of `context` on the cluster, with `values` for its parameters. No file travels."""
+    run_on_cluster(_rebuild_arguments(context, _place_files(values, Paths(), Transfer())), address)
+
+
 def call_on_cluster(arguments: Sequence[str], address: str | None, transfer: Transfer | None = None) -> str:
     """Runs `lmray ARGUMENTS` on the cluster, and returns its stdout. Its messages are printed, and its question is
     asked here. If it fails, prints its stdout too and exits with its exit code."""

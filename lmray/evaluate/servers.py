@@ -61,7 +61,7 @@ class ServerTarget:
             outcomes = session.ask(self._make_requests(), partial(progress, f"{self.label}: requests"))
         self._check_requests(outcomes)
 
-        answers = [_read_answer(outcome.reply) for outcome in outcomes]
+        answers = [read_answer(outcome.reply) for outcome in outcomes]
         unanswered = [row for row, answer in enumerate(answers) if not self._is_answer(self._examples[row], answer)]
         self._check_answers(outcomes, unanswered)
         counts = count_usage(outcomes)
@@ -69,7 +69,7 @@ class ServerTarget:
         usage = ServerUsage(model=str(self._target.model), host=self._server.host, counts=dict(counts))
 
         tasks = [task for task in self._tasks if not task.is_deferred]
-        scores = tuple((task, tuple(map(partial(_score, task), self._examples, answers))) for task in tasks)
+        scores = tuple((task, tuple(map(partial(score_answer, task), self._examples, answers))) for task in tasks)
         metrics = {f"eval.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}
         records = []
         for row, (example, outcome) in enumerate(zip(self._examples, outcomes, strict=True)):
@@ -114,7 +114,7 @@ class ServerTarget:
         """A label in the midst of an unfinished reply may be one that the server was about to rule out."""
         if not reply.is_truncated:
             return False
-        text = _read_answer(reply)
+        text = read_answer(reply)
         if not (labels := self._list_labels(example)):
             return not text
         words = split_words(text)
@@ -149,7 +149,7 @@ def list_server_targets(job: EvaluateJob, prepared: PreparedEvaluation) -> list[
     return [ServerTarget(job, target, prepared) for target in job.targets if target.server is not None]
 
 
-def _read_answer(reply: ChatReply) -> str:
+def read_answer(reply: ChatReply) -> str:
     """The text that is scored. Tool calls are written as in `Example.completion`, without the words beside them."""
     if reply.is_refusal:  # a word of its reason must not pass for a label
         return ""
@@ -168,7 +168,7 @@ def _find_choice(example: Example, text: str) -> str | None:
     return read_asked_label(text, example.question.labels)
 
 
-def _score(task: Task, example: Example, text: str) -> ScoredExample:
+def score_answer(task: Task, example: Example, text: str) -> ScoredExample:
     if isinstance(task, Decision):
         return task.score_label(example, _find_choice(example, text))
     return ScoredExample(example.completion, text, task.score(example, text), task.statistics(example, text))

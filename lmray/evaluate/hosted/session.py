@@ -41,12 +41,22 @@ class Outcome:
 
 
 class ChatSession:
-    """A worker's requests to one server. `role`, such as `teacher`, names the server in messages."""
+    """A worker's requests to one server. `role`, such as `teacher`, names the server in messages. Without
+    `uses_cache`, no reply is read from the store or written to it."""
 
-    def __init__(self, server: ChatServer, role: str, *, storage: str | None):
+    def __init__(
+        self,
+        server: ChatServer,
+        role: str,
+        *,
+        storage: str | None,
+        uses_cache: bool = True,
+        client: ChatClient | None = None,
+    ):
         self.where = f"{role} at {server.host}"
         self._server = server
-        self._client = ChatClient(server, role)
+        self._client = client or ChatClient(server, role)
+        self._uses_cache = uses_cache
         self._cache = ReplyCache(server, storage)
         self._loop = asyncio.Runner()
         self._pauses = set[asyncio.Task[None]]()
@@ -60,7 +70,8 @@ class ChatSession:
         """Equal requests are sent once. Raises RemoteError if the server is down, and ConfigError if it refuses the
         key, the model or every request."""
         keys = [self._cache.make_key(request) for request in requests]
-        known = {key: Outcome(reply, is_cached=True) for key, reply in self._cache.find_all(keys).items()}
+        cached = self._cache.find_all(keys) if self._uses_cache else {}
+        known = {key: Outcome(reply, is_cached=True) for key, reply in cached.items()}
         if missing := {key: request for key, request in zip(keys, requests, strict=True) if key not in known}:
             progress(0, len(missing))
             known |= self._loop.run(self._send_all(missing, progress))
@@ -86,7 +97,7 @@ class ChatSession:
                 outcome = await self._send(requests[key].make_body(self._server))
                 if outcome is None:
                     return
-                if outcome.failure is None:
+                if outcome.failure is None and self._uses_cache:
                     await asyncio.to_thread(self._cache.put, key, outcome.reply)
                 outcomes[key] = outcome
                 progress(len(outcomes), len(requests))

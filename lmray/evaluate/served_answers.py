@@ -1,0 +1,213 @@
+"""Compares the answers of an endpoint with the answers that a report has scored.
+
+The rows are sent as an app sends them. While answers differ, they are sent again with more of the report's call, which
+tells the endpoint's defaults from its engine and weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Literal
+
+from lmray.components.tasks._judge.chat import ChatReply
+from lmray.components.tasks._labels import LabelTask
+from lmray.components.tasks.base import Task
+from lmray.data.base import Example, Prompt
+from lmray.data.reasoning import split_reasoning
+from lmray.evaluate.headline import choose_headline_metric
+from lmray.evaluate.hosted.requests import ChatRequest
+from lmray.evaluate.servers import read_answer, score_answer
+from lmray.inference.protocol.tool_formats import parse_tool_calls
+from lmray.models.call import ModelCall, supply_system_message
+
+CallName = Literal["app", "greedy", "as_scored"]
+"""`app` sends only a row's own messages and tools. `greedy` adds temperature 0 and the report's token limit.
+`as_scored` also adds the shared system message, and turns the repetition penalty off."""
+Verdict = Literal["same", "close", "worse", "different"]
+AskFn = Callable[[Sequence[ChatRequest], CallName], list[ChatReply]]
+EXACT_LABEL = "exact_label"
+"""The share of answers that are the right label and nothing else. Accuracy forgives the text around a label."""
+ROUNDING = 1e-9
+
+
+@dataclass(frozen=True)
+class ScoredRows:
+    """The rows that a report has scored, with its answers and the tasks that score their text."""
+
+    examples: Sequence[Example]
+    answers: Sequence[str]
+    tasks: Sequence[Task]
+    max_new_tokens: int
+
+
+@dataclass(frozen=True)
+class Difference:
+    """A row that the endpoint answers otherwise than the report."""
+
+    row: str
+    """`file:row`."""
+    prompt: str
+    """The last turn only, since a system message may be confidential."""
+    expected: str
+    report: str
+    endpoint: str
+
+
+@dataclass(frozen=True)
+class CallResult:
+    """The endpoint's answers to all rows, called in one way."""
+
+    metrics: dict[str, float]
+    num_same: int
+    num_continued: int
+    """Answers that go on where the scoring's token limit has cut off the report's answer."""
+    num_truncated: int
+    """Answers that ended at a token limit, or at the end of the context."""
+    differences: list[Difference]
+
+
+@dataclass(frozen=True)
+class AnswerComparison:
+    """The names of the fields, also of the nested fields, are keys in the output of `--json`."""
+
+    verdict: Verdict
+    """`different`: answers differ, and the report's score is 0, so that the endpoint's score cannot be lower."""
+    metric: str
+    """The score that has decided the verdict."""
+    judged_call: CallName
+    tolerance: float
+    num_rows: int
+    report: dict[str, float]
+    calls: dict[CallName, CallResult]
+
+    @property
+    def has_passed(self) -> bool:
+        return self.verdict in ("same", "close")
+
+
+def compare_answers(rows: ScoredRows, call: ModelCall | None, ask: AskFn, *, tolerance: float) -> AnswerComparison:
+    """Gets the endpoint's answers to `rows`, and scores them and the report's answers by the same code.
+
+    Args:
+        call: What the version records of its call, if it has a record.
+        ask: Returns a reply to each request, or raises.
+        tolerance: By how much a score may fall below the report's score, as a fraction of that score.
+    """
+    call = call or _infer_call(rows)
+    names: list[CallName] = ["app", "as_scored"]
+    if rows.examples[0].question is not None:  # nothing in a request changes a decision
+        names = ["app"]
+    elif call.decoding == "sampling":
+        names = ["app", "greedy", "as_scored"]
+
+    replies: dict[CallName, list[ChatReply]] = {}
+    cut_rows = set[int]()
+    for name in names:
+        requests = [_make_request(example, name, call, rows.max_new_tokens) for example in rows.examples]
+        replies[name] = ask(requests, name)
+        same_rows = [row for row, reply in enumerate(replies[name]) if _is_same(reply, rows.answers[row])]
+        # A report does not say which answers its limit has cut off. Without this evidence, an engine that misses the
+        # stop token would seem to continue them.
+        if name != "app":
+            cut_rows.update(row for row in same_rows if replies[name][row].is_truncated)
+        if len(same_rows) == len(requests):
+            break
+
+    report = _compute_metrics(rows, [split_reasoning(answer)[1] for answer in rows.answers])
+    calls: dict[CallName, CallResult] = {name: _compare_call(rows, replies[name], cut_rows) for name in replies}
+    judged_call = "greedy" if "greedy" in calls else "app"  # sampled answers are meant to differ
+    verdict, metric = _judge(report, calls[judged_call], tolerance)
+    return AnswerComparison(verdict, metric, judged_call, tolerance, len(rows.examples), report, calls)
+
+
+def _infer_call(rows: ScoredRows) -> ModelCall:
+    """The call that a version of an earlier release would have recorded, as far as its scored rows tell."""
+    first_turns = [example.messages[0] for example in rows.examples]
+    messages = {turn["content"] if turn["role"] == "system" else None for turn in first_turns}
+    is_exact = any(task.has_exact_answers for task in rows.tasks)
+    shared = messages.pop() if len(messages) == 1 else None
+    return ModelCall(decoding="greedy" if is_exact else "sampling", system_message=shared)
+
+
+def _make_request(example: Example, name: CallName, call: ModelCall, max_new_tokens: int) -> ChatRequest:
+    turns = example.prompt
+    fields: dict[str, object] = {}
+    if name != "app":
+        fields["temperature"] = 0.0
+        fields["max_tokens"] = max_new_tokens
+
+    if name == "as_scored":
+        fields["repetition_penalty"] = 1.0
+    elif len(turns) > 1 and turns[0]["role"] == "system" and turns[0]["content"] == call.system_message:
+        # An endpoint supplies nothing to a conversation that has a later system message.
+        is_supplied = len(supply_system_message(turns[1:], call.system_message)) == len(turns)
+        if is_supplied:
+            turns = turns[1:]
+    return ChatRequest(Prompt(turns, example.where, tools=example.tools), fields)
+
+
+def _is_same(reply: ChatReply, stored: str) -> bool:
+    """A report has tool calls as the model writes them, and an endpoint returns them parsed."""
+    if reply.is_refusal:
+        return False
+    expected = ChatReply(stored)
+    if reply.functions:
+        _, calls = parse_tool_calls(split_reasoning(stored)[1])
+        expected = ChatReply(stored, functions=[call["function"] for call in calls])
+    return read_answer(reply) == read_answer(expected)
+
+
+def _compare_call(rows: ScoredRows, replies: Sequence[ChatReply], cut_rows: set[int]) -> CallResult:
+    texts = []
+    differences = []
+    num_continued = 0
+    for row, (example, stored, reply) in enumerate(zip(rows.examples, rows.answers, replies, strict=True)):
+        reported = split_reasoning(stored)[1]
+        if _is_same(reply, stored):
+            texts.append(reported)  # so that the form of a tool call changes no score
+            continue
+
+        text = read_answer(reply)
+        texts.append(text)
+        # The limit may have cut a character in two.
+        if row in cut_rows and text and text.startswith(reported.strip().rstrip("\N{REPLACEMENT CHARACTER}")):
+            num_continued += 1
+            continue
+        shown = f"(refused) {reply.text}" if reply.is_refusal else text
+        prompt = example.prompt[-1]["content"]
+        differences.append(Difference(example.where, prompt, example.completion, reported.strip(), shown))
+
+    return CallResult(
+        metrics=_compute_metrics(rows, texts),
+        num_same=len(replies) - num_continued - len(differences),
+        num_continued=num_continued,
+        num_truncated=sum(reply.is_truncated for reply in replies),
+        differences=differences,
+    )
+
+
+def _compute_metrics(rows: ScoredRows, texts: Sequence[str]) -> dict[str, float]:
+    pairs = list(zip(rows.examples, texts, strict=True))
+    metrics = {}
+    for task in rows.tasks:
+        scored = [score_answer(task, example, text) for example, text in pairs]
+        metrics |= {f"eval.{name}": value for name, value in task.aggregate(scored).items()}
+    if any(isinstance(task, LabelTask) for task in rows.tasks):
+        metrics[EXACT_LABEL] = fmean(text.strip() == example.completion.strip() for example, text in pairs)
+    return metrics
+
+
+def _judge(report: Mapping[str, float], result: CallResult, tolerance: float) -> tuple[Verdict, str]:
+    """The verdict, and the metric that has decided it."""
+    main = choose_headline_metric(report) or min(report)
+    for metric in (main, EXACT_LABEL):
+        if metric in report and result.metrics[metric] < report[metric] * (1 - tolerance) - ROUNDING:
+            return "worse", metric
+
+    if not result.differences:
+        return "same", main
+    if report[main] == 0:
+        return "different", main
+    return "close", main
