@@ -24,7 +24,7 @@ GROUPS = {
     "flower": ("federated/",),
     "tutorials": ("e2e/test_tutorials.py", "e2e/test_gpu_day.py"),
     "api": ("e2e/test_fine_tuning_api.py", "e2e/test_tracing.py"),
-    "serve": ("on_ray/serve/", "e2e/test_client_libraries.py"),
+    "serve": ("on_ray/serve/", "drawn_endpoints/", "e2e/test_client_libraries.py"),
     "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
     "jobs": ("on_ray/jobs/",),
     "train": ("on_ray/train/", "on_ray/test_federate.py", "e2e/test_chaos.py", "e2e/test_cluster_chaos.py"),

@@ -68,6 +68,16 @@ jobs:
       # Every night has a new seed, and a re-run keeps it. The last lines are the commands that repeat the failed jobs.
       - run: .venv/bin/python -m tests.drawn --seed "$GITHUB_RUN_ID" --jobs 100
 
+  drawn-endpoints:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/set-up
+      - run: make venv
+      - run: .venv/bin/python -m tests.drawn_endpoints --seed "$GITHUB_RUN_ID" --draws 100
+
   slow:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
