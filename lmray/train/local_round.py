@@ -33,7 +33,6 @@ class LocalRound:
 
     def begin(self, trainer: Trainer) -> None:
         """Loads the round's inputs, unless the trainer has resumed from a checkpoint within the round."""
-        trainer.is_site = True
         if self.max_memory_bytes is not None:
             _limit_memory(trainer, self.max_memory_bytes)
         if trainer.state.step != self.start_step:

@@ -266,7 +266,13 @@ def _train_and_finish(
         _save_call(trainer)
     trainer.warnings += trained.warnings
     return evaluate_and_register(
-        trainer, trained, peaks=peaks, started=started, eval_started=eval_started, prepare_s=prepare_s
+        trainer,
+        trained,
+        peaks=peaks,
+        started=started,
+        eval_started=eval_started,
+        prepare_s=prepare_s,
+        is_site=federated_round is not None,
     )
 
 

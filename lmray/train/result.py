@@ -63,6 +63,7 @@ def evaluate_and_register(
     started: float,
     eval_started: float,
     prepare_s: float,
+    is_site: bool = False,
 ) -> Result:
     """Verifies the saved model, quantizes it if the job asks for that, evaluates it, and saves the run's result."""
     job = trainer.job
@@ -81,7 +82,7 @@ def evaluate_and_register(
             raise
 
     # A site's own adapter is never served, and the site may have quantized to stay within its memory limit.
-    if (is_qlora(job) and not trainer.is_site) or (drops_quantization(job) and not job.quantize):
+    if (is_qlora(job) and not is_site) or (drops_quantization(job) and not job.quantize):
         saved = kept.describe(storage=job.storage, trust_remote_code=job.model.trust_remote_code)
         evaluations = evaluate_as_served(trainer, trained, saved)
     else:

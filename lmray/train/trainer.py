@@ -83,8 +83,6 @@ class Trainer:
         self.plan = plan
         self.prepared = prepared
         self.until = until
-        self.is_site = False
-        """Whether it trains a round of a federation."""
         self._promote = promote
         self.callbacks = list(callbacks)
         self.control = TrainerControl()

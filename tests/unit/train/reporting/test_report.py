@@ -68,7 +68,7 @@ def test_report_has_all_sections_and_no_external_resources(job, tmp_path):
     result = run_here(config, tmp_path / "scratch")
     folder = run_folder(config)
     text, page = parsed(folder / "report.html")
-    sections = ["Before and after", "Training curves", "Time and memory", "Data", "Completions"]
+    sections = ["Before and after", "How to call it", "Training curves", "Time and memory", "Data", "Completions"]
     sections += ["Metrics", "Plan", "Job"]
     assert page.headings == ["実験", *sections]
     assert page.addresses and all(address.startswith("data:image/png;base64,") for address in page.addresses)
