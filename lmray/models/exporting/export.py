@@ -102,7 +102,7 @@ def export(
         is_merged = format not in ADAPTER_FORMATS
         restore_base_files(artifacts, artifact, written, for_merge=is_merged, trust_remote_code=trust_remote_code)
         if not with_system_message:
-            remove_system_message(written, where=f"artifact `{artifact.ref}`")
+            remove_system_message(written, saved)
         if format == "gguf":  # only now, because the Modelfile repeats the system message
             name = GGUF_FILE if saved.weights == "gguf" else f"{artifact.name}.gguf"
             (written / MODELFILE).write_text(render_modelfile(written, name), encoding="utf-8")

@@ -27,10 +27,10 @@ def hub(monkeypatch, tmp_path):
 
 @pytest.fixture
 def register(tiny_model, tmp_path):
-    def register(template: str = CHATML) -> None:
+    def register(template: str = CHATML, call: ModelCall = CALL) -> None:
         folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
         (folder / "chat_template.jinja").write_text(template, encoding="utf-8")
-        CALL.save(folder)
+        call.save(folder)
         Artifacts(open_store()).register("tuned", folder, base={"source": str(tiny_model)})
 
     return register
@@ -67,6 +67,13 @@ def test_push_is_refused_if_the_template_has_the_message(cli, hub, register):
     assert result.code == 2
     assert "chat_template.jinja" in result.err
     assert hub.repos == {}
+
+
+def test_push_only_warns_of_a_message_that_the_base_models_template_has(cli, hub, register):
+    register(call=ModelCall(system_message="assistant"))
+    result = cli(*PUSH)
+    assert result.code == 0 and "chat_template.jinja" in result.err
+    assert "call.json" in hub.repos["someone/tuned"].files
 
 
 def test_flag_needs_a_push(cli, tmp_path):
