@@ -40,9 +40,13 @@ def list_promotion_warnings(registry: Artifacts, version: Artifact, stage: str) 
 
 
 def list_call_warnings(registry: Artifacts, version: Artifact, stage: str) -> list[str]:
-    """A message if `version`, which `stage` holds now, is called differently than the version before it."""
+    """A message if `version`, which `stage` holds now, is called differently than the version that apps know: the
+    one in production, or else the one before it in its stage."""
     try:
         earlier = list_earlier_versions(registry.stage_history(version.name), stage)
+        production = registry.stages(version.name).get("production")
+        if stage != "production" and production is not None:  # a canary gets the requests for production
+            earlier = [production]
         if not earlier:
             return []
         previous = registry.find(ArtifactRef(version.name, earlier[0]))

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
+from lmray.errors import ArtifactError
 from lmray.job.serve import SingleModelJob
 from lmray.models.call import ModelCall
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
@@ -16,13 +18,20 @@ LENGTH_STEP = 1024
 
 
 def read_served_calls(job: SingleModelJob, base: Path) -> list[ModelCall]:
-    """The calls of the job's base model, which is in `base`, and of its named adapters. Raises ArtifactError."""
+    """The calls of the job's base model, which is in `base`, and of its named adapters and their canaries.
+    Raises ArtifactError."""
     registry = Artifacts(open_store(job.storage))
     calls = [ModelCall.from_folder(base)]
     for adapter in job.adapters:
-        if not adapter.is_pattern:
-            version = registry.find(ArtifactRef(adapter.artifact, adapter.stage))
-            calls.append(ModelCall.from_artifact(registry, version))
+        if adapter.is_pattern:
+            continue
+        version = registry.find(ArtifactRef(adapter.artifact, adapter.stage))
+        calls.append(ModelCall.from_artifact(registry, version))
+        if adapter.canary is not None:
+            # An empty stage or a broken canary never stops an endpoint. The gateway reports the broken one.
+            with suppress(ArtifactError):
+                canary = registry.find(ArtifactRef(adapter.artifact, adapter.canary.stage))
+                calls.append(ModelCall.from_artifact(registry, canary))
     return [call for call in calls if call is not None]
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
@@ -10,6 +11,7 @@ from typing import TypeVar
 from transformers import PreTrainedTokenizerBase
 
 from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, RequestDefaults
+from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.decisions import DecisionPrompt
 from lmray.inference.protocol.openai import ChatRequest, GenerationRequest
@@ -32,6 +34,12 @@ class TrainedVersion:
     def from_folder(cls, tokenizer: PreTrainedTokenizerBase, folder: Path) -> TrainedVersion:
         """The adapter or model in `folder`. Raises ArtifactError if its record is corrupt."""
         return cls(tokenizer, ModelCall.from_folder(folder), PosedQuestion.from_folder(folder))
+
+    def with_system_role(self) -> TrainedVersion:
+        """The version with a chat template that renders a system message, extended as in training if need be."""
+        tokenizer = copy(self.tokenizer)
+        add_template_shims(tokenizer, {SYSTEM})
+        return self if tokenizer.chat_template == self.tokenizer.chat_template else replace(self, tokenizer=tokenizer)
 
     @cached_property
     def decision(self) -> DecisionPrompt | None:

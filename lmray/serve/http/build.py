@@ -158,7 +158,8 @@ def _load_tokenizers(
         fleet.observe = observer
 
     by_adapter = AdapterTokenizers(tokenizer, merged, fleet.catalog, store, fine_tuned=fine_tuned)
-    tokenizers = ModelTokenizers(tokenizer, by_adapter, TrainedQuestions(store))
+    needs_system_role = bool(plan.request_defaults.system_message)
+    tokenizers = ModelTokenizers(tokenizer, by_adapter, TrainedQuestions(store), needs_system_role=needs_system_role)
 
     # Replicas preload the named adapters, which must answer even if the store is down at their first request.
     for name in plan.adapters:

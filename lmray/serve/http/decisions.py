@@ -129,7 +129,7 @@ class _Decision:
     def prepare(self) -> _Prompts:
         """Filters the input, and builds the prompts for the expected version. Blocks."""
         self._text = self._filters.filter_text(self._request.get_input_text(), self._stats, "input")
-        return self._make_prompts(_find_trained_question(self._route, self._tokenizers, self.version))
+        return self._make_prompts(_find_trained_question(self._route, self._tokenizers, self.version), self.version)
 
     async def answer(self, first: _Prompts) -> dict[str, Any]:
         """The response's body. `first` are the prompts of `prepare`."""
@@ -145,7 +145,9 @@ class _Decision:
                 return self._make_body(replace(prompts, trained=trained), events)
 
             try:
-                prompts = await self._intake.run_in_thread(self._http, partial(self._make_prompts, trained))
+                prompts = await self._intake.run_in_thread(
+                    self._http, partial(self._make_prompts, trained, self.version)
+                )
             except RequestError:  # it lacks a choice, say; the expected version takes over
                 if expected is None:
                     raise
@@ -162,8 +164,11 @@ class _Decision:
             return first
 
         def make_prompts() -> _Prompts:
-            trained = _find_trained_question(self._route, self._tokenizers, canary)
-            return replace(first, trained=trained) if first.fits(trained) else self._make_prompts(trained)
+            version = self._tokenizers.open_version(self._route.name, canary)
+            expected = self._tokenizers.open_version(self._route.name, self.version)
+            if first.fits(version.question) and version.tokenizer is expected.tokenizer:
+                return replace(first, trained=version.question)
+            return self._make_prompts(version.question, canary)
 
         try:
             prompts = await self._intake.run_in_thread(self._http, make_prompts)
@@ -192,9 +197,10 @@ class _Decision:
                 break
         return trained
 
-    def _make_prompts(self, trained: PosedQuestion | None) -> _Prompts:
+    def _make_prompts(self, trained: PosedQuestion | None, version: str | None) -> _Prompts:
         """Raises DataError for a question that the version cannot answer, and HttpError if a filter rejects it."""
-        tokenizer = self._tokenizers.select(self._route.adapter or self._route.model.name)
+        ref = None if self._route.adapter_ref is None else version  # a full model has its gateway's tokenizer
+        tokenizer = self._tokenizers.open_version(self._route.name, ref).tokenizer
         questions = [asked.to_question() for asked in self._request.questions]
         readings: list[tuple[int, Sequence[int]]] = []
         posed = [] if trained is None else [trained]

@@ -43,9 +43,13 @@ def make_app(
 ) -> FastAPI:
     """Builds the app of `make_routed_app` for a single base model. `call_folder` is that of an adapter which `backend`
     applies to every request."""
-    model = RoutedModel(
-        backend, settings, lambda: ModelTokenizers(tokenizer, settings.tokenizers, call_folder=call_folder)
+    tokenizers = ModelTokenizers(
+        tokenizer,
+        settings.tokenizers,
+        call_folder=call_folder,
+        needs_system_role=bool(settings.request_defaults.system_message),
     )
+    model = RoutedModel(backend, settings, lambda: tokenizers)
     model.load()
     return make_routed_app(ModelRouter([model]))
 

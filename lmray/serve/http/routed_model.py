@@ -38,6 +38,8 @@ class ModelTokenizers:
     """What the prompts of decisions are built from, beside a tokenizer."""
     call_folder: Path | None = None
     """The folder that records the call of the only model, if that is not the folder of its tokenizer."""
+    needs_system_role: bool = False
+    """Whether the job supplies a system message, which the template of a version may not have a place for."""
     _versions: dict[tuple[str, str | None], TrainedVersion] = field(default_factory=dict, init=False)
 
     def select(self, name: str) -> PreTrainedTokenizerBase:
@@ -60,6 +62,9 @@ class ModelTokenizers:
         except (ArtifactError, OSError) as error:  # which names paths that clients must not see
             logger.error("the chat template or the call of `%s` cannot be read: %s", ref or name, error)
             raise RemoteError(name, "its chat template or its call cannot be read; see the gateway's log") from error
+        if self.needs_system_role:
+            version = version.with_system_role()
+
         if len(self._versions) >= MAX_OPEN_VERSIONS:
             self._versions.clear()
         self._versions[name, ref] = version

@@ -22,7 +22,7 @@ from lmray.inference.engines.base import TokenEvent
 from lmray.inference.protocol.replies import ModelCard
 from lmray.models.call import DECISION_ROUTE, ModelCall
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.http.gateway import GatewaySettings, make_routed_app
+from lmray.serve.http.gateway import GatewaySettings, make_app, make_routed_app
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.models.canaries import Canaries
@@ -272,3 +272,26 @@ def test_a_promotion_says_how_the_call_changes(endpoint):
     assert all(fact in warning for fact in (DECISION_ROUTE, "'it'", "'law'"))
     assert "instructions" in promote(replace(QUESTION, instructions="Who?"))
     assert "5,000" in promote(ModelCall(max_row_tokens=5000))
+
+
+def test_a_canarys_call_is_compared_with_productions(endpoint):
+    production = endpoint.register(EXACT)
+    canary = endpoint.register(QUESTION, stage="staging")
+    [warning] = list_promotion_warnings(endpoint.small.artifacts, canary, "staging")
+    assert production.ref in warning and DECISION_ROUTE in warning
+
+
+def test_a_canary_decides_with_its_own_template(endpoint):
+    endpoint.register(QUESTION)
+    endpoint.register(QUESTION, stage="staging", template="canary " + endpoint.tokenizer.chat_template)
+    endpoint.start()
+    endpoint.send("/v1/decisions", input="hi", questions=[QUESTION.to_request()])
+    assert endpoint.prompt.startswith("canary")
+
+
+def test_the_jobs_system_message_reaches_a_template_that_would_drop_it(endpoint):
+    tokenizer = tiny_tokenizer()
+    tokenizer.chat_template = "{% for turn in messages if turn.role != 'system' %}{{ turn.content }}{% endfor %}"
+    settings = GatewaySettings("app", 256, request_defaults=RequestDefaults(system_message="Secret rules"))
+    endpoint.app = make_app(endpoint, tokenizer, settings)
+    assert endpoint.ask() == (True, 1, 1)
