@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import nsmallest
+from pathlib import Path
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
@@ -44,6 +45,7 @@ from lmray.evaluate.retrieval import check_queries
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.chat import FEATURES
 from lmray.job import EvaluateJob, Target
+from lmray.models.call import ModelCall
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
@@ -133,6 +135,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.data and not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
+    for label, adapter in found.items():
+        _warn_of_other_system_message(label, (adapter or models[label]).folder, examples.eval)
     _check_few_shot(job)
     for judge in find_judges(job.evaluate.tasks):
         check_judge(judge, job.storage)
@@ -145,6 +149,22 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared
+
+
+def _warn_of_other_system_message(label: str, folder: Path, examples: Sequence[Example]) -> None:
+    """All targets are scored on the same rows, whereas an endpoint gives each version its own system message."""
+    call = ModelCall.from_folder(folder)
+    if call is None or call.system_message is None:
+        return
+
+    trained = {"role": "system", "content": call.system_message}
+    num_others = sum(example.messages[0] != trained for example in examples if example.messages)
+    if num_others:
+        logger.warning(
+            f"target `{label}` was trained with a system message that {num_others:,} of the {len(examples):,} rows do "
+            "not have. They are scored as they are, so an app that leaves the message to the endpoint may get better "
+            "answers; the run's report has the message"
+        )
 
 
 def _load_tokenizers(

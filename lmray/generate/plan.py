@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeGuard
 
+from lmray.common.logs import get_logger
 from lmray.components.recipes._pairs import SCHEMA as PAIR_SCHEMA
 from lmray.components.recipes._pairs import PairRecipe
 from lmray.components.tasks._judge.chat import read_server_key
@@ -33,6 +34,7 @@ from lmray.inference.protocol.sampling_defaults import (
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.job.synthesize import has_server_teacher
 from lmray.models.call import ModelCall
+from lmray.models.chat import DECISION_FILE
 from lmray.models.kinds import get_image_inputs
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
@@ -53,6 +55,7 @@ PLAN = "plan.json"
 OWNER = "run.json"
 """Written to the output folder before any shard; names the run that owns it."""
 Prompts = PromptDataset | TeacherPrompts | RequestFile
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -150,6 +153,8 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     pinned = {text: adapter.name for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
     system_messages = _read_system_messages(job, model, adapters)
+    if plan is None:  # workers do not repeat the warning
+        _warn_of_decision_models(job, model, adapters)
     if system_messages and prompts.has_chats:
         add_template_shims(tokenizer, prompts.features | {SYSTEM})
     trust_remote_code = job.model.trust_remote_code
@@ -170,6 +175,19 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     _check_schema(job, tokenizer, get_json_schema(job, prompts))
     sampling_defaults = {} if pooling else _choose_sampling_defaults(job, model, plan)
     return PreparedGeneration(model, tokenizer, prompts, adapters, pooling, sampling_defaults, system_messages)
+
+
+def _warn_of_decision_models(job: BatchJob, model: ResolvedModel, adapters: Mapping[str, ResolvedAdapter]) -> None:
+    if not isinstance(job, GenerateJob) or job.requests is not None:
+        return
+    folders = {name: adapter.folder for name, adapter in adapters.items()}
+    if not job.adapter:
+        folders[job.model.source] = model.folder
+
+    for name, folder in folders.items():
+        if (folder / DECISION_FILE).is_file():
+            hint = "chat `requests` in place of `data` get its labels, and so does `Model.decide`"
+            logger.warning("`%s` is a decision model, whose completions of `data` may be nonsense; %s", name, hint)
 
 
 def _read_system_messages(

@@ -13,7 +13,7 @@ from lmray.data.caching.examples import deduplicate
 from lmray.data.chat.template import SYSTEM, TOOLS
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
-from lmray.data.question import PosedQuestion
+from lmray.data.question import PosedQuestion, format_choice
 from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.evaluate.completions import sample_evenly
@@ -31,14 +31,16 @@ def describe_job_call(job: TrainJob) -> ModelCall:
     if job.data.question is not None:
         return ModelCall(DECISION_ROUTE, "greedy", labels=job.data.question.labels)
 
-    is_exact = any(task.has_exact_answers for task in job.evaluate.tasks)
     rollouts = job.method.rollout_config
+    rewards = [] if rollouts is None else [reward for reward in rollouts.rewards if reward.weight > 0]
+    is_exact = any(scorer.has_exact_answers for scorer in (*job.evaluate.tasks, *rewards))
     has_episodes = rollouts is not None and rollouts.episodes is not None
     return ModelCall(decoding="greedy" if is_exact else "sampling", has_episodes=has_episodes)
 
 
 def describe_call(job: TrainJob, prepared: PreparedTraining) -> ModelCall | None:
-    """The call of the model that `job` trains. A reward model has none: no route takes its conversations."""
+    """The call of the model that `job` trains. None if the call is unknown, and for a reward model, whose
+    conversations no route takes."""
     call = describe_job_call(job)
     if job.method.pooling:
         return call
@@ -50,10 +52,13 @@ def describe_call(job: TrainJob, prepared: PreparedTraining) -> ModelCall | None
     longest_row = min(longest_row, job.data.max_length)  # a longer text was cut into chunks
     call = replace(call, max_row_tokens=longest_row)
     if prepared.examples.has_chats:
+        longest_answer = min(longest_row, max(int(table.supervised.max()) for table in tables))
+        if job.method.rollout_config is not None:  # the model has learned from its own answers
+            longest_answer = job.method.rollout_config.max_tokens
         call = replace(
             _add_conversations(call, job, prepared),
             max_row_tokens=max(longest_row, _measure_longest_prompt(job, prepared)),
-            max_answer_tokens=min(longest_row, max(int(table.supervised.max()) for table in tables)),
+            max_answer_tokens=longest_answer,
         )
     else:
         call = replace(call, route=TEXT_ROUTE)
@@ -62,6 +67,11 @@ def describe_call(job: TrainJob, prepared: PreparedTraining) -> ModelCall | None
     # call only if they bring another system message, or if answers to them are scored.
     if job.method.prunes and job.data.question is None and not _scores_answers(job):
         dense = ModelCall.from_folder(prepared.model.folder)
+        question = PosedQuestion.from_folder(prepared.model.folder)
+        if dense is None and question is not None:
+            dense = ModelCall(DECISION_ROUTE, "greedy", labels=tuple(map(format_choice, question.choices)))
+        if dense is None and call.route == TEXT_ROUTE:
+            return None
         if dense is not None and call.system_message in (None, dense.system_message):
             return dense
     return call

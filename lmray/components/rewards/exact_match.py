@@ -9,6 +9,8 @@ from lmray.components.tasks.exact_match import ExactMatch as Task
 class ExactMatch(Reward):
     """1 if the final answer matches the expected one, as in the task `exact_match`; else 0."""
 
+    has_exact_answers = True
+
     strict: bool = False
     """Strict comparison: ignore only surrounding whitespace, not case, punctuation or articles."""
 

@@ -14,6 +14,7 @@ import lmray
 from lmray.cli.chat_backends import open_local_backend
 from lmray.config import Document
 from lmray.evaluate.completions import read_completions
+from lmray.evaluate.prepare import prepare_evaluation
 from lmray.generate.plan import output_folder, plan_generation
 from lmray.generate.worker import GenerateWorker
 from lmray.job import decode_job
@@ -24,7 +25,7 @@ from lmray.serve.prepare import plan_promotion, prepare_endpoint
 from lmray.serve.tokenizer_files import check_out_tokenizer
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
-from lmray.testing.jobs import run_here, tiny_job, write_jsonl
+from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.call import describe_call
 from lmray.train.planning.prepare import prepare_training
@@ -85,6 +86,11 @@ def test_the_rows_and_the_tasks_decide_the_call(workspace):
     assert workspace.describe("by-loss").decoding == "greedy"
     assert workspace.describe("open", evaluate__tasks=["rouge"]).decoding == "sampling"
     assert workspace.describe("plain", mapping="text").route == TEXT_ROUTE
+    assert workspace.describe("unknown", mapping="text", method={"name": "prune", "remaining": 0.75}) is None
+
+    sums = [row | {"team": str(number)} for number, row in enumerate(ROWS)]
+    assert workspace.describe("sums", rows=sums).decoding == "sampling"
+    assert workspace.describe("rl", rows=sums, method={"name": "grpo", "rewards": ["exact_match"]}).decoding == "greedy"
 
     mixed = workspace.describe("mixed", rows=[*ROWS[:-1], ROWS[-1] | {"rules": "Other"}])
     assert (mixed.system_message, mixed.row_parts) == (None, ("system",))
@@ -107,13 +113,17 @@ def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
     assert ModelCall.from_folder(find_model("artifact:small", storage=workspace.store).folder) == call
 
 
-def test_a_decision_model_that_is_pruned_on_text_still_decides(workspace):
+def test_a_decision_model_that_is_pruned_on_text_still_decides(workspace, caplog):
     workspace.train("router", mapping={"name": "decision", "label": "team", "choices": ["net", "hr"]})
     method = {"name": "prune", "remaining": 0.75, "multiple_of": 8}
     workspace.train("small-router", mapping="text", model__source="artifact:router", method=method)
 
     saved = SavedModel.from_artifact(workspace.registry, workspace.registry.find("small-router"))
     assert (saved.task, saved.call.route, saved.call.labels) == ("decide", "/v1/decisions", ("net", "hr"))
+
+    prompts = write_jsonl(workspace.root / "tickets.jsonl", [{"prompt": "ticket"}])
+    plan_generation(tiny_generate_job(workspace.model, prompts, workspace.store, adapter="router"))
+    assert "`router` is a decision model" in caplog.text
 
 
 def test_python_and_the_chat_supply_the_system_message(workspace, run, monkeypatch):
@@ -130,6 +140,19 @@ def test_python_and_the_chat_supply_the_system_message(workspace, run, monkeypat
         supplied = list(chat.stream("app", [turn]))
         assert supplied == list(chat.stream("app", [{"role": "system", "content": SYSTEM}, turn]))
         assert supplied[-1].usage != list(chat.stream(str(workspace.model), [turn]))[-1].usage
+
+
+def test_an_evaluation_warns_of_rows_without_the_trained_message(workspace, run, caplog):
+    def prepare(mapping):
+        data = {"train": [{"source": str(workspace.root / "app.jsonl"), "mapping": mapping}], "eval": {"split": 0.5}}
+        tree = {"kind": "evaluate", "name": "test", "storage": workspace.store, "evaluate": {"tasks": ["loss"]}}
+        tree |= {"model": {"source": str(workspace.model)}, "data": data, "targets": [{"label": "a", "adapter": "app"}]}
+        prepare_evaluation(decode_job(Document("evaluate.yaml", tree)))
+
+    prepare(MAPPING)
+    assert "system message" not in caplog.text
+    prepare(MAPPING | {"system": None})
+    assert "6 of the 6" in caplog.text and SYSTEM not in caplog.text
 
 
 def test_batches_supply_the_system_message(workspace, run):
