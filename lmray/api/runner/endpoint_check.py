@@ -69,6 +69,8 @@ def check_endpoint(
     notes = [*_explain_differences(comparison, call), *_list_caveats(comparison, run, version)]
     for other, count in endpoint.other_versions.items():
         notes.append(f"Version {other}, such as a canary, answered {count} requests, which were sent again.")
+    if failures := endpoint.retried_failures:
+        notes.append(f"{len(failures)} requests failed and were sent again, the first with: {failures[0]}")
     return EndpointCheck(endpoint.url, model.id, version.ref, run.place, comparison, notes)
 
 

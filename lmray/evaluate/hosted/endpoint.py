@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from typing import TypeVar
@@ -16,7 +16,7 @@ from lmray.components.tasks._judge.chat import ChatClient, ChatReply
 from lmray.components.tasks._judge.config import ChatServer
 from lmray.components.tasks._judge.session import MAX_LISTED
 from lmray.config import Document, decode
-from lmray.errors import ConfigError, RemoteError
+from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.evaluate.hosted.requests import ChatRequest
 from lmray.evaluate.hosted.session import ChatSession
 from lmray.inference.engines._remote.server import Response, translate_status
@@ -57,7 +57,23 @@ class _VersionedReply(ChatReply):
 
 
 class _VersionedClient(ChatClient):
+    """Adds to `failures` each error after which the session may try again."""
+
+    def __init__(self, server: ChatServer, api_key: str | None, failures: list[str]):
+        super().__init__(server, ROLE, api_key)
+        self._failures = failures
+
+    async def complete(self, body: Mapping[str, object]) -> ChatReply:
+        try:
+            return await super().complete(body)
+        except RemoteError as error:
+            self._failures.append(error.found)
+            raise
+
     def _read_response(self, response: Response) -> _VersionedReply:
+        # An answer that does not end meets the gateway's timeout. A retry would take as long, or hide that answer.
+        if response.status_code == httpx.codes.GATEWAY_TIMEOUT:
+            raise DataError(ROLE, self._make_error(response).found)
         reply = super()._read_response(response)
         return _VersionedReply(**asdict(reply), version=response.headers.get(VERSION_HEADER))
 
@@ -69,6 +85,7 @@ class LiveEndpoint:
         self.url = url.rstrip("/").removesuffix("/v1")
         self.other_versions = Counter[str]()
         """How many requests were answered by each version that was not asked for, such as a canary."""
+        self.retried_failures: list[str] = []
         self._server = decode(ChatServer, Document(ROLE, {"url": f"{self.url}/v1", "timeout_s": REPLY_TIMEOUT_S}))
         self._key = api_key
         self._storage = storage
@@ -117,7 +134,7 @@ class LiveEndpoint:
     def _send(self, name: str, requests: Sequence[ChatRequest], label: str) -> list[_VersionedReply]:
         # Each row is a sample of its own, or the session would send equal rows only once.
         named = [replace(one, fields={**one.fields, "model": name}, sample=(row,)) for row, one in enumerate(requests)]
-        client = _VersionedClient(self._server, ROLE, self._key)
+        client = _VersionedClient(self._server, self._key, self.retried_failures)
         session = ChatSession(self._server, ROLE, storage=self._storage, uses_cache=False, client=client)
         try:
             with closing(session), ProgressCounter(label, len(named), unit="rows") as counter:

@@ -15,6 +15,7 @@ from PIL import Image
 
 import lmray
 from lmray.evaluate.hosted.session import ChatSession
+from lmray.inference.engines._remote.server import Response, ServerClient
 from lmray.launcher.job_files import save_job_files
 from lmray.launcher.records import save_record
 from lmray.launcher.state import JobFiles, JobRecord
@@ -181,6 +182,24 @@ def test_a_failed_request_gives_no_score(check, tiny_model):
     assert "1 of 2" in error
     assert "rows.jsonl:2" in error
     assert url in check(url, code=1)["error"]
+
+
+@pytest.mark.slow
+def test_a_retry_is_reported_and_a_timeout_is_not_retried(check, version, monkeypatch):
+    statuses = [500]
+    post = ServerClient.post
+
+    async def fail_once(client, *arguments):
+        if statuses:
+            return Response(statuses.pop(), {}, b"broken")
+        return await post(client, *arguments)
+
+    monkeypatch.setattr(ServerClient, "post", fail_once)
+    monkeypatch.setattr("lmray.evaluate.hosted.session.BACKOFF_S", (0.0,))
+    with serve() as url:
+        assert "HTTP 500" in check(url)["notes"][-1]
+        statuses.append(504)
+        assert "HTTP 504" in check(url, code=1)["error"]
 
 
 @pytest.mark.slow
