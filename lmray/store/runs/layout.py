@@ -20,7 +20,7 @@ def _match_any(*patterns: str) -> str:
 _MODEL_FILE = _match_any(
     r"(adapter_model|model(-\d+(-of-\d+)?)?)\.safetensors(\.index\.json)?",
     r"((adapter|generation|tokenizer|processor|(video_)?preprocessor|sentence_[\w-]+)_)?config\.json",
-    r"(added_tokens|chat_template|config_sentence_transformers|decision|lmray_chat|manifest|modules)\.json",
+    r"(added_tokens|call|chat_template|config_sentence_transformers|decision|lmray_chat|manifest|modules)\.json",
     r"(chat_settings|pruning|quantization|rope_scaling|rounding|special_tokens_map|tokenizer|vocab)\.json",
     r"(tokenizer|spiece|spm|sentencepiece\.bpe)\.model|(merges|vocab)\.txt|model\.gguf|recipe\.yaml|README\.md",
     r"(chat_template|additional_chat_templates/[^/]+)\.jinja",
@@ -29,7 +29,7 @@ _MODEL_FILE = _match_any(
 )
 _EXPORTED_FILE = re.compile(_match_any(_MODEL_FILE, r"Modelfile|base_source\.json|[^/]+\.gguf"))
 _RECORD = _match_any(
-    r"(attempts|curve|data|diverged|error|example_metrics|exempt_from_removal|judge|losses|memory|plan)\.json",
+    r"(attempts|call|curve|data|decision|diverged|error|example_metrics|exempt_from_removal|judge|losses|memory|plan)\.json",
     r"(owner|probe|progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
     r"measured(-[^/]+)?\.json|(answers-[^/]+|judge-replies|masks)\.jsonl|events\.jsonl(\.\d+-\w+)?",
     r"answers-[^/]+\.confidences\.json",

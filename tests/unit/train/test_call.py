@@ -24,6 +24,7 @@ from lmray.models.saved import SavedModel
 from lmray.serve.prepare import plan_promotion, prepare_endpoint
 from lmray.serve.tokenizer_files import check_out_tokenizer
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.runs.layout import list_foreign_files
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
@@ -80,6 +81,9 @@ def test_a_run_records_and_reports_its_call(workspace, run):
 
     report = (run / "report.html").read_text()
     assert json.dumps(call.make_request("app"), indent=2) in html.unescape(report) and "<team>" not in report
+
+    written = [path.relative_to(run).as_posix() for path in run.rglob("*") if path.is_file()]
+    assert list_foreign_files(written) == [], "a removal of the run must take the system message with it"
 
 
 def test_the_rows_and_the_tasks_decide_the_call(workspace):
