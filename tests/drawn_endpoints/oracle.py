@@ -100,6 +100,12 @@ class Oracle:
         if system_message is not None and messages[0]["role"] != "system":
             messages = [{"role": "system", "content": system_message}, *messages]
         tools = body.get("tools")
+
+        # A job's system message must reach the model even if the template drops that role. It then begins the user's
+        # turn. A template that was extended for tools does this by itself.
+        if self._draw["defaults"] == "job" and self._draw["template"] == "no_system" and tools is None:
+            system, user, *later = messages
+            messages = [{"role": "user", "content": f"{system['content']}\n\n{user['content']}"}, *later]
         return self._tokenizer.apply_chat_template(messages, tools=tools, add_generation_prompt=True, tokenize=False)
 
     def encode(self, body: Json) -> tuple[int, ...]:

@@ -21,9 +21,10 @@ PLAIN = (
 )
 ON_EVERY_PUSH = {
     "decision-canary": "next_task=decision canary=promoted template=no_system",
-    "open-ended-to-labels": "task=open_ended next_task=labels scoring=cut",
+    "decision-to-chat": "task=column_decision next_task=labels",
 }
 AIMED = {
+    "dropped-role": "template=no_system defaults=job task=tools next_task=plain canary=promoted neighbors=yes",
     "tools-to-open-ended": "task=sorted_tools next_task=open_ended canary=withdrawn",
     "qlora-to-full": "form=qlora next_task=columns next_form=full scoring=cut",
 }
