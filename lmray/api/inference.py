@@ -89,7 +89,8 @@ class LocalModel:
             logger.warning("the training data had system messages and these prompts have none; pass lists of messages")
 
         tokenizer = copy(self._tokenizer)  # the shims are for these prompts only
-        add_template_shims(tokenizer, dataset.features)
+        features = dataset.features if self._system_message is None else dataset.features | {SYSTEM}
+        add_template_shims(tokenizer, features)
 
         inputs = []
         for number, prompt in enumerate(prompts, start=1):

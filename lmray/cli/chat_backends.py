@@ -102,7 +102,7 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
             print_stderr(f"{target}: {model.folder}, {device}")
             versions = {source: TrainedVersion.from_folder(tokenizer, model.folder)}
             if model.adapter is not None:
-                versions[ref] = TrainedVersion.from_folder(tokenizer, model.adapter)
+                versions[ref] = TrainedVersion.from_adapter_folder(tokenizer, model.adapter)
             defaults = CallDefaults(read_sampling_defaults(model.folder))  # as at an endpoint
             local = _LocalBackend(engine, versions, source, sampling, defaults, _make_image_reader())
             yield ChatBackend(ref or source, lambda: [source, *([ref] if ref else [])], local.bind(runner))

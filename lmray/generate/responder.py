@@ -7,7 +7,6 @@ batch as at an endpoint: tools, structured output, images, filters and errors.
 from __future__ import annotations
 
 import asyncio
-import copy
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -23,11 +22,11 @@ from lmray.inference.engines._gather import gather_or_cancel
 from lmray.inference.engines.base import Engine, Request, TokenEvent
 from lmray.inference.protocol.fields import IGNORED_HEADER
 from lmray.inference.protocol.sampling_defaults import SamplingDefaults
+from lmray.inference.protocol.trained import TrainedVersion
 from lmray.job import GenerateJob
 from lmray.models.loading.adapters import ResolvedAdapter
 from lmray.models.pooling.spec import PoolingSpec
 from lmray.serve.http.gateway import GatewaySettings, make_app
-from lmray.serve.models.tokenizers import TEMPLATE
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -62,9 +61,8 @@ class Responder:
         self._endpoint = job.requests.endpoint
         self._backend = _EngineBackend(engine, adapter and adapter.name)
         self._max_concurrent = 2 * job.engine.max_batch_size  # a second batch is tokenized meanwhile
-        if adapter is not None and (adapter.folder / TEMPLATE).is_file():
-            tokenizer = copy.copy(tokenizer)
-            tokenizer.chat_template = (adapter.folder / TEMPLATE).read_text(encoding="utf-8")
+        if adapter is not None:
+            tokenizer = TrainedVersion.from_adapter_folder(tokenizer, adapter.folder).tokenizer
         settings = GatewaySettings(
             requests.model.partition("@")[0] if pooling else requests.model,
             engine.capabilities.max_length,

@@ -35,6 +35,15 @@ class TrainedVersion:
         """The adapter or model in `folder`. Raises ArtifactError if its record is corrupt."""
         return cls(tokenizer, ModelCall.from_folder(folder), PosedQuestion.from_folder(folder))
 
+    @classmethod
+    def from_adapter_folder(cls, base_tokenizer: PreTrainedTokenizerBase, folder: Path) -> TrainedVersion:
+        """The adapter in `folder`, with its own chat template if it has one. Raises as `from_folder`."""
+        tokenizer = copy(base_tokenizer)
+        template = folder / "chat_template.jinja"
+        if template.is_file():
+            tokenizer.chat_template = template.read_text(encoding="utf-8")
+        return cls.from_folder(tokenizer, folder)
+
     def with_system_role(self) -> TrainedVersion:
         """The version with a chat template that renders a system message, extended as in training if need be."""
         tokenizer = copy(self.tokenizer)
