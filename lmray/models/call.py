@@ -82,7 +82,7 @@ class ModelCall:
     def make_request(self, model: str, question: JsonValue = None) -> dict[str, JsonValue]:
         """The body of a request to `route` that repeats the score, with placeholders in angle brackets.
 
-        It relies on none of an endpoint's defaults. `question` is that of a decision model.
+        It spells out the system message and the temperature. `question` is that of a decision model.
         """
         text = self._make_placeholder()
         if self.route == DECISION_ROUTE:

@@ -38,9 +38,9 @@ def describe_job_call(job: TrainJob) -> ModelCall:
     return ModelCall(decoding="greedy" if is_exact else "sampling", has_episodes=has_episodes)
 
 
-def describe_call(job: TrainJob, prepared: PreparedTraining) -> ModelCall | None:
+def describe_call(job: TrainJob, prepared: PreparedTraining, *, has_steps: bool = True) -> ModelCall | None:
     """The call of the model that `job` trains. None if the call is unknown, and for a reward model, whose
-    conversations no route takes."""
+    conversations no route takes. Without `has_steps`, the rows only calibrate a pruning."""
     call = describe_job_call(job)
     if job.method.pooling:
         return call
@@ -64,14 +64,14 @@ def describe_call(job: TrainJob, prepared: PreparedTraining) -> ModelCall | None
         call = replace(call, route=TEXT_ROUTE)
 
     # The rows of a pruning job may be general text that only calibrates and recovers a tuned model. They replace its
-    # call only if they bring another system message, or if answers to them are scored.
+    # call only if it is trained with another system message, or if answers to them are scored.
     if job.method.prunes and job.data.question is None and not _scores_answers(job):
         dense = ModelCall.from_folder(prepared.model.folder)
         question = PosedQuestion.from_folder(prepared.model.folder)
         if dense is None and question is not None:
             dense = ModelCall(DECISION_ROUTE, "greedy", labels=tuple(map(format_choice, question.choices)))
-        if dense is None and call.route == TEXT_ROUTE:
-            return None
+        if not has_steps or call.route == TEXT_ROUTE:
+            return dense
         if dense is not None and call.system_message in (None, dense.system_message):
             return dense
     return call
@@ -115,8 +115,10 @@ def _add_conversations(call: ModelCall, job: TrainJob, prepared: PreparedTrainin
         if isinstance(task, LabelTask):
             return replace(call, labels=task.labels or tuple(sorted(set(chain(*examples.label_counts)))))
 
-    # A sweep's trial may have only the loss, and a pipeline may score in a later step. Then the answers tell.
-    if not _scores_answers(job) and has_labels_or_json(sample_evenly(rows, SAMPLE_SIZE)):
+    # A sweep's trial may have only the loss, and a pipeline may score in a later step. And `f1` scores labels as
+    # well as free text. Then the answers tell.
+    is_undecided = all(task.name == "f1" for task in job.evaluate.tasks if task.generates)
+    if is_undecided and has_labels_or_json(sample_evenly(rows, SAMPLE_SIZE)):
         return replace(call, decoding="greedy")
     return call
 

@@ -279,7 +279,7 @@ def _train_and_finish(
 def _save_call(trainer: Trainer) -> None:
     """Records beside the saved model how it is called. A quantized result takes the record from there."""
     ctx = trainer.ctx
-    call = describe_call(trainer.job, trainer.prepared)
+    call = describe_call(trainer.job, trainer.prepared, has_steps=trainer.state.step > 0)
     if call is not None:
         save = partial(save_call, call, trainer.job, trainer.prepared, ctx.folder)
         ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))

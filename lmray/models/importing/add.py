@@ -17,6 +17,7 @@ from torch import nn
 
 from lmray.config import dump
 from lmray.errors import ArtifactError, ConfigError, LmrayError
+from lmray.models.call import ModelCall
 from lmray.models.chat import ChatSettings
 from lmray.models.importing.adapter import ExternalAdapter, read_adapter_config
 from lmray.models.importing.base import find_adapter_base, find_named_base, list_known_bases
@@ -70,6 +71,7 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
     if ArtifactRef.parse(request.name).at is not None:
         raise ArtifactError(f"--name {request.name}", "names a version", allowed="a name without `@`")
     folder, origin, content = _fetch(request)
+    ModelCall.from_folder(folder)  # refuses here a record that an endpoint could not read
     if MODULES in content.files:
         check_merged(folder, origin)
     pooling = find_pooling_task(folder) if content.kind == "model" else None

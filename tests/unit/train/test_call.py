@@ -13,12 +13,16 @@ import pytest
 import lmray
 from lmray.cli.chat_backends import open_local_backend
 from lmray.config import Document
+from lmray.errors import ArtifactError
 from lmray.evaluate.completions import read_completions
 from lmray.evaluate.prepare import prepare_evaluation
 from lmray.generate.plan import output_folder, plan_generation
 from lmray.generate.worker import GenerateWorker
 from lmray.job import decode_job
 from lmray.models.call import TEXT_ROUTE, ModelCall
+from lmray.models.importing.add import import_artifact
+from lmray.models.importing.folder import ImportRequest
+from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.source import find_model
 from lmray.models.saved import SavedModel
 from lmray.serve.prepare import plan_promotion, prepare_endpoint
@@ -41,6 +45,10 @@ class Workspace:
     def __init__(self, root):
         self.root = root
         self.model = tiny_model_folder(root / "model", max_position_embeddings=8192)
+        # Like some published templates, this one drops system messages, so training extends it.
+        template = self.model / "chat_template.jinja"
+        drop = "{% set messages = messages | rejectattr('role', 'eq', 'system') | list %}"
+        template.write_text(drop + template.read_text())
         self.store = str(root / "store")
         self.registry = Artifacts(open_store(self.store))
 
@@ -88,6 +96,7 @@ def test_a_run_records_and_reports_its_call(workspace, run):
 
 def test_the_rows_and_the_tasks_decide_the_call(workspace):
     assert workspace.describe("by-loss").decoding == "greedy"
+    assert workspace.describe("by-f1", evaluate__tasks=["f1"]).decoding == "greedy"
     assert workspace.describe("open", evaluate__tasks=["rouge"]).decoding == "sampling"
     assert workspace.describe("plain", mapping="text").route == TEXT_ROUTE
     assert workspace.describe("unknown", mapping="text", method={"name": "prune", "remaining": 0.75}) is None
@@ -115,6 +124,19 @@ def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
     workspace.train("small", mapping="text", model__source="artifact:app", method=method, output__quantize="f32")
     assert workspace.read_call("small") == call
     assert ModelCall.from_folder(find_model("artifact:small", storage=workspace.store).folder) == call
+
+    chats = [row | {"rules": "Only for calibration"} for row in ROWS]
+    workspace.train("untrained", rows=chats, model__source="artifact:app", method=method, train__max_steps=0)
+    assert workspace.read_call("untrained") == call
+
+
+def test_a_corrupt_record_is_not_imported(workspace, run, tmp_path):
+    folder = shutil.copytree(run / "adapter", tmp_path / "adapter")
+    (folder / "call.json").write_text('{"decoding": "beam"}')
+    request = ImportRequest(str(folder), "imported", str(workspace.model))
+    with pytest.raises(ArtifactError, match="decoding"):
+        import_artifact(workspace.registry, request, check_served=read_adapter_folder)
+    assert "imported" not in workspace.registry.names()
 
 
 def test_a_decision_model_that_is_pruned_on_text_still_decides(workspace, caplog):
