@@ -191,7 +191,7 @@ class Called(NestedRequestModel):
         text = raw if isinstance(raw, str) else json.dumps(raw)
         if text.strip() and not isinstance(parse_strict_json(text, max_depth=MAX_DEPTH), dict):
             raise ValueError("must be a JSON object")
-        return text if text.strip() else ""
+        return text if text.strip() else "{}"
 
     def to_template_dict(self, call_id: str) -> dict[str, Any]:
         """The call in the format of chat templates, with the arguments as an object."""
@@ -270,6 +270,11 @@ class ChatMessage(NestedRequestModel):
         turn.pop("tool_calls", None)
         own_keys = {"tool_call_id", "tool_calls", "function_call", *REASONING_KEYS}
         turn |= self.model_dump(exclude_unset=True, include=own_keys)
+        functions = [call["function"] for call in turn.get("tool_calls", ())]
+        if "function_call" in turn:
+            functions.append(turn["function_call"])
+        for function in functions:
+            function.setdefault("arguments", "{}")  # or a client's extra key would be refused as misnamed arguments
         (read,) = read_turns([turn], "messages")
         return read
 

@@ -207,6 +207,10 @@ def test_a_request_gets_the_prompt_of_the_same_training_row(endpoint):
     row = Messages().to_prompt(DataRow("row", {"messages": messages, "tools": TOOLS}))
     assert endpoint.prompt == tokenizer.decode(encode_prompt(tokenizer, row.messages, row.tools))
 
+    for function in ({"name": "route", "extra": 1}, {"name": "route", "arguments": " ", "extra": 1}):
+        endpoint.ask(messages=[USER, {"role": "assistant", "tool_calls": [{"function": function}]}, USER])
+        assert '"arguments": {}' in endpoint.prompt
+
     flat = [{"type": "function"} | FUNCTION]
     endpoint.send("/v1/responses", input="hi", tools=flat, tool_choice="required").raise_for_status()
     assert json.dumps(TOOLS) in endpoint.prompt
