@@ -154,6 +154,8 @@ def _describe_verdict(comparison: AnswerComparison) -> str:
     scores = f"{metric} is {judged.metrics[metric]:.4f} against {comparison.report[metric]:.4f}"
     tolerance = f"{comparison.tolerance * 100:g} %"
     match comparison.verdict:
+        case "same" if judged.num_continued:
+            return "passed: the endpoint gives the report's answers, and continues those that the scoring cut off"
         case "same":
             return "passed: the endpoint gives the report's answers"
         case "close":

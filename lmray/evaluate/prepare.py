@@ -136,7 +136,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
     for label, adapter in found.items():
-        _warn_of_other_system_message(label, (adapter or models[label]).folder, examples.eval)
+        name = models[label].source if adapter is None else adapter.name
+        _warn_of_other_system_message(name, (adapter or models[label]).folder, examples.eval)
     _check_few_shot(job)
     for judge in find_judges(job.evaluate.tasks):
         check_judge(judge, job.storage)
@@ -151,7 +152,7 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     return prepared
 
 
-def _warn_of_other_system_message(label: str, folder: Path, examples: Sequence[Example]) -> None:
+def _warn_of_other_system_message(name: str, folder: Path, examples: Sequence[Example]) -> None:
     """All targets are scored on the same rows, whereas an endpoint gives each version its own system message."""
     call = ModelCall.from_folder(folder)
     if call is None or call.system_message is None:
@@ -161,7 +162,7 @@ def _warn_of_other_system_message(label: str, folder: Path, examples: Sequence[E
     num_others = sum(example.messages[0] != trained for example in examples if example.messages)
     if num_others:
         logger.warning(
-            f"target `{label}` was trained with a system message that {num_others:,} of the {len(examples):,} rows do "
+            f"`{name}` was trained with a system message that {num_others:,} of the {len(examples):,} rows do "
             "not have. They are scored as they are, so an app that leaves the message to the endpoint may get better "
             "answers; the run's report has the message"
         )

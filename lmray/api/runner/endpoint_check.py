@@ -99,7 +99,7 @@ def _choose_model(endpoint: LiveEndpoint, name: str | None, registry: Artifacts)
     trained = [(model, version) for model, version in choices if version.run_key]
     if len(trained) > 1:
         names = [model.id for model, _ in trained]
-        hint = f"add `--model {shlex.quote(names[0])}`"
+        hint = f"add `--model {shlex.quote(names[-1])}`"  # a base model is listed before its adapters
         raise ConfigError(endpoint.url, f"serves {len(names)} trained models", allowed=", ".join(names), hint=hint)
     return (trained or choices)[0]
 

@@ -240,7 +240,7 @@ def test_a_name_is_checked_on_the_head_and_no_key_travels(check, monkeypatch):
 def test_several_models_need_a_name_and_a_loss_cannot_be_checked(check, version, tiny_model):
     train("name=second", "output.artifact=other", "evaluate.tasks=[loss]", "train.max_steps=1")
     with serve(f"model.source={tiny_model}", "adapters=[{artifact: app}, {artifact: other}]") as url:
-        assert "--model app" in check(url, code=2)["error"]
+        assert "--model other" in check(url, code=2)["error"]
         assert "eval.loss" in check(url, "--model", "other", code=2)["error"]
         assert "other" in check(url, "--model", "othr", code=2)["error"]
 
