@@ -1,6 +1,6 @@
 """Builds a job's dataset: reads every source, maps rows to examples, splits off the validation set, applies weights.
 
-Sources are streamed once into a cache entry; about forty bytes per row stay in memory. Large ones are mapped in
+Sources are streamed once into a cache entry; about fifty bytes per row stay in memory. Large ones are mapped in
 shards: see `lmray.data.parallel`.
 """
 
@@ -27,9 +27,11 @@ from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arra
 from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples, deduplicate
 from lmray.data.chat.template import find_features
 from lmray.data.chat.turn_weights import find_label_columns
+from lmray.data.content_split import NO_ID
 from lmray.data.conversations import is_among
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, find_format
-from lmray.data.group_ids import hash_prompt
+from lmray.data.fingerprints import NO_FINGERPRINTS, join_fingerprints
+from lmray.data.group_ids import hash_group
 from lmray.data.images.files import check_unchanged
 from lmray.data.images.reader import ImageReader, TakesImages, list_key_inputs, make_image_files
 from lmray.data.label_counts import count_labels
@@ -43,7 +45,7 @@ from lmray.data.sampling import draw_sample, is_sampling
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.data.split import apply_weight, find_relatives, select_fraction, select_real_validation
 from lmray.data.unused_columns import UnusedColumns
-from lmray.errors import DataError
+from lmray.errors import ConfigError, DataError
 from lmray.store.metrics.counter import ProgressCounter
 from lmray.store.storage.files import sha256_file, sha256_json
 
@@ -80,10 +82,13 @@ class DatasetSplits:
     """Number of rows that are in neither split, by reason."""
     findings: Mapping[str, Any] = field(default_factory=dict)
     """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source,
-    `overlap`: the number of validation rows whose prompt also occurs in training, and that of `generated` rows;
+    `overlap`: the number of validation rows whose input also occurs in training, and that of `generated` rows;
+    `is_split_by_position` if such a split has caused an overlap;
     warnings of `unseen_images`, and of the rows of logs that are `left_out`; the first rows `without_input`."""
     samples: Sequence[Mapping[str, Any]] = ()
     """Empty unless the rows are a sample. For each `source`: its `rows`, those `sampled`, and its `files`."""
+    fingerprints: np.ndarray = field(default_factory=NO_FINGERPRINTS.copy, compare=False, repr=False)
+    """The distinct fingerprints of the turns in `train`; see `lmray.data.fingerprints`."""
 
     @property
     def digest(self) -> str:
@@ -152,7 +157,9 @@ def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
     )
     skipped_rows = SkippedRows.from_dict(metadata["bad_rows"]) if metadata["bad_rows"]["count"] else None
     accounting = metadata["read"], metadata["dropped"], metadata["findings"], metadata["samples"]
-    return DatasetSplits(train, validation, tuple(metadata["formats"]), mixture, summary, skipped_rows, *accounting)
+    formats = tuple(metadata["formats"])
+    fingerprints = splits["fingerprints"].view(np.uint64)
+    return DatasetSplits(train, validation, formats, mixture, summary, skipped_rows, *accounting, fingerprints)
 
 
 class _DatasetReader:
@@ -217,15 +224,23 @@ class _DatasetReader:
             self.counter.update(len(writer))
             self.bad_rows.check(num_good=len(writer))
             metadata = writer.finish()
+            self.fingerprints = self.mapper.fingerprints.finish(writer.digests)
             parts, summary = self._split(counts, partial(ExampleStore, folder, metadata))
+            self.trained = self._list_fingerprints(parts["train"])
             summary |= self._account_for_rows(counts, parts)
             digest = writer.digest(parts.values())
-        save_arrays(parts, folder / SPLITS_FILE)
+        save_arrays(parts | {"fingerprints": self.trained.view(np.int64)}, folder / SPLITS_FILE)
         content = {"digest": digest, "has_chats": self.mapper.has_chats, "held": sorted(self.mapper.features)}
         content["has_images"] = any(stats.images.num_images for stats in counts)
         if self.image_files is not None:
             self.image_files.save(folder)
         return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict(), "samples": self.samples}
+
+    def _list_fingerprints(self, indices: np.ndarray) -> np.ndarray:
+        """The distinct fingerprints of the turns of the examples at `indices`."""
+        is_selected = np.zeros(len(self.fingerprints.counts_M), dtype=bool)
+        is_selected[indices] = True
+        return join_fingerprints([self.fingerprints.select(is_selected).turns_T])
 
     def _read_part(self, opened: Sequence[OpenedSource], sources: Sequence[DataSource]) -> list[SourceStats]:
         """Reads the training or the validation sources. A logged conversation may grow from one into another."""
@@ -333,8 +348,7 @@ class _DatasetReader:
         if omitted := sum(stats.omitted for stats in counts):
             dropped["by `train_fraction`"] = omitted
         dropped["by a weight below 1"] = num_accepted - len(self.mapper.empty) - excluded - omitted - num_used
-        prompts = np.array(self.mapper.prompts)
-        overlap = is_among(prompts[parts["eval"]], prompts[parts["train"]]).sum() if len(prompts) else 0
+        overlap = is_among(self.fingerprints.rows_M[parts["eval"]], self.trained).sum()
         names = [item.source for item in (*self.train, *self.eval_sources)]
         unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
         findings: dict[str, Any] = {
@@ -344,6 +358,8 @@ class _DatasetReader:
             "commits": {name: item.commit for name, item in zip(names, self.opened, strict=True) if item.commit},
             "overlap": int(overlap),
         }
+        if overlap and self.split and not self.split.by_content:
+            findings["is_split_by_position"] = True
         warnings = (
             f"{name}: {text}"
             for name, item in zip(names, counts, strict=True)
@@ -371,13 +387,15 @@ class _DatasetReader:
         groups = np.array(self.mapper.groups, dtype=np.uint64)
         if self.split:
             labels = np.array(self.mapper.labels, dtype=np.uint64) if self.split.stratify else None
-            is_eval = select_real_validation(groups, np.append(generated, self.redundant), self.split, labels)
+            self._check_group_column(groups, open_store)
+            left_out = np.append(generated, self.redundant)
+            is_eval = select_real_validation(groups, left_out, self.split, labels, self.fingerprints)
         held_out = np.concatenate([np.flatnonzero(is_eval), np.arange(len(is_eval), ends[-1])])
         eval_indices = np.setdiff1d(held_out, np.union1d(dropped, generated))
         unused = dropped
         if self.mapper.parents:
             relatives = find_relatives(self.mapper.parents, eval_indices, open_store().__getitem__)
-            in_group = generated[np.isin(groups[generated], groups[eval_indices])] if self.split else relatives
+            in_group = self._find_in_held_out_group(generated, eval_indices, groups) if self.split else relatives
             excluded = np.setdiff1d(np.concatenate([relatives, in_group, np.intersect1d(generated, held_out)]), dropped)
             for stats, end in zip(counts, ends, strict=True):
                 stats.excluded = int(((end - stats.accepted <= excluded) & (excluded < end)).sum())
@@ -408,13 +426,33 @@ class _DatasetReader:
             raise DataError("data.eval", found, hint=hint)
         return {"train": np.concatenate(train), "eval": eval_indices}, {"formats": formats, "mixture": mixture}
 
+    def _check_group_column(self, groups: np.ndarray, open_store: Callable[[], ExampleStore]) -> None:
+        """A split by content lets a row lack its group id, so a misspelled column would otherwise pass."""
+        assert self.split is not None
+        if not self.split.by_content or self.split.by is None or (groups != NO_ID).any():
+            return
+        columns = open_store()[0].columns
+        if self.split.by not in columns:
+            found = f"no row has a value in a column `{self.split.by}`"
+            raise ConfigError("data.eval.by", found, allowed=", ".join(columns))
+
+    def _find_in_held_out_group(self, generated: np.ndarray, held_out: np.ndarray, groups: np.ndarray) -> np.ndarray:
+        """The indices among `generated` of the examples that belong to a group of those at the indices `held_out`."""
+        assert self.split is not None
+        is_in_group = np.isin(groups[generated], groups[held_out])
+        if self.split.by_content:
+            rows = self.fingerprints.rows_M
+            is_in_group &= groups[generated] != NO_ID
+            is_in_group |= is_among(rows[generated], rows[held_out])
+        return generated[is_in_group]
+
     def _select_fraction(self, indices: np.ndarray, open_store: Callable[[], ExampleStore]) -> np.ndarray:
         """The `train_fraction` of the examples at `indices`, without those that were made from an omitted real one."""
         if self.fraction == 1.0 or not len(indices):
             return indices
         store = open_store()
-        by = self.split.by if self.split else None
-        groups = np.fromiter((hash_prompt(store[index], by) for index in indices.tolist()), np.uint64, len(indices))
+        ids = (hash_group(store[index], self.split) for index in indices.tolist())
+        groups = np.fromiter(ids, np.uint64, len(indices))
         is_selected = select_fraction(groups, self.fraction, self.seed)
         if not self.mapper.parents:
             return indices[is_selected]

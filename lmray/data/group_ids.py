@@ -9,6 +9,28 @@ from lmray.data.base import Example
 from lmray.data.chat.contents import get_digest
 from lmray.data.chat.turn_weights import strip_weights
 from lmray.data.provenance import read_parents
+from lmray.data.spec import EvalData
+
+
+def read_group_id(example: Example, by: str) -> str:
+    """The cell of the column `by`, as text that survives saving the file in another format. Empty if it has none."""
+    value = example.columns.get(by)
+    if value is None or value != value:  # NaN differs from itself
+        return ""
+
+    # A table with an empty cell in a column of integers writes the others as `7.0`.
+    text = str(value).strip()
+    whole = text.removesuffix(".0")
+    return whole if whole.isdigit() else text
+
+
+def hash_group(example: Example, spec: EvalData | None) -> int:
+    """The id of the group that a subset of the training rows keeps together: by the split's column, else by prompt."""
+    if spec is None or spec.split is None or spec.by is None:
+        return hash_prompt(example, None)
+    if spec.by_content and not read_group_id(example, spec.by):
+        return hash_prompt(example, None)
+    return hash_prompt(example, spec.by)
 
 
 def hash_prompt(example: Example, by: str | None) -> int:

@@ -21,7 +21,7 @@ from lmray.data.chat.template import TOOL_CALLS, TOOL_RESULT, TOOLS, find_featur
 from lmray.data.chat.turn_weights import has_false_label
 from lmray.data.conversations import ConversationIndex
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format
-from lmray.data.group_ids import hash64
+from lmray.data.fingerprints import FingerprintCollector
 from lmray.data.images.reader import ImageReader
 from lmray.data.mappings.gateway_log import GatewayLog
 from lmray.data.parallel import Arrays, decode_json, encode_json
@@ -73,7 +73,7 @@ class RowMapper:
         self.groups = array("Q")
         self.labels = array("Q")
         """Empty unless the split is stratified."""
-        self.prompts = array("Q")
+        self.fingerprints = FingerprintCollector()
         self.empty = array("q")
         self.has_chats = False
         self.features = set[str]()
@@ -145,9 +145,7 @@ class RowMapper:
         stats.has_tools = stats.has_tools or not features.isdisjoint((TOOLS, TOOL_CALLS, TOOL_RESULT))
         self.has_chats = self.has_chats or example.text is None
         self.features |= features
-        if self.options.eval is not None:
-            prompt = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
-            self.prompts.append(hash64(repr((*prompt, *example.images))))  # `hash` differs between processes
+        self.fingerprints.add(example)
         if (parents := read_parents(example.columns)) is not None:
             stats.generated += 1
             self.parents[index] = parents
@@ -175,8 +173,8 @@ class RowMapper:
             "images": state.stats.images.export(),
             "folders": _list_folders(state.source),
         }
-        arrays = {"groups": np.array(self.groups), "prompts": np.array(self.prompts), "empty": np.array(self.empty)}
-        arrays["labels"] = np.array(self.labels)
+        arrays = {"groups": np.array(self.groups), "labels": np.array(self.labels), "empty": np.array(self.empty)}
+        arrays |= self.fingerprints.export()
         return self.writer.export() | self.conversations.export() | arrays | {"facts": encode_json(facts)}
 
     def merge(self, shard: Arrays, state: SourceState) -> bool:
@@ -203,7 +201,7 @@ class RowMapper:
         self.bad_rows.merge(facts["bad_rows"])
         self.groups.extend(shard["groups"].tolist())
         self.labels.extend(shard["labels"].tolist())
-        self.prompts.extend(shard["prompts"].tolist())
+        self.fingerprints.merge(shard)
         self.empty.extend((first + shard["empty"]).tolist())
         self.conversations.merge(shard, first)
         self.writer.extend(shard)

@@ -80,6 +80,10 @@ class EvalData(Config):
     """Separate validation data, instead of a `split`."""
     seed: int = 0
     """Random seed of the split."""
+    by_content: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Splits by each row's normalized input instead of its position, so that a row keeps its side when the data grows
+    or is sorted. Rows with the same input and the turns of one conversation stay together. The fraction is met
+    approximately, and an empty value of `by` joins no rows."""
 
     @model_validator(mode="after")
     def _check_split(self):
@@ -87,6 +91,8 @@ class EvalData(Config):
             raise ValueError("needs either `split` or `sources`; hint: `eval: {split: 0.1}` holds out a tenth")
         if self.by_prompt and (self.by is not None or self.split is None):
             raise ValueError("`by_prompt` needs `split` and no `by`; hint: `eval: {split: 0.1, by_prompt: true}`")
+        if self.by_content and self.split is None:
+            raise ValueError("`by_content` needs `split`; hint: `eval: {split: 0.1, by_content: true}`")
         if self.stratify and self.split is None:
             raise ValueError("`stratify` needs `split`; hint: `eval: {split: 0.1, stratify: true}`")
         if any(source.weight != 1.0 for source in self.sources):
@@ -95,8 +101,10 @@ class EvalData(Config):
 
     @model_serializer(mode="wrap")
     def _omit_unused(self, handler) -> dict[str, Any]:
-        """Digests of dumps from before `stratify` are stored."""
+        """Digests of dumps from before `stratify` and `by_content` are stored."""
         fields = handler(self)
+        if not self.by_content:
+            fields.pop("by_content", None)
         if not self.stratify:
             fields.pop("stratify", None)
         return fields

@@ -11,7 +11,9 @@ from decimal import ROUND_HALF_UP, Decimal
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.group_ids import hash64, hash_prompt
+from lmray.data.content_split import NO_ID, find_groups, select_groups
+from lmray.data.fingerprints import TurnFingerprints
+from lmray.data.group_ids import hash64, hash_prompt, read_group_id
 from lmray.data.provenance import read_parents
 from lmray.data.question import MAX_CHOICES
 from lmray.data.spec import DataSource, EvalData
@@ -20,6 +22,9 @@ from lmray.errors import ConfigError, DataError
 
 def get_group_id(example: Example, spec: EvalData) -> int:
     """The 64-bit group id of `example`; a split keeps groups together. Raises ConfigError for a missing column."""
+    if spec.by_content:
+        group = "" if spec.by is None else read_group_id(example, spec.by)
+        return hash64(group) if group else NO_ID
     if spec.by is None:
         return hash_prompt(example, None) if spec.by_prompt else hash64(example.where)
     if spec.by not in example.columns:
@@ -56,6 +61,20 @@ def select_validation(groups_M: np.ndarray, spec: EvalData, labels_M: np.ndarray
     return chosen[group_M]
 
 
+def select_by_content(
+    fingerprints: TurnFingerprints, ids_M: np.ndarray, spec: EvalData, labels_M: np.ndarray | None = None
+) -> np.ndarray:
+    """Boolean mask of the validation examples of a split `by_content`. `ids_M` are those of `get_group_id`."""
+    assert spec.split is not None
+    groups_M, is_greeting_M = find_groups(fingerprints, ids_M)
+    keys_G, group_M, sizes_G = np.unique(groups_M, return_inverse=True, return_counts=True)
+    is_allowed_G = np.ones(len(keys_G), dtype=bool)
+    is_allowed_G[group_M[is_greeting_M]] = False
+
+    strata_G = None if labels_M is None else _find_strata(group_M, labels_M)
+    return select_groups(keys_G, sizes_G, is_allowed_G, strata_G, fraction=spec.split, seed=spec.seed)[group_M]
+
+
 def _find_strata(group_M: np.ndarray, labels_M: np.ndarray) -> np.ndarray:
     """For each group, the rank of its rarest label. Completions that occur once share the stratum -1 if there are too
     many to be labels, as when chats are mixed in."""
@@ -82,17 +101,25 @@ def _select_by_label(order_G: np.ndarray, sizes_G: np.ndarray, strata_G: np.ndar
 
 
 def select_real_validation(
-    groups_M: np.ndarray, generated: np.ndarray, spec: EvalData, labels_M: np.ndarray | None = None
+    groups_M: np.ndarray,
+    generated: np.ndarray,
+    spec: EvalData,
+    labels_M: np.ndarray | None = None,
+    fingerprints: TurnFingerprints | None = None,
 ) -> np.ndarray:
-    """Like `select_validation`, as if the model-generated examples at the indices `generated` were not there. Raises
-    DataError if there are no others."""
+    """Like `select_validation`, as if the model-generated examples at the indices `generated` were not there. A split
+    `by_content` needs `fingerprints`. Raises DataError if there are no other examples."""
     is_real_M = ~np.isin(np.arange(len(groups_M)), generated)
     is_eval_M = np.zeros(len(groups_M), dtype=bool)
     if not is_real_M.any():
         hint = "add real rows to `data.train`, name them in `data.eval.sources`, or set `data.eval=null`"
         raise DataError("data.eval.split", "every row is model-generated; evaluation uses real rows only", hint=hint)
     real_labels = None if labels_M is None else labels_M[is_real_M]
-    is_eval_M[is_real_M] = select_validation(groups_M[is_real_M], spec, real_labels)
+    if spec.by_content:
+        assert fingerprints is not None
+        is_eval_M[is_real_M] = select_by_content(fingerprints.select(is_real_M), groups_M[is_real_M], spec, real_labels)
+    else:
+        is_eval_M[is_real_M] = select_validation(groups_M[is_real_M], spec, real_labels)
     return is_eval_M
 
 

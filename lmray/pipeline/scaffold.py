@@ -236,7 +236,7 @@ def _make_default_values(model: str) -> dict[str, Any]:
     """The values of a `DataDraft` if there are no labeled rows."""
     chat = choose_chat(find_model(model, weights=False), DatasetSplits(train=(), eval=(), formats=()))
     values = {"model": {"source": model, **chat.to_record()}, "method": "sft"}
-    return values | {"sources": [], "held_out": [], "split": None, "by_prompt": False, "max_length": 0}
+    return values | {"sources": [], "held_out": [], "split": None, "max_length": 0}
 
 
 def _count_rows(real: DataDraft | None) -> tuple[int, int]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import count, islice
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -24,13 +24,11 @@ from lmray.data.base import Example
 from lmray.data.chat.template import add_template_shims
 from lmray.data.column_kinds import list_columns
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.group_ids import hash_prompt
 from lmray.data.guess import GuessedSource, describe_columns, find_roles, has_images, inspect_source, to_fields
 from lmray.data.guess_decisions import apply_labels
 from lmray.data.images.reader import has_image_processor
 from lmray.data.mappings.decision import Decision
 from lmray.data.prompt_completion import apply_plain_template
-from lmray.data.provenance import read_parents
 from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
@@ -75,16 +73,16 @@ data:
   train:
 """
 EVAL_SPLIT = """\
-  eval: {split: $split, by_prompt: $by_prompt}  # the validation set: a fraction of the real rows
+  eval: {split: $split, by_content: true}  # the validation set: a fraction of the real rows
 """
 EVAL_SPLIT_BY_LABEL = """\
-  eval: {split: $split, by_prompt: $by_prompt, stratify: true}  # the validation set: a fraction of each label's rows
+  eval: {split: $split, by_content: true, stratify: true}  # the validation set: a fraction of each label's rows
 """
 EVAL_SOURCES = """\
   eval: {sources: $held_out}  # the validation files of the folder, else its test files
 """
 GROUPED = """\
-  # `by_prompt` keeps rows with one prompt together, so that no validation prompt is trained on
+  # with `by_content`, a row keeps its side when the data grows, and rows with one input stay together
 """
 TRAIN = """\
   max_length: $max_length  # tokens; longer examples are dropped
@@ -279,8 +277,8 @@ def _describe_decision(source: GuessedSource) -> list[str]:
 def choose_data_settings(
     examples: DatasetSplits, model: ResolvedModel, *, measured: Sequence[Example] | None = None
 ) -> dict[str, Any]:
-    """`max_length`, `packing`, the validation set's `split` and `by_prompt`, and the section `evaluate`. `measured`:
-    the conversations whose lengths count, if not the training examples."""
+    """`max_length`, `packing`, the validation set's `split`, and the section `evaluate`. `measured`: the
+    conversations whose lengths count, if not the training examples."""
     max_length, max_new_tokens = _measure_lengths(
         examples if measured is None else replace(examples, train=measured), model
     )
@@ -289,13 +287,11 @@ def choose_data_settings(
         "max_examples": MAX_SCORED if max_new_tokens > SHORT_TOKENS else 5 * MAX_SCORED,
         "max_new_tokens": max_new_tokens,
     }
-    real = (example for example in examples.train if read_parents(example.columns) is None)
     return {
         "max_length": max_length,
         "evaluate": {"tasks": ["loss", *tasks], **(limits if tasks else {})},
         "packing": len(examples.train) >= MIN_PACKED_EXAMPLES and _can_pack(model),
         "split": choose_eval_split(len(examples.train) - examples.findings.get("generated", 0)),
-        "by_prompt": len({hash_prompt(example, None) for example in islice(real, SAMPLE_SIZE)}) > 1,
     }
 
 
@@ -395,7 +391,7 @@ def render_eval(values: Mapping[str, Any]) -> str:
 def render_train_job(values: Mapping[str, Any], chosen: Hyperparameters | None, *, evaluates: bool = True) -> str:
     """A training job without `kind` and `name`, with the reason for each of the `chosen` settings as a comment."""
     eval_section = render_eval(values)
-    is_grouped = bool(eval_section) and values["by_prompt"] and not values["held_out"]
+    is_grouped = bool(eval_section) and not values["held_out"]
     reasons = chosen.reasons.items() if chosen else ()
     parts = [
         fill_template(MODEL, **values),

@@ -128,7 +128,7 @@ def scaffold_embed_job(
     ranks = split is not None and _can_rank(specs, split, is_reranker=is_reranker)
     job = render_embed_job(
         list(map(format_source, specs)),
-        split and {"split": split, "by_prompt": True},
+        split and {"split": split, "by_content": True},
         model=model,
         name=name,
         num_rows=len(rows),
@@ -169,7 +169,7 @@ def _find_instruction(sources: Sequence[DataSource]) -> str | None:
 
 
 def _can_rank(sources: tuple[DataSource, ...], split: float, *, is_reranker: bool) -> bool:
-    examples = read_retrieval_examples(DataSpec(train=sources, eval=EvalData(split=split, by_prompt=True)))
+    examples = read_retrieval_examples(DataSpec(train=sources, eval=EvalData(split=split, by_content=True)))
     try:
         check_queries([Retrieval()], examples, is_reranker=is_reranker)
     except DataError:

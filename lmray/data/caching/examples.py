@@ -139,6 +139,13 @@ def copy_examples(examples: Sequence[Example], start: int, stop: int) -> Sequenc
     return examples[start:stop]
 
 
+def select_examples(examples: Sequence[Example], is_selected: np.ndarray) -> Sequence[Example]:
+    """The `examples` at which the Boolean mask `is_selected` is true. Stored examples stay on disk."""
+    if isinstance(examples, StoredExamples):
+        return StoredExamples(examples.store, examples.indices[is_selected])
+    return [examples[index] for index in np.flatnonzero(is_selected).tolist()]
+
+
 def deduplicate(examples: Sequence[Example]) -> tuple[Sequence[Example], np.ndarray | None]:
     """The distinct examples, and the inverse indices that restore the original order (None if nothing repeats)."""
     return examples.deduplicate() if isinstance(examples, StoredExamples) else (examples, None)
@@ -231,6 +238,11 @@ class ExampleStoreWriter:
         self._digests += arrays["digests"].tobytes()
         self._contents.extend(arrays)
 
+    @property
+    def digests(self) -> np.ndarray:
+        """The `hash_tokenizer_input` of each example, as a row of bytes."""
+        return np.frombuffer(self._digests, dtype=np.uint8).reshape(-1, DIGEST_BYTES)
+
     def digest(self, parts: Iterable[np.ndarray]) -> str:
         """Content digest of the examples at these indices, in order."""
         return self._contents.digest(parts)
@@ -241,7 +253,7 @@ class ExampleStoreWriter:
         locations = self._locations.build()
         arrays = {
             "starts": np.array(self._starts, dtype=np.int64),
-            "digests": np.frombuffer(self._digests, dtype=np.uint8).reshape(-1, DIGEST_BYTES),
+            "digests": self.digests,
             "files": locations.files_M,
             "rows": locations.rows_M,
         }

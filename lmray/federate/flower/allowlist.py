@@ -125,7 +125,7 @@ _MAPPING = Implementations(
 )
 _DATA: Rule = {
     "train": NEVER_READ,
-    "eval": {"sources": NEVER_READ, "by": TEXT, **_each(PLAIN, "split by_prompt stratify seed")},
+    "eval": {"sources": NEVER_READ, "by": TEXT, **_each(PLAIN, "split by_prompt by_content stratify seed")},
     "replay": {
         "source": SOURCE,
         "mapping": _MAPPING,

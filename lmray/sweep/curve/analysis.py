@@ -183,7 +183,7 @@ def _list_caveats(curve: LearningCurve) -> list[str]:
         notes = [f"{intervals}. They leave out the variance between seeds and subsets; `--seeds 3` adds it."]
     else:
         notes = [f"{intervals}, and the variance between {num_seeds} seeds, each with its own subsets."]
-    if job.data.eval is not None and (job.data.eval.by or job.data.eval.by_prompt):
+    if job.data.eval is not None and (job.data.eval.by or job.data.eval.by_prompt or job.data.eval.by_content):
         notes.append("The bootstrap takes examples as independent: if those of a group are alike, it is too narrow.")
     if job.train.max_steps is None:
         notes.append(

@@ -142,7 +142,7 @@ def _add_data_settings(tree: Tree, requested: Tree) -> tuple[Tree, Tree]:
     data = dict(tree["data"])
     defaults: Tree = {"data": {"max_length": settings["max_length"]}}
     if has_split:
-        split = data["eval"] | {"split": settings["split"], "by_prompt": settings["by_prompt"]}
+        split = data["eval"] | {"split": settings["split"], "by_content": True}
         data["eval"] = split if settings["split"] else None
     if "batch_size" in requested:  # it counts examples
         data["packing"] = False

@@ -264,7 +264,9 @@ def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iter
     if empty := counts["dropped"].get("empty completion"):
         yield f"{empty} rows have an empty completion and are dropped: {', '.join(findings['empty_rows'])}"
     if findings["overlap"]:
-        hint = "`data.eval.by_prompt: true` splits by prompt"
+        hint = "their scores will be too good"
+        if findings.get("is_split_by_position"):
+            hint = "`data.eval.by_content=true` keeps such rows on one side"
         yield f"{findings['overlap']} validation rows have a prompt that also occurs in training; {hint}"
     if counts["escaped"]:
         hint = "`model.split_special_tokens: false` encodes them as tokens"

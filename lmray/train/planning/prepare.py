@@ -26,7 +26,7 @@ from lmray.data.batching.preference_pairs import (
 from lmray.data.caching.examples import deduplicate, find_duplicates
 from lmray.data.chat.template import add_template_shims
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.group_ids import hash_prompt
+from lmray.data.group_ids import hash_group
 from lmray.data.images.reader import TakesImages
 from lmray.data.parallel import share_pool
 from lmray.data.prompt_completion import apply_plain_template
@@ -406,10 +406,7 @@ def _reserve_search_data(
 
     # Whole groups of rows are reserved, so that none is on both sides. A group is the rows with one prompt or, if the
     # validation split goes by a column, with one value of it.
-    group_column = None
-    if job.data.eval is not None and job.data.eval.split is not None:
-        group_column = job.data.eval.by
-    groups = np.fromiter((hash_prompt(row, group_column) for row in rows), np.uint64, len(rows))
+    groups = np.fromiter((hash_group(row, job.data.eval) for row in rows), np.uint64, len(rows))
     is_reserved = select_search_examples(train.examples.sources, groups, job.method.reserved_fraction, job.train.seed)
 
     search = TokenizedData(train.examples.filter(is_reserved))
