@@ -49,6 +49,7 @@ nav:
   - Train:
       - training.md
       - data.md
+      - unseen-rows.md
       - models.md
       - runs.md
       - little-data.md

@@ -35,7 +35,7 @@ def find_groups(fingerprints: TurnFingerprints, ids_M: np.ndarray) -> tuple[np.n
 
 def _name_conversations(fingerprints: TurnFingerprints) -> tuple[np.ndarray, np.ndarray]:
     """The fingerprint of each example's first turn that is no greeting, and whether it has no such turn."""
-    rows_M = fingerprints.rows_M
+    rows_M = fingerprints.rows
     turns_T = fingerprints.turns_T
     if len(turns_T) == len(rows_M):
         return rows_M, np.zeros(len(rows_M), dtype=bool)

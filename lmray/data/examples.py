@@ -348,7 +348,7 @@ class _DatasetReader:
         if omitted := sum(stats.omitted for stats in counts):
             dropped["by `train_fraction`"] = omitted
         dropped["by a weight below 1"] = num_accepted - len(self.mapper.empty) - excluded - omitted - num_used
-        overlap = is_among(self.fingerprints.rows_M[parts["eval"]], self.trained).sum()
+        overlap = is_among(self.fingerprints.rows[parts["eval"]], self.trained).sum()
         names = [item.source for item in (*self.train, *self.eval_sources)]
         unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
         findings: dict[str, Any] = {
@@ -441,7 +441,7 @@ class _DatasetReader:
         assert self.split is not None
         is_in_group = np.isin(groups[generated], groups[held_out])
         if self.split.by_content:
-            rows = self.fingerprints.rows_M
+            rows = self.fingerprints.rows
             is_in_group &= groups[generated] != NO_ID
             is_in_group |= is_among(rows[generated], rows[held_out])
         return generated[is_in_group]

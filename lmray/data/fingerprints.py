@@ -18,7 +18,7 @@ from functools import lru_cache
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.caching.digests import hash_tokenizer_input
+from lmray.data.caching.digests import DIGEST_BYTES, hash_tokenizer_input
 from lmray.data.conversations import is_among
 
 FINAL_PUNCTUATION = " .!?,;:。、؟،۔।॥።"
@@ -80,7 +80,7 @@ class TurnFingerprints:
     """The number of turns of each example, at least one."""
 
     @property
-    def rows_M(self) -> np.ndarray:
+    def rows(self) -> np.ndarray:
         """The fingerprint of each example."""
         return self.turns_T[np.cumsum(self.counts_M) - 1]
 
@@ -123,15 +123,26 @@ class FingerprintCollector:
         """
         counts_M = np.asarray(self._counts)
         plain = TurnFingerprints(np.asarray(self._turns, dtype=np.uint64), counts_M)
-        num_inputs = _count_distinct(plain.rows_M)
+        num_inputs = _count_distinct(plain.rows)
 
         systems_M = np.asarray(self._systems, dtype=np.uint64)
-        if systems_M.any() and _count_distinct(plain.rows_M ^ systems_M) > 2 * num_inputs:
+        if systems_M.any() and _count_distinct(plain.rows ^ systems_M) > 2 * num_inputs:
             return TurnFingerprints(plain.turns_T ^ np.repeat(systems_M, counts_M), counts_M)
         if num_inputs == 1:
             whole_M = np.frombuffer(digests_MB[:, :8].tobytes(), STORED_TYPE).astype(np.uint64)
             return TurnFingerprints(whole_M, np.ones_like(counts_M))
         return plain
+
+
+def collect_fingerprints(examples: Iterable[Example]) -> np.ndarray:
+    """The distinct fingerprints of the turns of `examples`, of which there is at least one."""
+    collector = FingerprintCollector()
+    digests = bytearray()
+    for example in examples:
+        collector.add(example)
+        digests += hash_tokenizer_input(example)
+    fingerprints = collector.finish(np.frombuffer(digests, dtype=np.uint8).reshape(-1, DIGEST_BYTES))
+    return join_fingerprints([fingerprints.turns_T])
 
 
 def find_seen(examples: Sequence[Example], trained: np.ndarray) -> np.ndarray:

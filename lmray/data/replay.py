@@ -6,13 +6,14 @@ Differs from the paper in: the sample is drawn once, so every epoch repeats it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from lmray.data.caching.row_locations import RowLocations
 from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.fingerprints import NO_FINGERPRINTS, collect_fingerprints
 from lmray.data.group_ids import hash64, hash_prompt
 from lmray.data.spec import DataSource, DataSpec
 from lmray.data.tokenization.cache import tokenize_cached
@@ -37,6 +38,8 @@ class ReplaySample:
     facts: dict[str, Any]
     """What the plan reports of the sample: `source`, its `rows` that were read, those `dropped` and `held_out_too`,
     `unused_columns`, and the sample's `examples`, `supervised_tokens`, their `fraction` of an epoch's, and `digest`."""
+    fingerprints: np.ndarray = field(default_factory=NO_FINGERPRINTS.copy, compare=False)
+    """The fingerprints of the sampled rows."""
 
 
 def read_replay_rows(spec: DataSpec, examples: DatasetSplits) -> DatasetSplits | None:
@@ -84,7 +87,9 @@ def sample_replay(
     facts |= {"examples": count, "supervised_tokens": tokens, "fraction": tokens / (own + tokens)}
     facts |= {"dropped": {reason: num for reason, num in rows.dropped.items() if num}}
     facts |= {"unused_columns": rows.findings["unused_columns"].get(spec.replay.source, [])}
-    return ReplaySample(table, facts | {"digest": sha256_json([_list_tokens(example) for example in table])})
+    facts |= {"digest": sha256_json([_list_tokens(example) for example in table])}
+    sampled = np.unique(pool.sources[order[:count]]).tolist()
+    return ReplaySample(table, facts, collect_fingerprints(rows.train[index] for index in sampled))
 
 
 def _list_tokens(example: TokenizedExample) -> list[list[int]]:

@@ -93,7 +93,9 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         sources = [_read_as_trained(source, targets) for source in args.data]
     held_out: dict[str, Any] = {"split": args.split, "by": args.by} if args.split is not None else {"sources": sources}
     held_out |= {"by_prompt": True} if args.by_prompt else {}
-    if args.stratify or (args.split is not None and _splits_by_label(targets)):
+    if args.split is not None and _was_split(targets, "by_content", "by content"):
+        held_out["by_content"] = True
+    if args.stratify or (args.split is not None and _was_split(targets, "stratify", "by label")):
         held_out["stratify"] = True
     limits = {"max_examples": args.max_examples, "max_new_tokens": args.max_new_tokens}
     limits |= {"engine": args.engine and _parse_component("--engine", args.engine)}
@@ -106,6 +108,7 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         "targets": [{"label": label, **fields[target]} for label, target in zip(labels, named, strict=True)],
         "evaluate": {"tasks": tasks} | {key: value for key, value in limits.items() if value is not None},
         "resources": {"gpus_per_worker": args.gpus or 0},
+        "unseen_by": _list_compared_with_production(named, saved),
     }
     if not tasks:
         raise ConfigError("--tasks", "names no task", hint="`lmray show tasks` lists them")
@@ -137,16 +140,25 @@ def _find_other_bases(saved: dict[str, SavedModel], source: str) -> dict[str, st
     return {target: str(bases[target].source) for target, digest in digests.items() if digest not in of_job}
 
 
-def _splits_by_label(targets: Sequence[str]) -> bool:
-    """Whether a target was trained with a stratified split. A plain split would hold some of its training rows."""
+def _list_compared_with_production(targets: Sequence[str], saved: dict[str, SavedModel]) -> list[str]:
+    """The versions among the targets, if one is `NAME@production` and is compared with more than its base model."""
+    versions = {target: model.location for target, model in saved.items() if isinstance(model.location, Artifact)}
+    if len(set(targets) - {BASE}) < 2 or not any(target.endswith("@production") for target in versions):
+        return []
+    return sorted({version.ref for version in versions.values()})
+
+
+def _was_split(targets: Sequence[str], setting: str, manner: str) -> bool:
+    """Whether a target was trained with this `setting` of its split. Another split would hold some of its training
+    rows."""
     trained = sorted(set(targets) - {BASE})
-    stratified = [target for target in trained if any(origin.get("stratify") for origin in list_origins(target))]
-    if not stratified:
+    alike = [target for target in trained if any(origin.get(setting) for origin in list_origins(target))]
+    if not alike:
         return False
 
-    logger.info(f"--split: by label, as in the training of {', '.join(stratified)}")
-    if others := [target for target in trained if target not in stratified]:
-        found = f"{', '.join(others)} had no split by label, and may have been trained on some of these rows"
+    logger.info(f"--split: {manner}, as in the training of {', '.join(alike)}")
+    if others := [target for target in trained if target not in alike]:
+        found = f"{', '.join(others)} had no split {manner}, and may have been trained on some of these rows"
         logger.warning(f"{found}; compare the targets on a test file")
     return True
 

@@ -13,6 +13,7 @@ from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, list_compared_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
+from lmray.evaluate.seen_rows import describe_seen
 from lmray.store.metrics.names import get_metric
 from lmray.store.metrics.page import Cell, number_cell, render_heading, render_page, render_paragraph, render_table
 from lmray.store.storage.files import write_atomic
@@ -46,6 +47,7 @@ def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
     if deltas:
         caption = f"Small print: difference from {reference}, with the {INTERVALS}. Colored if it excludes zero."
         yield render_paragraph(caption, "quiet")
+    yield from map(render_paragraph, describe_seen(details.get("seen_rows", {}), details.get("rows", 0)))
     yield from map(render_paragraph, describe_usage(details.get("servers", {})))
     if any(name.endswith("_stderr") for name in targets[reference]):
         yield render_paragraph("±: standard error over the examples.", "quiet")

@@ -42,6 +42,7 @@ from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
 from lmray.evaluate.recheck import resolve_versions
 from lmray.evaluate.retention import check_retention, tokenize_retention
 from lmray.evaluate.retrieval import check_queries
+from lmray.evaluate.seen_rows import count_seen, leave_out_seen
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.chat import FEATURES
 from lmray.job import EvaluateJob, Target
@@ -78,6 +79,8 @@ class PreparedEvaluation:
     """Training examples, for few-shot prompts."""
     tokenizers: Mapping[str, PreTrainedTokenizerBase] = field(default_factory=dict)
     """The tokenizers that differ from `tokenizer`, by the label of their target."""
+    seen_rows: Mapping[str, int] = field(default_factory=dict)
+    """The number of held-out examples that each target was trained on, by label, where that is known."""
 
     def for_target(self, label: str) -> PreparedEvaluation:
         """This with the tokenizer of the target `label`."""
@@ -106,6 +109,7 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
             takes_images=base.find_image_processor(trust_remote_code=job.model.trust_remote_code),
         )
         _warn_of_unread(job, examples, base)
+        examples = leave_out_seen(job, examples)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {}
     for target in job.local_targets:
@@ -146,7 +150,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     trained = () if is_test_file else examples.train
     check_retention(job.evaluate.tasks, tokenizer, trained, stop_token_ids=read_stop_token_ids(base.folder))
     held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
-    prepared = PreparedEvaluation(base, models, tokenizer, held_out, examples.train, tokenizers)
+    seen_rows = count_seen(job, examples.eval, models, found)
+    prepared = PreparedEvaluation(base, models, tokenizer, held_out, examples.train, tokenizers, seen_rows)
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared
@@ -243,6 +248,7 @@ def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
     task = require_pooling_task(base.folder, base.source)
     examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
     _warn_of_unread(job, examples, base)
+    examples = leave_out_seen(job, examples)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
     for target in job.targets:
         if target.adapter or target.num_fewshot:
@@ -259,7 +265,8 @@ def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
     check_queries(job.evaluate.tasks, examples, is_reranker=task == "rerank")
-    return PreparedEvaluation(base, models, None, EvalData(examples.eval, (), examples.train), ())
+    held_out = EvalData(examples.eval, (), examples.train)
+    return PreparedEvaluation(base, models, None, held_out, (), seen_rows=count_seen(job, examples.eval, models, {}))
 
 
 def _check_engine(

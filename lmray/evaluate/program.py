@@ -65,6 +65,7 @@ from lmray.models.precision import resolve_dtype
 from lmray.scheduling.resources.hardware import limit_onednn_cache
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.artifacts.evaluations import Scores
+from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.metrics.progress_state import with_label
 from lmray.store.runs.owner import take_over_evaluation
 from lmray.store.storage.files import folder_digests, read_json, sha256_json, write_atomic, write_json
@@ -82,9 +83,9 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
     that others are compared with), `deltas` (differences with intervals, by label and metric), `judge` (a judge's
-    summary), `score_digests` (by label and metric), `servers` (the usage of chat servers, by label) and, with
-    `tolerances`, `worse` (regressions, which fail the run). Unless `prepared` is given, raises the errors of
-    `prepare_evaluation`.
+    summary), `score_digests` (by label and metric), `servers` (the usage of chat servers, by label), the number of
+    held-out `rows`, the `seen_rows` among them (by label) and, with `tolerances`, `worse` (regressions, which fail the
+    run). Unless `prepared` is given, raises the errors of `prepare_evaluation`.
     """
     started = time.time()
     torch.set_num_threads(ctx.threads)
@@ -107,7 +108,9 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     if any(record.images for target in results.values() for record in target.completions):
         save_thumbnails(sample_evenly(prepared.held_out.examples, job.evaluate.max_examples), ctx.folder)
     details = {
-        "targets": {label: target.metrics for label, target in results.items()},
+        "targets": {label: _collect_metrics(prepared, label, target) for label, target in results.items()},
+        "rows": len(prepared.held_out.examples),
+        "seen_rows": dict(prepared.seen_rows),
         "reference": reference_label([*results]),
         "deltas": deltas_json({label: target.task_scores for label, target in results.items()}),
         "score_digests": _hash_results(pinned, prepared, results),
@@ -125,9 +128,10 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
             run=str(ctx.folder),
             digests_by_label=details["score_digests"],
             score=partial(_score_version, job, ctx),
+            score_unseen=partial(_score_version, job, ctx),
         )
     seconds = time.time() - started
-    metrics = results[job.targets[-1].label].metrics | {"run.seconds": round(seconds, 3)}
+    metrics = details["targets"][job.targets[-1].label] | {"run.seconds": round(seconds, 3)}
     status = "failed" if details.get("worse") else "succeeded"
     result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details)
     completions = {label: target.completions for label, target in results.items()}
@@ -135,6 +139,14 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     write_json(ctx.folder / RESULT, result.to_json() | {"job": redact_urls(dump(job))})
     clear_result_cache(ctx.folder)
     return result
+
+
+def _collect_metrics(prepared: PreparedEvaluation, label: str, result: TargetResult) -> dict[str, float]:
+    """The count of seen rows is stored wherever the scores are, so that no later comparison takes them for fair."""
+    metrics = dict(result.metrics)
+    if num_seen := prepared.seen_rows.get(label):
+        metrics[SEEN_ROWS] = num_seen
+    return metrics
 
 
 def _hash_results(
@@ -170,15 +182,17 @@ def _identify_target(job: EvaluateJob, prepared: PreparedEvaluation, target: Tar
     return model.digest, adapter.digest if adapter else None, target.num_fewshot
 
 
-def _score_version(job: EvaluateJob, ctx: RunContext, target: Target, version: Artifact) -> Scores:
+def _score_version(
+    job: EvaluateJob, ctx: RunContext, target: Target, version: Artifact, unseen_by: tuple[str, ...] = ()
+) -> Scores:
     """Scores `version` in place of `target`, for a regression check. The run's own files stay as they are."""
     _free_models()
-    job = make_version_job(job, target, version)
+    job = make_version_job(job, target, version).model_copy(update={"unseen_by": job.unseen_by + unseen_by})
     prepared = prepare_evaluation(job)
     with tempfile.TemporaryDirectory(prefix="lmray-baseline-") as folder:
         results = _evaluate_targets(job, prepared, ctx, Path(folder))
     label = job.targets[-1].label
-    return Scores(results[label].metrics, _hash_results(job, prepared, results)[label])
+    return Scores(_collect_metrics(prepared, label, results[label]), _hash_results(job, prepared, results)[label])
 
 
 def _free_models() -> None:

@@ -19,7 +19,7 @@ from lmray.job import EvaluateJob, Target
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores
-from lmray.store.metrics.names import get_metric
+from lmray.store.metrics.names import SEEN_ROWS, get_metric
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import open_store
 
@@ -27,6 +27,8 @@ MAX_CLOCK_SKEW_S = 3600.0
 """Tolerated clock skew within a cluster."""
 ScoreFn = Callable[[Target, Artifact], Scores]
 """Scores a version in place of a target of the job."""
+UnseenScoreFn = Callable[[Target, Artifact, tuple[str, ...]], Scores]
+"""The same, without the rows that the named versions were trained on."""
 logger = get_logger(__name__)
 
 
@@ -101,9 +103,11 @@ def check_regressions(
     run: str,
     digests_by_label: Mapping[str, Mapping[str, str]] | None = None,
     score: ScoreFn | None = None,
+    score_unseen: UnseenScoreFn | None = None,
 ) -> list[str]:
     """Record the metrics of the targets in `pinned_versions` (label -> `NAME@VERSION`). Describe each regression beyond
     `job.tolerances`, and each comparison that cannot be made. `score` scores an earlier version on the job's rows.
+    If that version was trained on some of them, `score_unseen` scores both versions on the others.
     Raises ConfigError for a tolerance on a metric that was not evaluated."""
     evaluations = Evaluations(open_store(job.storage))
     messages = []
@@ -118,6 +122,8 @@ def check_regressions(
         current = Evaluation(version, _settings_digest(job, target), dict(metrics), run, digests=digests)
 
         baseline = _find_baseline(job, target, current, history[version.partition("@")[0]], score)
+        if score_unseen is not None and baseline.version != version and SEEN_ROWS in baseline.metrics:
+            baseline, metrics = _score_on_unseen_rows(job, target, current, baseline.version, score_unseen)
         worse = _find_regressions(job.tolerances, baseline.metrics, metrics)
         evaluations.add(replace(current, worse=worse))
         for name, earlier in worse.items():
@@ -213,6 +219,20 @@ def _score_baseline(
     if missing := ", ".join(name for name in job.tolerances if name not in metrics):
         return _Baseline(version.ref, metrics, f"its {missing} is over other tokens, unlike a score such as eval.f1")
     return _Baseline(version.ref, metrics)
+
+
+def _score_on_unseen_rows(
+    job: EvaluateJob, target: Target, current: Evaluation, earlier: str, score: UnseenScoreFn
+) -> tuple[_Baseline, Mapping[str, float]]:
+    """The baseline `earlier` and the metrics of the current version, on the rows that neither was trained on."""
+    artifacts = Artifacts(open_store(job.storage))
+    both = (earlier, current.version)
+    try:
+        before = score(target, artifacts.find(earlier), both)
+        now = score(target, artifacts.find(current.version), both)
+    except LmrayError as error:
+        return _Baseline(earlier, {}, str(error)), current.metrics
+    return _Baseline(earlier, before.select_comparable(now.digests)), now.metrics
 
 
 def _select_same_rows(scores: Scores, current: Evaluation) -> dict[str, float]:

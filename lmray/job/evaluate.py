@@ -15,6 +15,9 @@ from lmray.models.spec import MODEL_PATH, ModelSpec
 from lmray.scheduling.resources.spec import Resources
 from lmray.store.metrics.names import get_metric
 
+UNSEEN_BY = "unseen_by"
+"""The field that the error names if too few rows remain."""
+
 
 class Target(Config):
     """One model to evaluate: the job's or another, with or without an adapter, or one behind a chat server."""
@@ -72,6 +75,9 @@ class EvaluateJob(Job):
     """Regression check: by metric, how much worse an artifact's version may be than in its first evaluation, in the
     metric's unit. A new version is compared with the artifact's latest evaluation. Its metrics are then recorded in the
     registry, and the run fails on a larger regression."""
+    unseen_by: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    """Versions, like `faq@production`, whose training rows are left out for all targets. The job fails if fewer than 30
+    rows and fewer than half remain. A gate sets this to compare with production."""
 
     @property
     def engine(self) -> EngineConfig | None:

@@ -18,6 +18,7 @@ from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.models.saved import SavedBase, SavedModel
 from lmray.scheduling.resources.hardware import is_out_of_memory
 from lmray.store.artifacts.artifact import Artifact, Artifacts, BucketFolder
+from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE, get_fingerprints_key
 from lmray.store.metrics.names import QUANTIZED_PREFIX, rename_scores
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 
@@ -44,6 +45,8 @@ class Candidate:
     """The coarsest quantization by which `output.quantize` has made it differ from what was trained."""
     has_quantized_scores: bool = False
     """Whether it was too large to be evaluated as saved, so that its run's scores are those on a quantized base."""
+    fingerprints: Path | None = None
+    """The fingerprints of its training rows. Federations and runs of earlier releases lack the file."""
 
     @classmethod
     def from_details(cls, details: Mapping[str, Any]) -> Candidate:
@@ -67,6 +70,7 @@ class Candidate:
             probe=probe,
             bits=bits,
             has_quantized_scores=details.get("has_quantized_scores", False),
+            fingerprints=folder.with_name(FINGERPRINTS_FILE),
         )
 
     def describe(self, *, storage: str | None, trust_remote_code: bool) -> SavedModel:
@@ -163,7 +167,7 @@ def register_model(
         origin["probe_difference"] = verification.difference
     if candidate.has_quantized_scores:
         metrics = rename_scores(metrics or {}, QUANTIZED_PREFIX)
-    return artifacts.register(
+    version = artifacts.register(
         name,
         candidate.folder,
         kind=candidate.kind,
@@ -174,3 +178,15 @@ def register_model(
         origin=origin,
         link=link,
     )
+    if content := _read_fingerprints(artifacts, candidate):
+        artifacts.store.put(get_fingerprints_key(version), content)
+    return version
+
+
+def _read_fingerprints(artifacts: Artifacts, candidate: Candidate) -> bytes | None:
+    if isinstance(candidate.folder, BucketFolder):  # this machine may have no copy of the run
+        run = candidate.folder.prefix.rpartition("/")[0]
+        return artifacts.store.get(f"{run}/{FINGERPRINTS_FILE}")
+    if candidate.fingerprints is None or not candidate.fingerprints.is_file():
+        return None
+    return candidate.fingerprints.read_bytes()

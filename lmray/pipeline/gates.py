@@ -1,11 +1,14 @@
 """Quality gates: compare a step's metrics with fixed thresholds, the base model or the production version.
 
 A score is compared only with one of the same digest. If production has none, it is scored again on the step's rows.
+Rows that either version was trained on are left out for both.
 Both versions are compared on the unquantized base model, which endpoints serve, unless that model does not fit.
 """
 
 from __future__ import annotations
 
+import json
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -15,13 +18,15 @@ from lmray.common.redaction import redact_urls
 from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation, list_evaluations
 from lmray.evaluate.versions import get_artifact_ref, make_version_job
-from lmray.job import EvaluateJob, Job, PipelineJob
+from lmray.job import EvaluateJob, FederateJob, Job, PipelineJob, SweepJob, SynthesizeJob, TrainJob
+from lmray.job.evaluate import UNSEEN_BY
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of
 from lmray.pipeline.record import GateResult
 from lmray.pipeline.rescoring import (
     can_score_again,
     get_trained_quantization,
+    is_of_validation_rows,
     make_evaluation,
     quantize_as_trained,
     score_version,
@@ -29,7 +34,8 @@ from lmray.pipeline.rescoring import (
 from lmray.programs import JobRunner
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.evaluations import Scores, is_score
-from lmray.store.metrics.names import QUANTIZED_PREFIX
+from lmray.store.artifacts.fingerprints import has_fingerprints
+from lmray.store.metrics.names import QUANTIZED_PREFIX, SEEN_ROWS
 from lmray.store.storage.store import open_store
 from lmray.train.method_scores import read_registered_scores
 
@@ -54,6 +60,8 @@ class _Comparison:
     """Why a score that an evaluation job can measure is not among those of production."""
     lacks_memory: bool = False
     """Whether the problem is that a model did not fit."""
+    lacks_rows: bool = False
+    """Whether the problem is that too few rows are unseen."""
 
 
 def evaluate_gates(
@@ -65,10 +73,12 @@ def evaluate_gates(
     digests: Mapping[str, str] | None = None,
     version: str | None = None,
     run: JobRunner | None = None,
+    seen_hint: str = "validate on a file of new rows",
 ) -> tuple[GateResult, ...]:
     """Checks `gates` against the `metrics`, with `digests`, that `job` produced for the `version` of `artifact`. A
     comparison with production passes if no version is in production. `run` runs the jobs that score production again;
-    without it, only stored scores count. Raises ScoringStoppedError."""
+    without it, only stored scores count. `seen_hint` says what to do if too few rows are unseen. Raises
+    ScoringStoppedError."""
     parsed = [Gate.parse(gate) for gate in gates]
     wanted = {gate.production for gate in parsed if gate.production}
     production = find_production_version(job.storage, artifact) if artifact and wanted else None
@@ -86,7 +96,12 @@ def evaluate_gates(
             name: one for name, one in registered.digests.items() if registered.metrics.get(name) == metrics.get(name)
         }
         candidate = Scores(metrics, {**same, **candidate.digests})
-        stored |= read_registered_scores(store, production).select_comparable(candidate.digests)
+        stored |= _select_fair(job, read_registered_scores(store, production), candidate.digests)
+
+    of_rows = {name for name in wanted if is_score(name) and is_of_validation_rows(job, name)}
+    _warn_of_seen_rows(job, production, candidate, of_rows, measurable)
+    if _must_leave_out_seen(job, production, of_rows) and SEEN_ROWS in metrics:
+        stored = {name: value for name, value in stored.items() if name not in of_rows & measurable}
 
     comparison = _Comparison(candidate, stored)
     if isinstance(job, EvaluateJob):
@@ -104,12 +119,60 @@ def evaluate_gates(
         verdict = _check_gate(gate, comparison.candidate.metrics, (production.ref, comparison.production))
         if verdict.bound is not None:
             verdict = replace(verdict, digest=comparison.candidate.digests.get(gate.production))
+        elif gate.production in measurable and comparison.lacks_rows:
+            verdict = replace(verdict, problem=f"{comparison.problem}; hint: {seen_hint}")
         elif gate.production in measurable:
             verdict = replace(verdict, problem=comparison.problem)
         elif is_score(gate.production):
             verdict = replace(verdict, problem=f"{NO_SCORE}; hint: {NO_SCORE_HINT}")
         verdicts.append(verdict)
     return tuple(verdicts)
+
+
+def _must_leave_out_seen(job: Job, production: Artifact, metrics: set[str]) -> bool:
+    """Whether any of `metrics` is of the step's validation rows, and the training rows of `production` are known."""
+    if not any(is_of_validation_rows(job, name) for name in metrics):
+        return False
+    return has_fingerprints(open_store(job.storage), production)
+
+
+def _warn_of_seen_rows(
+    job: Job, production: Artifact, candidate: Scores, of_rows: set[str], measurable: set[str]
+) -> None:
+    """Warns of the comparisons among `of_rows` from which the rows that a version has seen cannot be left out."""
+    if of_rows and not has_fingerprints(open_store(job.storage), production):
+        found = f"{production.ref} in production has no fingerprints of its training rows"
+        logger.warning(f"{found}, so the gate may score it on rows that it has seen, which would favor it")
+    elif of_rows - measurable and (SEEN_ROWS in candidate.metrics or SEEN_ROWS in production.metrics):
+        found = f"only training measures {', '.join(sorted(of_rows - measurable))}"
+        logger.warning(f"{found}, so the gate cannot leave out the validation rows that a version was trained on")
+
+
+def suggest_unseen_rows(pipeline: PipelineJob, step: str) -> str:
+    """The hint for the gated `step`, if production has seen most of its rows. A new split has as few unseen rows, so
+    its first version can only be promoted without a comparison."""
+    others = [gate for gate in pipeline.steps[step].gate if Gate.parse(gate).production is None]
+    no_comparison = shlex.quote(f"steps.{step}.gate={json.dumps(others)}")
+    once = f"promote once without the comparison by adding `{no_comparison}`, or validate on a file of new rows"
+
+    # The steps that train and those that evaluate must change together, or the rows of one are the other's test.
+    overrides = []
+    for name, other in pipeline.steps.items():
+        job = other.job
+        path = f"steps.{name}.job"
+        if isinstance(job, SweepJob | FederateJob):
+            job = job.job
+            path += ".job"
+        if not isinstance(job, TrainJob | EvaluateJob | SynthesizeJob) or job.data is None:
+            continue
+        held_out = job.data.eval
+        if held_out is not None and held_out.split is not None and not held_out.by_content:
+            overrides.append(f"{path}.data.eval.by_content=true")
+    if not overrides:
+        return once
+
+    split = f"with `{' '.join(overrides)}` in every run from now on, rows keep their side as the data changes"
+    return f"{split}; production has seen rows of that split too, so {once}"
 
 
 def _align_method_scores(made: Artifact, production: Artifact, stored: _Comparison, wanted: set[str]) -> _Comparison:
@@ -186,6 +249,8 @@ def _complete(
     try:
         return _score_again(job, registered, production, stored, wanted, run, as_trained=as_trained)
     except LmrayError as error:
+        if error.where == UNSEEN_BY:
+            return replace(stored, problem=f"cannot be compared on so few unseen rows: {error.found}", lacks_rows=True)
         hint = "once that is mended, rerun the command; or remove the gate for one run"
         problem = f"cannot be scored on these rows: {redact_urls(str(error))}; {hint}"
         return replace(stored, problem=problem, lacks_memory=isinstance(error, CapacityError | OutOfMemoryError))
@@ -204,19 +269,27 @@ def _score_again(
     """`stored`, completed by the scores `wanted` of `production`, on the rows of the step's `job`. `registered` is the
     version that the job made. `as_trained`: production gets the quantization of its own training."""
     evaluation = make_evaluation(job, registered)
+    ref = get_artifact_ref(evaluation.targets[-1])
+    version = None if ref is None else Artifacts(open_store(evaluation.storage)).find(ref)
+    if _must_leave_out_seen(job, production, wanted):
+        compared = (production.ref,) if version is None else (production.ref, version.ref)
+        evaluation = evaluation.model_copy(
+            update={"unseen_by": tuple(dict.fromkeys((*evaluation.unseen_by, *compared)))}
+        )
+
     of_production = quantize_as_trained(evaluation, production) if as_trained else evaluation
     candidate = stored.candidate
-    found = {**stored.production, **_find_evaluated(of_production, production, candidate.digests, only=wanted)}
+    found = dict(stored.production)
+    if not evaluation.unseen_by or SEEN_ROWS not in candidate.metrics:
+        found |= _find_evaluated(of_production, production, candidate.digests, only=wanted)
     if wanted <= found.keys():
         return _Comparison(candidate, found)
 
     scores = score_version(of_production, production, run, role="production")
     missing = wanted - found.keys()
     differing = missing - scores.select_comparable(candidate.digests).keys()
-    ref = get_artifact_ref(evaluation.targets[-1])
-    if differing and ref is not None:
-        # The step's own scores may be of an earlier release, or of rows that have changed since it ran.
-        version = Artifacts(open_store(evaluation.storage)).find(ref)
+    if differing and version is not None:
+        # The step's own scores may include seen rows, be of an earlier release, or be of rows that have changed since.
         again = score_version(evaluation, version, run, role="candidate")
         renewed = differing & again.digests.keys()
         metrics = {**candidate.metrics, **{name: again.metrics[name] for name in renewed}}
@@ -292,13 +365,22 @@ def _find_stored(job: Job, production: Artifact, digests: Mapping[str, str]) -> 
     """The stored metrics of `production` that compare with the scores of `job`, which have `digests`."""
     registered = Scores.from_version(production)
     if not isinstance(job, EvaluateJob):
-        return registered.select_comparable(digests)
+        return _select_fair(job, registered, digests)
 
     # No score of its training run counts here: that may have had another precision, quantization or engine.
     metrics = registered.select_comparable({})
     for evaluation in list_evaluations(job, production):
-        metrics |= evaluation.scores.select_comparable(digests)
+        metrics |= _select_fair(job, evaluation.scores, digests)
     return metrics
+
+
+def _select_fair(job: Job, scores: Scores, digests: Mapping[str, str]) -> dict[str, float]:
+    """The comparable `scores`, without those that include rows which the version has seen and can be measured again."""
+    metrics = scores.select_comparable(digests)
+    if SEEN_ROWS not in scores.metrics:
+        return metrics
+    unfair = {name for name in metrics if can_score_again(job, name) and is_of_validation_rows(job, name)}
+    return {name: value for name, value in metrics.items() if name not in unfair}
 
 
 def _find_evaluated(

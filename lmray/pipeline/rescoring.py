@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lmray.common.logs import get_logger
 from lmray.component_types import TASKS
 from lmray.context import Result
 from lmray.errors import OutOfMemoryError
@@ -20,6 +21,7 @@ from lmray.store.storage.store import open_store
 
 MAX_PREFIX_CHARS = 53
 """What the 64 characters of a run's name leave before `.production`."""
+logger = get_logger(__name__)
 
 
 class ScoringStoppedError(Exception):
@@ -40,6 +42,13 @@ def can_score_again(job: Job, metric: str) -> bool:
     if any(task.reports(metric) for task in training.evaluate.tasks):
         return True
     return metric == "eval.loss" and training.has_token_loss
+
+
+def is_of_validation_rows(job: Job, metric: str) -> bool:
+    """Whether the step's `job` measures `metric` on its validation rows, and not on the rows of a benchmark."""
+    args = job.evaluate if isinstance(job, EvaluateJob) else _get_training(job).evaluate
+    has_own_rows = any(task.reports(metric) and task.needs in ("model", "own_loss") for task in args.tasks)
+    return metric.startswith("eval.") and not has_own_rows
 
 
 def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
@@ -117,6 +126,10 @@ def score_version(evaluation: EvaluateJob, version: Artifact, run: JobRunner, *,
         raise OutOfMemoryError(f"run `{job.name}`", f"{version.ref} does not fit on its worker") from error
     if result.status == "stopped":
         raise ScoringStoppedError
+    if job.unseen_by and "rows" in result.details:
+        logger.info(
+            f"{prefix}: {version.ref} is scored on {result.details['rows']:,} rows that neither version has seen"
+        )
     scores = read_scores(job, result)
     add_evaluation(job, job.targets[-1], version.ref, scores, run=result.run)
     return scores

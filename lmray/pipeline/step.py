@@ -27,6 +27,7 @@ from lmray.pipeline.gates import (
     find_production_version,
     is_current,
     record_evaluation,
+    suggest_unseen_rows,
 )
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord
 from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
@@ -206,7 +207,10 @@ def _with_verdicts(step: ReadyStep, record: StepRecord, run: JobRunner | None = 
     job = _pin_candidate(step.config, record.version)
     artifact = artifact_of(step.tree, step.name)
     version = record.gives.get("artifact")
-    verdicts = evaluate_gates(gates, record.metrics, job, artifact, digests=record.digests, version=version, run=run)
+    hint = suggest_unseen_rows(step.pipeline, step.name)
+    verdicts = evaluate_gates(
+        gates, record.metrics, job, artifact, digests=record.digests, version=version, run=run, seen_hint=hint
+    )
     checked = replace(record, verdicts=verdicts)
     _record_gates(step, checked)
     return checked

@@ -15,6 +15,7 @@ from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.data.chat.template import SYSTEM
+from lmray.data.fingerprints import encode_fingerprints
 from lmray.errors import ArtifactError
 from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json
@@ -28,9 +29,10 @@ from lmray.models.loading.load import read_stop_token_ids
 from lmray.models.registration import NOT_COMPARED, Candidate, Verification, register_model, verify_model
 from lmray.store.artifacts.artifact import UNQUANTIZED, Artifact, Artifacts, name_unquantized
 from lmray.store.artifacts.evaluations import is_score
+from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE
 from lmray.store.metrics.events import EventLog
-from lmray.store.metrics.names import rename_scores
-from lmray.store.storage.files import MANIFEST, folder_digests, write_json
+from lmray.store.metrics.names import SEEN_ROWS, rename_scores
+from lmray.store.storage.files import MANIFEST, folder_digests, write_atomic, write_json
 from lmray.store.storage.store import open_store
 from lmray.train.final_evaluation import (
     check_stop,
@@ -40,10 +42,10 @@ from lmray.train.final_evaluation import (
     get_trained_prefix,
     quantize_final_model,
 )
-from lmray.train.initial_adapter import find_initial_adapter
 from lmray.train.interrupts import throttle
 from lmray.train.method_scores import hash_method_score
 from lmray.train.planning.preflight import compute_cost
+from lmray.train.planning.seen_rows import list_parents, list_trained
 from lmray.train.record import RESULT, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
 from lmray.train.result_validation import drops_quantization, is_qlora, must_validate_again
@@ -68,6 +70,8 @@ def evaluate_and_register(
     """Verifies the saved model, quantizes it if the job asks for that, evaluates it, and saves the run's result."""
     job = trainer.job
     ctx = trainer.ctx
+    if not is_site:  # a fingerprint would confirm a guess of a site's row
+        _save_fingerprints(trainer)
     details = _collect_details(trainer, {}, peaks)
     kept = _make_kept_candidate(job, ctx.folder, details)
     verifications: dict[str, Verification] = {job.artifact_kind: _verify(trainer, kept)}
@@ -110,6 +114,18 @@ def evaluate_and_register(
         started=started,
     )
     return ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))
+
+
+def _save_fingerprints(trainer: Trainer) -> None:
+    """Writes the fingerprints of the trained rows into the run's folder, from which every registration takes them."""
+    ctx = trainer.ctx
+    content = encode_fingerprints(list_trained(trainer.prepared))
+
+    def write() -> None:
+        ctx.folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
+        write_atomic(ctx.folder / FINGERPRINTS_FILE, content)
+
+    ctx.retry(f"saving the fingerprints of {ctx.folder}", write, hint=get_resume_hint(ctx))
 
 
 def _registers(job: TrainJob) -> bool:
@@ -266,6 +282,10 @@ def _collect_model_metrics(
 
     for evaluation in evaluations.values():
         metrics.update(evaluation.metrics)
+
+    seen = trainer.plan.data.seen
+    if seen is not None and seen["seen"]:
+        metrics[SEEN_ROWS] = seen["seen"]
     return metrics
 
 
@@ -308,16 +328,11 @@ def _collect_details(
     """The `details` of the run's result: where the model is, what it was made from, and how the run went."""
     job = trainer.job
     kind = "model" if job.quantize else job.artifact_kind
-    parents = tuple(trainer.prepared.model.parents)
-    initial_adapter = find_initial_adapter(job)
-    if initial_adapter is not None:
-        parents += (initial_adapter.ref,)
-
     details: dict[str, Any] = {
         kind: str(trainer.ctx.folder / job.result_folder),
         "kind": kind,
         "base": {name: value for name, value in trainer.plan.model.items() if name in BASE_MODEL_FIELDS},
-        "parents": parents,
+        "parents": list_parents(job, trainer.prepared),
         "run_key": trainer.plan.run_key,
         "micro_batch": trainer.micro_batch,
     }
@@ -330,6 +345,7 @@ def _collect_details(
         "datasets": trainer.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
         "stratify": job.data.eval is not None and job.data.eval.stratify,
+        "by_content": job.data.eval is not None and job.data.eval.by_content,
         # A detected format has no mapping, and whoever prompts the model must know these two facts about it.
         "plain_text": not trainer.prepared.examples.has_chats,
         "has_system_messages": SYSTEM in trainer.prepared.examples.features,

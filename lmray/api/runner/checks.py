@@ -274,6 +274,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.data.examples import read_examples
     from lmray.data.retrieval import read_retrieval_examples
     from lmray.evaluate.program import find_length_warning, prepare_evaluation
+    from lmray.evaluate.seen_rows import describe_seen
     from lmray.evaluate.servers import list_server_targets
     from lmray.models.pooling.spec import require_pooling_task
 
@@ -303,6 +304,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
         f"data       {held_out} held out, {num_generated} completions for {tasks}"
         if job.data
         else f"data       from {tasks}",
+        *(f"seen       {line}" for line in describe_seen(prepared.seen_rows, held_out)),
         *([f"engine     {job.engine.name}, started once for each model"] if job.engine else []),
         *([f"warning    {skipped}"] if skipped else []),
         *([f"warning    rows with an empty completion are skipped, such as {empty[0]}"] if empty else []),

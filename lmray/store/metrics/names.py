@@ -22,6 +22,7 @@ class Metric:
     """`min`, `max`, or empty where neither is better."""
 
 
+SEEN_ROWS = "data.seen_rows"
 METRICS = {
     "train.loss": Metric("nats/token", "Mean loss over the supervised tokens of one optimizer step.", "min"),
     "train.router_aux_loss": Metric(
@@ -148,6 +149,7 @@ METRICS = {
     "model.parameters": Metric("parameters", "Parameters of the model, adapter included."),
     "model.trainable_parameters": Metric("parameters", "Trainable parameters."),
     "model.bytes": Metric("bytes", "Size of the saved artifact.", "min"),
+    SEEN_ROWS: Metric("rows", "Validation rows whose input the model was trained on; absent if there are none."),
     "run.seconds": Metric("s", "Wall-clock time of the run.", "min"),
     "run.cost": Metric("", "Workers times hours times `resources.price_per_worker_hour`, in its currency.", "min"),
     "run.prepare_seconds": Metric("s", "Time before the first step: reading data, loading the model.", "min"),

@@ -88,6 +88,20 @@ class BosFacts(TypedDict):
     """The number of examples that start with two BOS tokens."""
 
 
+class SeenFacts(TypedDict):
+    """The validation rows whose input the model is trained on."""
+
+    rows: int
+    """All validation rows."""
+    seen: int
+    inherited: int
+    """The seen rows that a version among `parents`, or an ancestor of it, was trained on."""
+    parents: list[str]
+    """The versions that the run continues."""
+    unknown: list[str]
+    """The versions in its lineage that have no fingerprints."""
+
+
 class DataFacts(Facts):
     """The plan's `data`: counts of examples, sequences and tokens. The keys are stored."""
 
@@ -102,6 +116,7 @@ class DataFacts(Facts):
     """Examples without a completion token."""
     empty_rows: list[str]
     held_out_too: int = 0
+    seen: SeenFacts | None = None
     names_left_out: bool = False
     bad_rows: dict[str, Any] | None = None
     row_counts: dict[str, Any]

@@ -56,6 +56,7 @@ from lmray.train.planning.recomputation import KEPT_PART, choose_recomputation, 
 from lmray.train.planning.rollouts import check_rollouts
 from lmray.train.planning.row_counts import describe_rows
 from lmray.train.planning.schedule import Schedule, compute_schedule, find_schedule_warnings
+from lmray.train.planning.seen_rows import count_seen, describe_seen
 from lmray.train.planning.shape import compute_shape
 from lmray.train.planning.steps import (
     check_layers,
@@ -246,6 +247,7 @@ class TrainPlan:
             lines.append(f"data       {data.empty} without a completion token dropped: {rows}")
 
         lines.append(f"read       {describe_rows(data.row_counts)}")
+        lines += describe_seen(data.seen)
         lines += describe_labels(data)
         lines += describe_unread(data.findings)
         return lines
@@ -565,6 +567,8 @@ def _describe_data(job: TrainJob, prepared: PreparedTraining) -> DataFacts:
     data.findings["unused_columns"] = find_unused_columns(job, data.findings)
     if labels := summarize_labels(job, prepared.examples):
         data["labels"] = labels
+    if prepared.examples.eval and not data.sample:
+        data["seen"] = count_seen(job, prepared)
     return data
 
 

@@ -22,6 +22,7 @@ from lmray.train.planning.pruning import find_pruning_warnings
 from lmray.train.planning.recurrent import find_recurrent_warnings
 from lmray.train.planning.references import find_reference_warnings
 from lmray.train.planning.rollouts import find_rollout_warnings
+from lmray.train.planning.seen_rows import find_seen_warnings
 from lmray.train.planning.untrained_tokens import find_untrained_token_warnings
 
 
@@ -46,6 +47,7 @@ def find_warnings(
         *find_rollout_warnings(job, planner.shape, rows_per_step),
         *find_reference_warnings(job, has_references=bool(planner.prepared.references)),
         *find_data_warnings(data),
+        *find_seen_warnings(data.seen),
         *find_label_warnings(job, data),
     )
 

@@ -65,6 +65,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         render_paragraph(_format_status(run), "quiet"),
         *_divergence_section(run.diverged),
         *_headline_section(run),
+        *_seen_rows_section(run),
         *_scored_base_section(run),
         *_attempts_section(run),
         *_oom_section(run),
@@ -102,6 +103,17 @@ def _format_status(run: RunRecord) -> str:
         return run.status
     artifact = f"; registered as {run.result.artifact}" if run.result.artifact else ""
     return f"{run.status} in {human_seconds(run.result.seconds)}{artifact}"
+
+
+def _seen_rows_section(run: RunRecord) -> Iterator[str]:
+    facts = run.plan.data.seen
+    if facts is None:
+        return
+    if facts["seen"]:
+        found = f"The model was trained on the input of {facts['seen']:,} of the {facts['rows']:,} validation rows"
+        yield render_paragraph(f"{found}, so its scores are too good.", "bad")
+    elif not facts["unknown"]:
+        yield render_paragraph(f"The model has seen none of the {facts['rows']:,} validation rows.", "quiet")
 
 
 def _attempts_section(run: RunRecord) -> Iterator[str]:
