@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Mapping as Mapping_
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,6 +16,8 @@ from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 from lmray.models.call import supply_system_message
 from lmray.models.vision.image import Image
+
+ClassNames = Mapping_[str, Sequence[str]]
 
 
 @dataclass(frozen=True)
@@ -158,6 +160,8 @@ class DataRow:
     """`file:row`, for error messages."""
     value: dict[str, Any]
     """The record's cells, by column."""
+    class_names: ClassNames = field(default_factory=dict)
+    """The names that the record's file declares for each `ClassLabel` column, whose cells are indices."""
 
     def locate(self, column: str) -> str:
         """The location of a cell, for error messages."""

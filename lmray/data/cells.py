@@ -14,6 +14,7 @@ from pydantic import BeforeValidator, Field
 from lmray.data.base import DataRow
 from lmray.data.chat.contents import read_content
 from lmray.data.chat.turns import SHAREGPT, Turn, check_has_completion, detect_dialect, read_column, read_turns
+from lmray.data.class_labels import name_class
 from lmray.data.fields import get_field, parse_cell
 from lmray.data.values import describe_type
 from lmray.errors import DataError
@@ -114,10 +115,17 @@ def read_input(row: DataRow, columns: Sequence[str]) -> str:
 
 
 def read_label(row: DataRow, column: str, rename: Mapping[str, str | None]) -> str:
-    """The text of `column` after `rename`, which also applies to the items of a list. Empty if there is no label."""
+    """The text of `column` after `rename`, which also applies to the items of a list. Empty if there is no label. A
+    `ClassLabel` gives the name that the row's file has for it."""
     cell = read_column(row, column)
     if _is_null(cell):
         return ""
+    if column in row.class_names:
+        if type(cell) is int:
+            return name_class(row, column, cell, rename) or ""
+        if isinstance(cell, list) and all(type(item) is int for item in cell):
+            return format_cell([name_class(row, column, item, rename) for item in cell]) or ""
+
     text = read_cell(row, column, allows_bool=True).strip()
     if text in rename:
         return rename[text] or ""
@@ -177,6 +185,9 @@ def has_other_texts(cell: object) -> bool:
 def read_reply(row: DataRow, column: str, *, follows_turns: bool = False) -> tuple[Turn, ...]:
     """The turns of the completion in `column`. `follows_turns`: the prompt is messages. After a plain prompt, a text
     with a whole dialogue is what the model is asked to write. Raises DataError."""
+    if column in row.class_names:
+        return ({"role": "assistant", "content": read_label(row, column, {})},)
+
     cell = read_column(row, column)
     turns = find_turns(cell)
     if turns is None and follows_turns and is_turn_list(cell):

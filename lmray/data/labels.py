@@ -1,7 +1,7 @@
 """Turns a column of labels into the choices of a new job.
 
 What it finds is written into the mapping, as `choices` and `rename`. So the user can see and change it, and the job
-reads every later file in the same way.
+reads every later file in the same way. Only the names of a `ClassLabel` are not: each file has its own.
 """
 
 from __future__ import annotations
@@ -10,12 +10,14 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from lmray.data.cells import ColumnNames, format_cell
+from lmray.data.base import DataRow
+from lmray.data.cells import ColumnNames, format_cell, read_label
 from lmray.data.fields import get_field
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
@@ -70,25 +72,26 @@ class LabelColumn:
 
 def read_labels(sources: Sequence[DataSource], columns: Sequence[str]) -> LabelColumn:
     """The labels in all rows of `sources`, and in the validation files of folders. `columns` has the label column of
-    each source. Raises DataError if a source cannot be read, or if they name their classes differently."""
+    each source. Raises DataError if a source cannot be read, or has indices whose names are in doubt."""
     train = []
     held_out = {}
     declared = set[tuple[str, ...]]()
     for source, column in zip(sources, columns, strict=True):
         opened = _open(source, column, "train")
-        train.append(_count_cells(get_field(row.value, column) for row in islice(opened.rows, source.max_rows)))
+        train.append(_count_cells(_get_label(row, column) for row in islice(opened.rows, source.max_rows)))
         declared |= read_class_names(source.source, opened.files, column)
         if not Path(source.source).expanduser().is_dir():
             continue
         validation = _open(source, column, "validation")
         if validation.files != opened.files:
-            held_out[source.source] = _count_cells(get_field(row.value, column) for row in validation.rows)
+            held_out[source.source] = _count_cells(_get_label(row, column) for row in validation.rows)
             declared |= read_class_names(source.source, validation.files, column)
 
-    if len(declared) > 1:
-        found = f"has other class names from file to file: {' against '.join(map(quote_labels, sorted(declared)))}"
-        raise DataError(f"column `{columns[0]}`", found, hint="save the names in place of their indices")
-    labels = _judge([*train, *held_out.values()], columns[0], next(iter(declared), ()))
+    parts = [*train, *held_out.values()]
+    if declared:
+        labels = _judge_classes(sum(parts, Counter[str]()), columns[0], sorted(declared))
+    else:
+        labels = _judge(parts, columns[0])
 
     rename = labels.rename or {}
     unlabelled = tuple(name for name, cells in held_out.items() if not any(rename.get(cell, cell) for cell in cells))
@@ -98,7 +101,17 @@ def read_labels(sources: Sequence[DataSource], columns: Sequence[str]) -> LabelC
 
 def find_labels(cells: Iterable[Any], column: str, class_names: Sequence[str] = ()) -> LabelColumn:
     """The labels among the `cells` of `column`. `class_names` are those of its `ClassLabel`, if it is one."""
-    return _judge([_count_cells(cells)], column, class_names)
+    counts = _count_cells(cells)
+    return _judge_classes(counts, column, [class_names]) if class_names else _judge([counts], column)
+
+
+def _get_label(row: DataRow, column: str) -> object:
+    """The cell of `column`, or the name that it stands for in the row's file."""
+    if column in row.class_names:
+        with suppress(DataError):  # reported when the data is read
+            return read_label(row, column, {NO_LABEL: NO_LABEL})
+        return None
+    return get_field(row.value, column)
 
 
 def _open(source: DataSource, column: str, split: Split) -> OpenedSource:
@@ -118,11 +131,9 @@ def _count_cells(cells: Iterable[Any]) -> Counter[str]:
     return counts
 
 
-def _judge(parts: Sequence[Counter[str]], column: str, class_names: Sequence[str]) -> LabelColumn:
+def _judge(parts: Sequence[Counter[str]], column: str) -> LabelColumn:
     """`parts` are the counts of the cells in each source and split."""
     counts = sum(parts, Counter[str]())
-    if class_names:
-        return _name_classes(counts, column, class_names)
     num_long = sum(len(cell) > 4 * MAX_LABEL_CHARS for cell in counts)
     if len(counts) > MAX_DISTINCT_CELLS or num_long > MAX_CHOICES:
         return LabelColumn()
@@ -152,11 +163,18 @@ def _judge(parts: Sequence[Counter[str]], column: str, class_names: Sequence[str
     return LabelColumn(_list_choices(labels), rename or None, tuple(notes))
 
 
-def _name_classes(counts: Counter[str], column: str, names: Sequence[str]) -> LabelColumn:
-    rename: dict[str, str | None] = {
-        str(index): name for index, name in enumerate(names) if name not in ("", str(index))
-    }
-    notes = [f"labels     column `{column}` holds the indices of {quote_labels(names)}"] if rename else []
+def _judge_classes(counts: Counter[str], column: str, declared: Sequence[Sequence[str]]) -> LabelColumn:
+    """`declared` has each list of names that a file declares for `column`. Cells in `counts` that are still indices
+    come from a file without names, such as a CSV file. Raises DataError if the lists disagree about them."""
+    names = dict.fromkeys(name for listed in declared for name in listed)
+    notes = [f"labels     column `{column}` holds the indices of {quote_labels(names)}"]
+    rename: dict[str, str | None] = {}
+    if any(cell.strip("[]").partition(",")[0].isdecimal() and cell not in names and "" not in names for cell in counts):
+        if len(declared) > 1:
+            lists = " against ".join(map(quote_labels, declared))
+            found = f"has bare indices in one file, and other class names from file to file: {lists}"
+            raise DataError(f"column `{column}`", found, hint="save the names in place of their indices")
+        rename = {str(index): name for index, name in enumerate(declared[0]) if name != str(index)}
     if any(cell.startswith("[") for cell in counts):
         notes.append(_describe_several(max(counts, key=len), column))
         return LabelColumn(rename=rename or None, notes=tuple(notes), has_several=True)

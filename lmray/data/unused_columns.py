@@ -42,7 +42,7 @@ class UnusedColumns:
             return
         new = [name for name, value in row.value.items() if name not in self._known and value not in (None, "", [], {})]
         if new:
-            self._read(DataRow(row.where, _AccessRecorder(row.value, self._used)))
+            self._read(DataRow(row.where, _AccessRecorder(row.value, self._used), row.class_names))
             self._unused |= dict.fromkeys(name for name in new if name not in self._used)
             self._known.update(new)
 

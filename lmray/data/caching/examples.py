@@ -17,7 +17,7 @@ import numpy as np
 from lmray.component_types import MAPPINGS
 from lmray.config import Component
 from lmray.config.plugins import allow_loaded_plugins
-from lmray.data.base import DataRow, Example
+from lmray.data.base import ClassNames, DataRow, Example
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.digests import DIGEST_BYTES, ContentSpool, hash_conversation, hash_tokenizer_input
 from lmray.data.caching.entries import map_arrays, save_arrays
@@ -44,7 +44,7 @@ class ExampleStore:
         self._starts = arrays["starts"]
         self.digests = arrays["digests"]
         self.locations = RowLocations(tuple(metadata["names"]), arrays["files"], arrays["rows"])
-        self.decoder = RowDecoder(metadata["sources"])
+        self.decoder = RowDecoder(metadata["sources"], metadata.get("class_names"))
 
     def __getitem__(self, index: int) -> Example:
         return self.decoder.decode(self.read_line(index), index, self.locations[index])
@@ -61,7 +61,8 @@ class ExampleStore:
 class RowDecoder:
     """Turns the lines of a store into examples. It can be pickled."""
 
-    def __init__(self, sources: Sequence[Mapping[str, Any]]):
+    def __init__(self, sources: Sequence[Mapping[str, Any]], class_names: Mapping[str, ClassNames] | None = None):
+        self._class_names = class_names or {}
         self._source_starts = [source["first"] for source in sources]
         self._mappings = [_load_mapping(source["mapping"]) for source in sources]
         self._require_completion = [source.get("answered", True) for source in sources]
@@ -74,7 +75,12 @@ class RowDecoder:
         source = bisect_right(self._source_starts, index) - 1
         mapping = self._mappings[source]
         make = mapping.to_example if self._require_completion[source] else mapping.to_prompt_example
-        return set_loss_mask(make(DataRow(where, value)), assistant_only_loss=self._assistant_only_loss[source])
+        row = DataRow(where, value, self._class_names.get(_get_file(where), {}))
+        return set_loss_mask(make(row), assistant_only_loss=self._assistant_only_loss[source])
+
+
+def _get_file(where: str) -> str:
+    return where.rpartition(":")[0]
 
 
 def _dump_example(example: Example) -> list[Any]:
@@ -183,6 +189,8 @@ class ExampleStoreWriter:
     def __init__(self, folder: Path):
         self.folder = folder
         self.sources = list[dict[str, Any]]()
+        self._class_names = dict[str, ClassNames]()
+        """By file, since the cells of a stored row are still indices."""
         self._locations = RowLocationsBuilder()
         self._starts = array("q", [0])
         self._digests = bytearray()
@@ -214,6 +222,8 @@ class ExampleStoreWriter:
         self._file.write(line)
         self._starts.append(self._starts[-1] + len(line))
         self._locations.add(row.where)
+        if row.class_names:
+            self._class_names[_get_file(row.where)] = row.class_names
         self._digests += hash_tokenizer_input(example)
         self._contents.add(example)
 
@@ -226,6 +236,7 @@ class ExampleStoreWriter:
             "line_ends": np.array(self._starts[1:]),
             "digests": np.array(self._digests, dtype=np.uint8),
             "names": encode_json(locations.names),
+            "class_names": encode_json(self._class_names),
             "files": locations.files_M,
             "rows": locations.rows_M,
         }
@@ -237,6 +248,7 @@ class ExampleStoreWriter:
         self._locations.extend(RowLocations(decode_json(arrays["names"]), arrays["files"], arrays["rows"]))
         self._digests += arrays["digests"].tobytes()
         self._contents.extend(arrays)
+        self._class_names |= decode_json(arrays["class_names"])
 
     @property
     def digests(self) -> np.ndarray:
@@ -258,7 +270,7 @@ class ExampleStoreWriter:
             "rows": locations.rows_M,
         }
         save_arrays(arrays, self.folder / INDEX_FILE)
-        return {"names": list(locations.names), "sources": self.sources}
+        return {"names": list(locations.names), "sources": self.sources, "class_names": self._class_names}
 
 
 def _load_mapping(fields: Mapping[str, Any]) -> RowMapping:

@@ -173,7 +173,7 @@ class ImageReader:
         if self._joins_columns and column is None and (sources := find_numbered_columns(row)):
             column = "`, `".join(sources)
             references = [image for name in sources for image in list_references(row.value[name])]
-            row = DataRow(row.where, row.value | {column: references})
+            row = DataRow(row.where, row.value | {column: references}, row.class_names)
         media = {name: value for name, value in row.value.items() if name in ("video", "videos", "audio", "audios")}
         check_text_only(media, item.messages, row.where)
         changes = {"messages": self._load(row, item.messages, column)}

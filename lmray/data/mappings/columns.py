@@ -24,6 +24,7 @@ from lmray.data.cells import (
 )
 from lmray.data.chat.contents import read_content
 from lmray.data.chat.turns import Turn, detect_dialect, get_tools, prepend_system, read_turns, strip_completion
+from lmray.data.class_labels import describe_renamed_class, find_choice_index
 from lmray.data.fields import get_field
 from lmray.data.row_choices import read_choices
 
@@ -84,6 +85,8 @@ class Columns(ChatMapping):
         return Prompt((*self._read_system(row), *prompt), row.where, tools=self._read_tools(row, has_turns=bool(turns)))
 
     def describe_unused(self, row: DataRow) -> str | None:
+        if self.choices is None and (note := describe_renamed_class(row, self.completion, self.rename)):
+            return note
         system = row.value.get("system")
         if self.system is not None or "system" in self.input_columns:
             return None
@@ -132,11 +135,22 @@ class Columns(ChatMapping):
     def _read_reply(self, row: DataRow, *, follows_turns: bool) -> tuple[Turn, ...]:
         if self.choices is None and not self.rename:
             return read_reply(row, self.completion, follows_turns=follows_turns)
-        answer = read_label(row, self.completion, self.rename or {})
-        if self.choices is not None:
+        if self.choices is None:
+            answer = read_label(row, self.completion, self.rename or {})
+        else:
             choices = read_choices(row, list_names(self.choices))
-            answer = choices.select(answer, self.first_index, row.locate(self.completion))
+            answer = choices.select(self._read_pointer(row), self.first_index, row.locate(self.completion))
         return ({"role": "assistant", "content": answer},)
+
+    def _read_pointer(self, row: DataRow) -> str:
+        """What points to the right choice: its index, letter or text. The names of a `ClassLabel` may be none of these,
+        so they count only where they are the choices' marks or texts."""
+        rename = self.rename or {}
+        if self.first_index is None:
+            return read_label(row, self.completion, rename)
+        if not rename and (index := find_choice_index(row, self.completion)) is not None:
+            return str(index + self.first_index)
+        return read_label(DataRow(row.where, row.value), self.completion, rename)
 
     def _read_system(self, row: DataRow) -> tuple[Turn, ...]:
         return ({"role": "system", "content": read_cell(row, self.system)},) if self.system else ()

@@ -11,6 +11,7 @@ from pydantic import Field, field_validator, model_serializer
 from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import DataRow, Example, Mapping, Prompt
 from lmray.data.cells import ColumnNames, Renames, format_names, list_names, read_input, read_label
+from lmray.data.class_labels import describe_renamed_class
 from lmray.data.question import MAX_CHOICES, Question, format_choice
 from lmray.data.reasoning import split_reasoning
 from lmray.data.values import parse_bool
@@ -86,6 +87,9 @@ class Decision(Mapping):
     def to_prompt_example(self, row: DataRow) -> Example:
         raise DataError(row.where, "is read as a decision, which has no completions to sample", hint="`method: sft`")
 
+    def describe_unused(self, row: DataRow) -> str | None:
+        return describe_renamed_class(row, self.label, self.rename)
+
     def find_unknown_label(self, row: DataRow) -> str | None:
         """The row's label, if it is none of the choices."""
         label = self._parse_label(row)
@@ -101,6 +105,8 @@ class Decision(Mapping):
         flag = parse_bool(label)  # spreadsheets write `TRUE`
         if flag is not None and flag in self.choices:
             return format_choice(flag)
+        if self.label in row.class_names and all(map(str.isdecimal, labels)) and not label.isdecimal():
+            return read_label(DataRow(row.where, row.value), self.label, self.rename or {})  # the choices are indices
         return label
 
     def _read_label(self, row: DataRow) -> str:

@@ -19,6 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from lmray.data.base import DataRow
+from lmray.data.class_labels import parse_class_names
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.readers.blocks import RowBlock, parse_pieces
 from lmray.data.readers.csv_files import CsvDialect, read_csv, sniff_dialect
@@ -227,7 +228,8 @@ class ArrowRows:
         with _explain_file_errors(self.name):
             try:
                 values = self.batch.to_pylist()
-            except pa.ArrowException as error:
+                class_names = parse_class_names(self.batch.schema.metadata)
+            except (pa.ArrowException, json.JSONDecodeError) as error:
                 raise _make_corrupt_error(self.name, self.kind, self.first, error) from None
         for name, column in zip(self.batch.schema.names, self.batch.columns, strict=True):
             if _may_hold_nan(column):
@@ -235,7 +237,7 @@ class ArrowRows:
                     value[name] = replace_nans(value[name])
         nested = any(pa.types.is_nested(field.type) for field in self.batch.schema)
         for number, value in enumerate(values, start=self.first + 1):
-            yield DataRow(f"{self.name}:{number}", drop_nested_nulls(value) if nested else value)
+            yield DataRow(f"{self.name}:{number}", drop_nested_nulls(value) if nested else value, class_names)
 
     def __reduce__(self) -> Any:
         """Pickles in Arrow's stream format: a pickled slice would hold the whole batch that it was cut from."""

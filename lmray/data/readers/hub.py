@@ -11,6 +11,7 @@ from typing import Any
 import datasets
 
 from lmray.data.base import DataRow
+from lmray.data.class_labels import list_class_names
 from lmray.data.readers.files import drop_nested_nulls, replace_nans
 from lmray.errors import DataError, did_you_mean
 
@@ -96,5 +97,6 @@ def _disable_image_decoding(feature: Any) -> None:
 
 def _iter_rows(dataset: datasets.Dataset, name: str) -> Iterator[DataRow]:
     _disable_image_decoding(dataset.info.features)
+    class_names = list_class_names(dataset.features.to_dict())
     for number, value in enumerate(dataset, start=1):
-        yield DataRow(f"{name}:{number}", drop_nested_nulls(replace_nans(value)))
+        yield DataRow(f"{name}:{number}", drop_nested_nulls(replace_nans(value)), class_names)

@@ -6,10 +6,12 @@ import datasets
 import openpyxl
 import pytest
 
+from lmray.data.base import DataRow
 from lmray.data.examples import read_examples
 from lmray.data.guess import inspect_source
 from lmray.data.labels import find_labels, read_labels
 from lmray.data.mappings.columns import Columns
+from lmray.data.mappings.decision import Decision
 from lmray.data.spec import DataSource, DataSpec
 from lmray.data.spellings import find_alike
 from lmray.errors import DataError
@@ -103,8 +105,51 @@ def test_a_class_label_has_its_names(tmp_path, monkeypatch):
         assert read_completions(source, labels.to_decision("text", "label")) == ["bad", "good"]
 
     make_dataset([0], datasets.ClassLabel(names=["bad", "good"])).to_parquet(tmp_path / "other.parquet")
+    both = DataSource(source=str(tmp_path / "*.parquet"))
+    assert read_completions(both.source, read_labels([both], ["label"]).to_decision("text", "label")) == [
+        "bad",
+        "bad",
+        "good",
+    ]
+
+    bare = DataSource(source=str(write_jsonl(tmp_path / "bare.jsonl", [{"text": "a", "label": 0}])))
+    labels = read_labels([DataSource(source=str(tmp_path / "rows.parquet")), bare], ["label"] * 2)
+    assert read_completions(bare.source, labels.to_decision("text", "label")) == ["good"]
     with pytest.raises(DataError, match="class names"):
-        read_labels([DataSource(source=str(tmp_path / "*.parquet"))], ["label"])
+        read_labels([both, bare], ["label"] * 2)
+
+
+@pytest.mark.parametrize(
+    ("names", "rename", "expected"),
+    [
+        ("c a b", None, "c a b"),
+        ("c a b", {"a": "first"}, "c first b"),
+        # Earlier releases wrote the names of the first file into the job.
+        ("c a b", {"0": "a", "1": "b", "2": "c"}, "c a b"),
+        ("new a b", {"0": "a", "1": "b"}, "new a b"),
+        ("x y a", {"0": "a", "1": "b"}, "x y a"),
+        ("1 2 3", {"0": "1", "1": "2", "2": "3"}, "1 2 3"),
+        ("3 1 2", {"0": "1", "1": "2", "2": "3"}, "3 1 2"),
+        # The user has edited them.
+        ("a b c", {"0": "first", "1": "b", "2": "b"}, "first b b"),
+        ("a b c", {"0": "c"}, "c b c"),
+    ],
+)
+def test_an_index_means_the_name_in_its_own_file(tmp_path, names, rename, expected):
+    source = str(tmp_path / "rows.parquet")
+    make_dataset([0, 1, 2, -1], datasets.ClassLabel(names=names.split())).to_parquet(source)
+    assert read_completions(source, Columns(prompt="text", completion="label", rename=rename)) == expected.split()
+
+
+def test_a_class_label_may_point_to_choices_or_be_asked_for_as_an_index():
+    row = DataRow("a:1", {"text": "Which?", "options": ["x", "y", "z"], "label": 0}, {"label": ("C", "A", "B")})
+    mapping = Columns(prompt="text", completion="label", choices="options")
+    assert mapping.to_example(row).completion == "z"
+    assert mapping.to_example(DataRow("a:1", row.value, {"label": ("one", "two", "three")})).completion == "x"
+    assert Decision(choices=("0", "1", "2")).to_example(row).completion == "0"
+    assert "`C` is read as `other`" in str(Decision(rename={"0": "other"}).describe_unused(row))
+    with pytest.raises(DataError, match="no name"):
+        Decision().to_example(DataRow("a:1", {"text": "a", "label": 3}, row.class_names))
 
 
 def test_a_list_of_class_labels_has_their_names(tmp_path):
