@@ -24,6 +24,14 @@ STORED_KEYS = {name: key for key, name in YAML_NAMES.items()}
 _SYNONYMS = YAML_NAMES | STORED_KEYS
 _COMPONENTS_WITH_DEFAULT = ("method", "adapter", "sharding", "engine")
 """Merged over `engine: vllm`, the mapping `{max_length: 512}` must keep that name, or it would mean the default."""
+_REPLACED_IN_EVAL = {
+    "sources": ("split", "by", "by_prompt", "by_content", "stratify"),
+    "split": ("sources",),
+    "by": ("by_prompt",),
+    "by_prompt": ("by", "by_content"),
+    "by_content": ("by_prompt",),
+}
+"""A way to validate in `data.eval` -> the keys of the ways that it cannot be combined with."""
 
 
 @dataclass
@@ -84,7 +92,9 @@ def set_value(document: Document, path: Sequence[str], value: object, origin: st
         else:
             section = {"name": parent} if isinstance(parent, str) else {}  # `adapter: lora`, then `adapter.r=4`
             merged = leaf if depth < len(path) - 1 else _merge_at(parent, key, leaf)
-            leaf = _update(parent if isinstance(parent, dict) else section, {key: merged})
+            if isinstance(parent, dict):
+                section = _drop_replaced(path[depth - 1], parent, {key: merged}) if depth else parent
+            leaf = _update(section, {key: merged})
     lines = {where: line for where, line in document.lines.items() if where[: len(path)] != tuple(path)}
     return Document(document.source, leaf, {**lines, tuple(path): origin})
 
@@ -94,7 +104,17 @@ def _merge_at(parent: object, key: str, value: object) -> Any:
         return value
     if key in _COMPONENTS_WITH_DEFAULT and isinstance(parent[key], str) and isinstance(value, dict):
         return merge({"name": parent[key]}, value)
-    return merge(parent[key], value)
+    if isinstance(parent[key], dict) and isinstance(value, dict):
+        return merge(_drop_replaced(key, parent[key], value), value)
+    return value
+
+
+def _drop_replaced(name: str, section: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
+    """The `section` called `name`, without the way to validate that `changes` choose another in place of."""
+    if name != "eval":
+        return section
+    replaced = {old for key, value in changes.items() if value for old in _REPLACED_IN_EVAL.get(key, ())}
+    return {key: value for key, value in section.items() if key not in replaced}
 
 
 def get_value(tree: object, path: Sequence[str]) -> Any:

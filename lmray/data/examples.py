@@ -40,8 +40,10 @@ from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.readers.blocks import Piece, ReadFailure, iter_batches, measure_piece, parse_pieces
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource, open_source
+from lmray.data.row_filter import FilteredRows
 from lmray.data.row_mapper import RowMapper, RowOptions, SourceState, SourceStats, map_shard
 from lmray.data.sampling import draw_sample, is_sampling
+from lmray.data.source_rows import inherit_mappings
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.data.split import apply_weight, find_relatives, select_fraction, select_real_validation
 from lmray.data.unused_columns import UnusedColumns
@@ -137,7 +139,7 @@ def read_examples(
     malformed or empty data, with the file, row and column; CapacityError if the cache cannot be written.
     """
     reader = _DatasetReader(
-        spec,
+        inherit_mappings(spec),
         preferences=preferences,
         require_completion=require_completion,
         takes_images=takes_images,
@@ -191,9 +193,16 @@ class _DatasetReader:
         self.image_files = make_image_files(takes_images)
         self.takes_images = takes_images
         parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
-        open_rows = partial(open_source, bad_row=self.unreadable.append if self.reads_pieces else self.bad_rows.add)
+        self.add_bad_row = self.unreadable.append if self.reads_pieces else self.bad_rows.add
+        open_rows = partial(open_source, bad_row=self.add_bad_row)
         self.opened = [
-            open_rows(source.source, source.mapping, **source.model_dump(include=READER_FIELDS), split=part)
+            open_rows(
+                source.source,
+                source.mapping,
+                **source.model_dump(include=READER_FIELDS),
+                columns=tuple(source.filter or ()),
+                split=part,
+            )
             for part, sources in parts.items()
             for source in sources
         ]
@@ -256,16 +265,19 @@ class _DatasetReader:
     def _read_source(self, opened: OpenedSource, source: DataSource) -> SourceStats:
         num_bad_before = self.bad_rows.count
         max_rows = min(filter(None, (self.max_rows, source.max_rows)), default=None)
-        rows = islice(opened.rows, max_rows)
+        filtered = FilteredRows(opened.rows, source.filter, source.source, self.add_bad_row)
+        rows = islice(filtered, max_rows)
         if not self.reads_pieces:
             state = self._map_rows(rows, opened, source)
         else:
-            pieces = _iter_pieces(rows if max_rows or opened.pieces is None else opened.pieces, self.unreadable)
+            unparsed = None if max_rows or source.filter else opened.pieces
+            pieces = _iter_pieces(rows if unparsed is None else unparsed, self.unreadable)
             state = (self._map_sample if is_sampling() else self._map_shards)(pieces, opened, source)
         stats = state.stats
         stats.images.check_column_seen()
         stats.unreadable = self.bad_rows.count - num_bad_before
-        used = [*stats.images.used_columns, *([PROVENANCE] if stats.generated else [])]
+        stats.filtered = filtered.num_left_out
+        used = [*stats.images.used_columns, *([PROVENANCE] if stats.generated else []), *(source.filter or ())]
         stats.unused_columns = [name for name in state.columns.names if name not in used]
         if stats.accepted == stats.empty:
             self.bad_rows.check(num_good=0)
@@ -507,6 +519,7 @@ def describe_source(stats: SourceStats, source: DataSource, *, num_held_out: int
         (stats.generated, "of them model-generated"),
         (stats.excluded, "of those dropped, as they or their parents are in the validation set"),
         (stats.omitted, "omitted by `train_fraction`"),
+        (stats.filtered, "more left out by `filter`"),
         (stats.skipped, "more skipped by the mapping"),
         (stats.undesirable, "more dropped as labeled undesirable"),
         (stats.unreadable, "unreadable skipped"),

@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +23,10 @@ from lmray.data.mappings.decision import Decision
 from lmray.data.question import MAX_CHOICES, Choice
 from lmray.data.readers.class_names import read_class_names
 from lmray.data.readers.folder_splits import Split
-from lmray.data.readers.sources import OpenedSource, open_source
+from lmray.data.readers.sources import OpenedSource
 from lmray.data.reasoning import split_reasoning
-from lmray.data.spec import READER_FIELDS, DataSource
+from lmray.data.source_rows import open_rows
+from lmray.data.spec import DataSource
 from lmray.data.spellings import FULL_STOPS, fold_label, group_by, quote_labels, split_label_sets
 from lmray.data.values import parse_bool
 from lmray.errors import DataError
@@ -78,7 +78,7 @@ def read_labels(sources: Sequence[DataSource], columns: Sequence[str]) -> LabelC
     declared = set[tuple[str, ...]]()
     for source, column in zip(sources, columns, strict=True):
         opened = _open(source, column, "train")
-        train.append(_count_cells(_get_label(row, column) for row in islice(opened.rows, source.max_rows)))
+        train.append(_count_cells(_get_label(row, column) for row in opened.rows))
         declared |= read_class_names(source.source, opened.files, column)
         if not Path(source.source).expanduser().is_dir():
             continue
@@ -115,10 +115,7 @@ def _get_label(row: DataRow, column: str) -> object:
 
 
 def _open(source: DataSource, column: str, split: Split) -> OpenedSource:
-    """Bad rows are passed over, since reading the data reports them."""
-    options = source.model_dump(include=READER_FIELDS)
-    mapping = source.mapping or Columns(completion=column)
-    return open_source(source.source, mapping, **options, split=split, bad_row=lambda error: None)
+    return open_rows(source.model_copy(update={"mapping": source.mapping or Columns(completion=column)}), split)
 
 
 def _count_cells(cells: Iterable[Any]) -> Counter[str]:

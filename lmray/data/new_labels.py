@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
 
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import MAX_CHOICES, Choice
 from lmray.data.readers.folder_splits import Split
-from lmray.data.readers.sources import open_source
-from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
+from lmray.data.source_rows import inherit_mappings, open_rows
+from lmray.data.spec import DataSource, DataSpec
 from lmray.errors import DataError
 
 
@@ -37,6 +36,11 @@ def find_new_labels(data: DataSpec) -> NewLabels:
                 counts += _count_unknown(source, source.mapping, split)
                 known[f"{key}.{index}.mapping.choices"] = source.mapping.choices
 
+    if (inherited := inherit_mappings(data).eval) is not None and data.eval is not None:
+        for written, source in zip(data.eval.sources, inherited.sources, strict=True):
+            if written.mapping is None and isinstance(source.mapping, Decision):  # it inherits the new choices too
+                counts += _count_unknown(source, source.mapping, "validation")
+
     # All sources must ask one question.
     choices = {key: [*old, *sorted(counts)] for key, old in known.items()}
     if not counts or any(len(extended) > MAX_CHOICES for extended in choices.values()):
@@ -46,10 +50,8 @@ def find_new_labels(data: DataSpec) -> NewLabels:
 
 def _count_unknown(source: DataSource, mapping: Decision, split: Split) -> Counter[str]:
     """Rows with other faults are passed over, since reading the data reports them."""
-    options = source.model_dump(include=READER_FIELDS)
-    opened = open_source(source.source, mapping, **options, split=split, bad_row=lambda error: None)
     counts = Counter[str]()
-    for row in islice(opened.rows, source.max_rows):
+    for row in open_rows(source, split).rows:
         with suppress(DataError):
             if label := mapping.find_unknown_label(row):
                 counts[label] += 1

@@ -20,6 +20,7 @@ from lmray.data.mappings.retrieval import Retrieval
 from lmray.data.mappings.text import Text
 from lmray.data.readers.sources import OpenedSource
 from lmray.data.retrieval_cells import TEXT_KEYS, read_document
+from lmray.data.source_rows import inherit_mappings
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.errors import DataError
 
@@ -39,7 +40,7 @@ class Query:
 def read_retrieval_examples(spec: DataSpec, *, is_reranker: bool = False) -> DatasetSplits:
     """`read_examples`, with the mapping of `map_source` for each source that names none. A reranker's rows are split by
     query, unless `eval.by` names a column: it can only be scored on a query with all its documents."""
-    held_out = spec.eval
+    held_out = inherit_mappings(spec).eval
     used = [held_out.by] if held_out and held_out.by else []
     train = tuple(map_source(source, used=used) for source in spec.train)
     if held_out is not None:
@@ -60,6 +61,7 @@ def map_source(source: DataSource, *, used: Collection[str] = ()) -> DataSource:
     opened, rows = read_first_rows(source)
     if opened.mapping is not None:
         return source
+    used = [*used, *(source.filter or ())]
     is_qrels = rows[0].value.keys() >= set(QRELS_COLUMNS) and Path(source.source).expanduser().is_file()
     try:
         mapping = Beir() if is_qrels and len(rows[0].value) == 3 else guess_retrieval_mapping(rows, used=used)

@@ -251,6 +251,8 @@ class SourceStats:
     num_rows: int = 0
     """Rows that this process has parsed, which tells whether the next is among the first."""
     accepted: int = 0
+    filtered: int = 0
+    """Rows that the source's `filter` leaves out. They do not count as read, since another source may read them."""
     skipped: int = 0
     """Rows that the mapping does not accept."""
     undesirable: int = 0

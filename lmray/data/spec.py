@@ -14,6 +14,7 @@ from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import Question
+from lmray.data.row_filter import RowFilter
 
 ConcatMode = Literal["through", "apart"]
 """Attention among concatenated examples: `through` crosses their boundaries, `apart` does not."""
@@ -63,6 +64,18 @@ class DataSource(Config):
     """Rows may name images by path. False, for data from others: only images embedded in a row are read."""
     max_rows: Annotated[Annotated[int, Field(ge=1)] | None, OmitDefaultFromRunKey()] = None
     """Reads only this many rows, counted from the first, before the validation set is split off. Default: all."""
+    filter: Annotated[RowFilter | None, OmitDefaultFromRunKey()] = None
+    """Reads only the rows whose columns all have a given value, one of a list of values, or a number within bounds,
+    like `{split: train, language: [en, de], rating: {min: 3}}`. Letter case does not count, and null is an empty cell.
+    It applies before `max_rows`. Default: all rows."""
+
+    @model_serializer(mode="wrap")
+    def _omit_unused(self, handler) -> dict[str, Any]:
+        """Digests of dumps from before `filter` are stored."""
+        fields = handler(self)
+        if self.filter is None:
+            fields.pop("filter", None)
+        return fields
 
 
 class EvalData(Config):
@@ -77,7 +90,8 @@ class EvalData(Config):
     """Holds out the fraction `split` of each label's rows, but at least one, and never all. The labels are the
     completions."""
     sources: tuple[DataSource, ...] = ()
-    """Separate validation data, instead of a `split`."""
+    """Separate validation data, instead of a `split`. A source without a `mapping` inherits that of the training data,
+    unless its rows are in another format."""
     seed: int = 0
     """Random seed of the split."""
     by_content: Annotated[bool, OmitDefaultFromRunKey()] = False

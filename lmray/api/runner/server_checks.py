@@ -44,7 +44,9 @@ def _count_scored_rows(job: EvaluateJob) -> int | None:
     data = job.data
     assert data is not None
     if data.eval is not None and data.eval.sources:  # then the training rows, which may not exist yet, do not matter
-        data = data.model_copy(update={"train": data.eval.sources})
+        may_inherit = any(one.mapping for one in data.train) and not all(one.mapping for one in data.eval.sources)
+        if not may_inherit:
+            data = data.model_copy(update={"train": data.eval.sources})
     if any(find_references(dump(data))):
         return job.evaluate.max_examples
     count = len(read_examples(data, takes_images=True).eval)
