@@ -81,6 +81,11 @@ def is_table(value: object) -> bool:
     return any(_is_instance(value, module, name) for module, name in types)
 
 
+def has_splits(value: object) -> bool:
+    """Whether `value` is a `datasets.DatasetDict`, or a dict of tables like it."""
+    return isinstance(value, Mapping) and bool(value) and all(map(is_table, value.values()))
+
+
 def iterate_rows(rows: object) -> Iterator[object]:
     """Iterates over the rows of a pandas DataFrame, a `datasets.Dataset` or a Ray Dataset, or over a plain iterable.
 

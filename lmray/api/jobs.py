@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from lmray.api.data import Rows, dataset, is_table
+from lmray.api.data import Rows, dataset, has_splits, is_table
 from lmray.api.event_loop import suspend_event_loop
 from lmray.api.location import Location, log_line, make_absolute
 from lmray.api.results import JobResult, Plan
@@ -18,6 +18,7 @@ from lmray.config import Document
 from lmray.config.installation import require_full_install
 from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
 from lmray.config.reader import extend_document, parse_value
+from lmray.data.readers.folder_splits import find_split
 from lmray.errors import ConfigError, DataError
 from lmray.job import Job, TrainJob, decode_job, load
 from lmray.launcher.input_files import is_local_path
@@ -28,6 +29,8 @@ from lmray.store.storage.snapshots import find_snapshots
 from lmray.store.storage.target import find_target, is_in_job
 
 if TYPE_CHECKING:
+    import datasets
+
     from lmray.api.submitted import SubmittedJob
     from lmray.on_ray.runtime_env import RuntimeEnvSource
 
@@ -37,7 +40,7 @@ USE_A_CLUSTER = 'use a cluster: pass `address="http://HOST:8265"`, or save it wi
 
 
 def new_job(
-    data: Rows | StrPath | Sequence[StrPath],
+    data: Rows | datasets.DatasetDict | StrPath | Sequence[StrPath],
     *,
     model: StrPath | None = None,
     name: str | None = None,
@@ -49,11 +52,13 @@ def new_job(
     encoding: str | None = None,
     address: str | None = None,
     local: bool = False,
+    eval: Rows | StrPath | Sequence[StrPath] | None = None,
 ) -> TrainJob:
     """Makes a training job for `data`, as `lmray new train` does, and logs what it finds in the data.
 
     Args:
-        data: Rows in memory, or one or several paths, URLs or `hf:OWNER/NAME`.
+        data: Rows in memory, or one or several paths, URLs or `hf:OWNER/NAME`. Of a `DatasetDict`, the split `train` is
+            trained on, and `validation`, else `test`, is validated on.
         model: The base model, as a Hub id or a folder. The default is a small model that suits the data.
         name: The name of the run and its artifact. The default is the file's name or, for rows in memory, `data-`
             followed by their digest.
@@ -68,12 +73,17 @@ def new_job(
             saved, else this machine. The saved cluster is skipped inside a job, if `$LMRAY_STORE` is set, or if Ray's
             environment variables name another cluster.
         local: Work on this machine, even if a cluster is saved.
+        eval: Rows to validate on, in any form that `data` takes but a `DatasetDict`. They are read like `data`. The
+            default is the rows that `data` marks, by a file's name or in a column, else a fraction of `data`.
     """
     location = Location.choose(address=address, local=local)
     if location.address is None:
         require_full_install("lmray.new_job on this machine", instead=USE_A_CLUSTER)
 
-    sources = _list_sources(data)
+    if has_splits(data):
+        data, eval = _select_splits(cast("Mapping[str, Rows]", data), eval)
+    sources = _list_sources(cast(Rows, data))
+    held_out = [] if eval is None else _list_sources(eval)
     if name is None and (digests := find_snapshots(sources[0])):
         name = f"data-{digests[0][:8]}"  # under one fixed name, unrelated models would become versions of each other
     model = None if model is None else os.fspath(model)
@@ -90,7 +100,7 @@ def new_job(
         } | reading
         options = [f"--{key.replace('_', '-')}={value}" for key, value in values.items() if value is not None]
         options += [flag for flag, is_set in (("--generate", generate), ("--embed", embed)) if is_set]
-        return _generate_on_cluster(location, sources, options)
+        return _generate_on_cluster(location, sources, held_out, options)
 
     with suspend_event_loop():
         scaffold = scaffold_training(
@@ -102,6 +112,7 @@ def new_job(
             generate=generate,
             reading=reading,
             on_cluster=is_in_job(os.environ),
+            eval=held_out,
         )
     for line in scaffold.findings:
         log_line(line)
@@ -281,6 +292,34 @@ def _to_tree(value: Any, store: StrPath | None, path: tuple[str, ...] = ()) -> A
     return value
 
 
+def _select_splits(
+    splits: Mapping[str, Rows], eval: Rows | StrPath | Sequence[StrPath] | None
+) -> tuple[Rows, Rows | StrPath | Sequence[StrPath] | None]:
+    """Returns the training and the validation rows of a `DatasetDict`, and logs which of its splits are not used.
+
+    Raises:
+        DataError: Not exactly one split is for training.
+    """
+    by_split: dict[str | None, list[str]] = {}
+    for name in sorted(splits, key=lambda name: len(str(name))):  # `train` before `train_extra`
+        by_split.setdefault(find_split(Path(str(name))), []).append(name)
+    train = by_split.get("train", [])
+    if not train or (len(train) > 1 and train[0] != "train"):
+        found = f"has the splits {', '.join(map(str, splits)) or 'none'}, and no single one is called `train`"
+        raise DataError("the data", found, hint='choose them: `lmray.new_job(data["NAME"], eval=data["OTHER"])`')
+
+    used = [train[0]]
+    held_out = by_split.get("validation") or by_split.get("test")
+    if eval is None and held_out:
+        used.append(held_out[0])
+        eval = splits[held_out[0]]
+    for name in splits:
+        if name not in used:
+            label = "split" if name in by_split.get("test", ()) else "warning"
+            log_line(f"{label:<10} `{name}` of the data is neither trained nor validated on")
+    return splits[train[0]], eval
+
+
 def _list_sources(data: Rows | StrPath | Sequence[StrPath]) -> list[str]:
     items = data if isinstance(data, list | tuple) else [data]
     paths = [os.fspath(item) for item in items if isinstance(item, str | os.PathLike)]
@@ -300,12 +339,24 @@ def _is_prose(text: str) -> bool:
     return not (os.path.exists(text) or glob.glob(text, recursive=True))
 
 
-def _generate_on_cluster(location: Location, sources: Sequence[str], options: Sequence[str]) -> TrainJob:
+def _generate_on_cluster(
+    location: Location, sources: Sequence[str], held_out: Sequence[str], options: Sequence[str]
+) -> TrainJob:
     """Runs `lmray new train` on the cluster with copies of the data. The returned job names the original files."""
-    places, files = pack_sources(sources)
-    job = _decode_generated(location.run_command(["new", "train", *options], places, files))
-    originals = dict(zip(places, sources, strict=True))
-    return job.changed({key: originals[text] for key, text, _ in list_paths(job) if text in originals})
+    places, files = pack_sources([*sources, *held_out])
+    options = [*options, *(f"--eval={place}" for place in places[len(sources) :])]
+    job = _decode_generated(location.run_command(["new", "train", *options], places[: len(sources)], files))
+
+    originals = dict(zip(places, [*sources, *held_out], strict=True))
+    folders = {os.path.dirname(place): file.parent for place, file in files.items()}
+    changes = {}
+    for key, text, _ in list_paths(job):
+        folder, file = os.path.split(text)
+        if text in originals:
+            changes[key] = originals[text]
+        elif folder in folders:  # a glob was divided into its training and its test files
+            changes[key] = str(folders[folder] / file)
+    return job.changed(changes)
 
 
 def _decode_generated(text: str) -> TrainJob:

@@ -33,6 +33,10 @@ MAPPING_HELP = (
     "The columns of DATA, as in a job: '{prompt: COLUMN, completion: COLUMN}', or with --embed "
     "'{name: retrieval, query: COLUMN, document: COLUMN}'. Default: guessed."
 )
+EVAL_HELP = (
+    "Rows to validate on, read like DATA. Default: those that DATA marks by a file's name or in a column, else a "
+    "fraction of DATA."
+)
 GENERATE_HELP = "For a column of labels: train the model to write them in a chat, instead of for /v1/decisions."
 TEACHER_HELP = f"The model that writes new rows. Default: {DEFAULT_TEACHER}; with --model, that model."
 app = typer.Typer(
@@ -41,7 +45,7 @@ app = typer.Typer(
 NameOption = Annotated[
     str | None, typer.Option("--name", help="Name of the run and its artifact. Default: derived from the data.")
 ]
-TRAIN_PATHS = Paths(sent=("data", "documents", "unlabeled"), models=("model", "teacher"), writes_job=True)
+TRAIN_PATHS = Paths(sent=("data", "documents", "unlabeled", "eval"), models=("model", "teacher"), writes_job=True)
 
 
 @app.command()
@@ -71,6 +75,7 @@ def train(
         int | None, typer.Option(min=1, help="Row of DATA with the column names. Default: found below titles.")
     ] = None,
     encoding: Annotated[str | None, typer.Option(help="Encoding of DATA, if not UTF-8: cp1252, gb18030, ...")] = None,
+    eval: Annotated[list[str] | None, typer.Option(metavar="FILE", help=EVAL_HELP)] = None,
 ) -> None:
     """Generate a training job for your data; with --documents or --unlabeled, a pipeline from synthesis to promotion.
 
@@ -91,6 +96,7 @@ def train(
             teacher=teacher,
             reading={"sheet": sheet, "header_row": header_row, "encoding": encoding},
             on_cluster=CLIENT.get() is not None,
+            eval=eval or [],
         )
     _print_scaffold(scaffold, "job.yaml")
 

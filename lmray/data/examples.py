@@ -7,6 +7,7 @@ shards: see `lmray.data.parallel`.
 from __future__ import annotations
 
 import hashlib
+import math
 import pickle
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
+from lmray.config.writer import to_inline_yaml
 from lmray.data import parallel
 from lmray.data.bad_rows import BadRowCollector, SkippedRows, describe_counts, make_all_unusable_error
 from lmray.data.base import DataRow, Example
@@ -27,6 +29,7 @@ from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arra
 from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples, deduplicate
 from lmray.data.chat.template import find_features
 from lmray.data.chat.turn_weights import find_label_columns
+from lmray.data.column_kinds import GUESS_ROWS, Column
 from lmray.data.content_split import NO_ID
 from lmray.data.conversations import is_among
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, find_format
@@ -38,8 +41,9 @@ from lmray.data.label_counts import count_labels
 from lmray.data.mappings.gateway_log import GatewayLog, describe_unread
 from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.readers.blocks import Piece, ReadFailure, iter_batches, measure_piece, parse_pieces
-from lmray.data.readers.folder_splits import Split
+from lmray.data.readers.folder_splits import Split, find_held_out_files
 from lmray.data.readers.sources import OpenedSource, open_source
+from lmray.data.roles.marks import is_named_split, marks_split, read_split
 from lmray.data.row_filter import FilteredRows
 from lmray.data.row_mapper import RowMapper, RowOptions, SourceState, SourceStats, map_shard
 from lmray.data.sampling import draw_sample, is_sampling
@@ -86,7 +90,8 @@ class DatasetSplits:
     """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source,
     `overlap`: the number of validation rows whose input also occurs in training, and that of `generated` rows;
     `is_split_by_position` if such a split has caused an overlap;
-    warnings of `unseen_images`, and of the rows of logs that are `left_out`; the first rows `without_input`."""
+    warnings of `unseen_images`, of training rows that are `marked` as test data, and of the rows of logs that are
+    `left_out`; the first rows `without_input`."""
     samples: Sequence[Mapping[str, Any]] = ()
     """Empty unless the rows are a sample. For each `source`: its `rows`, those `sampled`, and its `files`."""
     fingerprints: np.ndarray = field(default_factory=NO_FINGERPRINTS.copy, compare=False, repr=False)
@@ -237,6 +242,9 @@ class _DatasetReader:
             parts, summary = self._split(counts, partial(ExampleStore, folder, metadata))
             self.trained = self._list_fingerprints(parts["train"])
             summary |= self._account_for_rows(counts, parts)
+            train = StoredExamples(ExampleStore(folder, metadata), parts["train"])
+            if marked := _describe_marked_rows(train, counts[: len(self.train)]):
+                summary["findings"]["marked"] = marked
             digest = writer.digest(parts.values())
         save_arrays(parts | {"fingerprints": self.trained.view(np.int64)}, folder / SPLITS_FILE)
         content = {"digest": digest, "has_chats": self.mapper.has_chats, "held": sorted(self.mapper.features)}
@@ -470,6 +478,27 @@ class _DatasetReader:
             return indices[is_selected]
         omitted = np.setdiff1d(indices[~is_selected], [*self.mapper.parents])
         return np.setdiff1d(indices[is_selected], find_relatives(self.mapper.parents, omitted, store.__getitem__))
+
+
+def _describe_marked_rows(train: StoredExamples, counts: Sequence[SourceStats]) -> list[str]:
+    """Warnings of training rows that their file's name or an unread column marks as validation or test data."""
+    warnings = []
+    locations = train.store.locations
+    files = [locations.names[index] for index in np.flatnonzero(np.bincount(locations.files_M[train.indices]))]
+    if held_out := find_held_out_files(files):
+        hint = "name only training files in `data.train`, and validation files in `data.eval.sources`"
+        warnings.append(f"{next(iter(held_out))} is named as validation or test data, but is trained on; {hint}")
+
+    unused = dict.fromkeys(name for stats in counts for name in stats.unused_columns)
+    names = [name for name in unused if is_named_split(Column(name, ()))]
+    sample = list(train[:: math.ceil(len(train) / GUESS_ROWS)]) if names else []
+    for name in names:
+        column = Column(name, [example.columns.get(name) for example in sample])
+        trained = next((text for text in column.texts if read_split(column, text) == "train"), None)
+        if trained is not None and marks_split(column, set(column.texts)):
+            hint = f"give the source `filter: {to_inline_yaml({name: trained})}`"
+            warnings.append(f"rows that the column `{name}` marks as validation or test data are trained on; {hint}")
+    return warnings
 
 
 def _count_distinct(indices: np.ndarray) -> int:

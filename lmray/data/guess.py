@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice
@@ -28,6 +28,8 @@ from lmray.data.mappings.text import Text
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.roles.answers import may_correct
 from lmray.data.roles.inputs import is_material
+from lmray.data.roles.marks import marks_split, may_be_split
+from lmray.data.row_filter import FilteredRows, RowFilter
 from lmray.data.spec import DataSource, PromptSource
 from lmray.errors import DataError
 
@@ -65,10 +67,13 @@ def take_sample(rows: Iterable[DataRow]) -> list[DataRow]:
     return sample
 
 
-def guess_table(rows: Sequence[DataRow], *, image: str | None = None, notes: Sequence[str] = ()) -> Guess:
+def guess_table(
+    rows: Sequence[DataRow], *, image: str | None = None, notes: Sequence[str] = (), filtered: Collection[str] = ()
+) -> Guess:
     """How a source that begins with `rows` is read for supervised training: in a known format, or by the roles of its
-    columns. The column `image` holds images, and `notes` are the reader's. Raises DataError for a batch API's file."""
-    guess = _guess_format_or_roles(rows, image)
+    columns. The column `image` holds images, and `notes` are the reader's. A split column gets no other role, nor do
+    the columns by which the rows were `filtered`. Raises DataError for a batch API's file."""
+    guess = _guess_format_or_roles(rows, image, filtered)
     if guess.is_detected or guess.doubt or image is not None:
         return guess
     return replace(guess, doubt=_doubt_source(guess, notes, num_rows=len(rows)))
@@ -97,9 +102,10 @@ def may_be_cover(guess: Guess, notes: Sequence[str], *, num_rows: int) -> bool:
     )
 
 
-def _guess_format_or_roles(rows: Sequence[DataRow], image: str | None) -> Guess:
+def _guess_format_or_roles(rows: Sequence[DataRow], image: str | None, filtered: Collection[str]) -> Guess:
     check_not_batch_file(rows[0])
-    columns = [column for column in list_columns(rows) if column.name != image]
+    columns = [column for column in list_columns(rows) if column.name != image and column.name not in filtered]
+    columns = [column for column in columns if not (may_be_split(column) and marks_split(column, set(column.texts)))]
     try:
         detected = find_format(rows[:HEAD_ROWS]).mapping
     except DataError:
@@ -252,18 +258,24 @@ class GuessedSource:
 
 
 def inspect_source(
-    source: str, *, mapping: Mapping | None = None, takes_images: bool = False, **options: Any
+    source: str,
+    *,
+    mapping: Mapping | None = None,
+    takes_images: bool = False,
+    filter: RowFilter | None = None,
+    **options: Any,
 ) -> GuessedSource:
     """`source`, read by the user's `mapping` or else by a guess. If the model `takes_images`, a column may hold images.
-    `options` are the source's reader fields. Raises DataError if there is nothing to train on, or the guess is not
-    certain."""
+    `filter` and `options` are the source's fields. Raises DataError if there is nothing to train on, or the guess is
+    not certain."""
     opened, head = read_head(source, mapping, **options, split="train")
-    rows = take_sample(chain(head, opened.rows))
+    rows = take_sample(FilteredRows(chain(head, opened.rows), filter, source, lambda error: None))
+    head = rows[:HEAD_ROWS] or head
     image = _find_image_column(head) if takes_images else None
     if opened.mapping:
         guess = Guess(opened.mapping, is_detected=mapping is None)
     else:
-        guess = guess_table(rows, image=image, notes=opened.notes)
+        guess = guess_table(rows, image=image, notes=opened.notes, filtered=filter or ())
     if TOKEN_IDS_COLUMN in head[0].value and guess.doubt:
         detect(head)  # raises the error that explains token ids, unless the text is there too
     chosen = guess.mapping or detect(head).mapping  # raises the error that lists the known formats
@@ -283,7 +295,7 @@ def inspect_source(
         chosen = chosen.model_copy(update={"image": image})
     editable = Columns(prompt=chosen.column, completion=PLACEHOLDER) if isinstance(chosen, Text) else chosen
     warning = guess.warning and f"{guess.warning}; to change that, edit and add `{format_option(editable)}`"
-    data_source = DataSource(source=source, mapping=None if is_detected else chosen, **options)
+    data_source = DataSource(source=source, mapping=None if is_detected else chosen, filter=filter, **options)
     return GuessedSource(data_source, chosen, rows, warning)
 
 

@@ -62,7 +62,8 @@ def guess_decisions(
     from the sources, so their examples `train` and `held_out` are not needed."""
     guessed = []
     for source in sources:
-        found = inspect_source(source.source, mapping=source.mapping, **source.model_dump(include=READER_FIELDS))
+        options = source.model_dump(include=READER_FIELDS)
+        found = inspect_source(source.source, mapping=source.mapping, filter=source.filter, **options)
         guessed.append(GuessedSource(source, found.mapping, found.rows))
     labeled, _ = apply_labels(guessed, decides=True)
     return tuple(one.source for one in labeled) if all(isinstance(one.mapping, Decision) for one in labeled) else ()

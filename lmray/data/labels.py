@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from lmray.data.base import DataRow
@@ -25,7 +24,7 @@ from lmray.data.readers.class_names import read_class_names
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource
 from lmray.data.reasoning import split_reasoning
-from lmray.data.source_rows import open_rows
+from lmray.data.source_rows import has_split_files, open_rows
 from lmray.data.spec import DataSource
 from lmray.data.spellings import FULL_STOPS, fold_label, group_by, quote_labels, split_label_sets
 from lmray.data.values import parse_bool
@@ -80,10 +79,8 @@ def read_labels(sources: Sequence[DataSource], columns: Sequence[str]) -> LabelC
         opened = _open(source, column, "train")
         train.append(_count_cells(_get_label(row, column) for row in opened.rows))
         declared |= read_class_names(source.source, opened.files, column)
-        if not Path(source.source).expanduser().is_dir():
-            continue
-        validation = _open(source, column, "validation")
-        if validation.files != opened.files:
+        if has_split_files(source):
+            validation = _open(source.model_copy(update={"filter": None}), column, "validation")
             held_out[source.source] = _count_cells(_get_label(row, column) for row in validation.rows)
             declared |= read_class_names(source.source, validation.files, column)
 

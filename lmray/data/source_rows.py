@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice
+from pathlib import Path
 
 from lmray.data.base import DataRow, Mapping
 from lmray.data.detect import HEAD_ROWS, find_format
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.text import Text
+from lmray.data.readers.downloads import is_url
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.row_filter import FilteredRows
@@ -26,6 +28,14 @@ def open_rows(source: DataSource, split: Split, columns: Sequence[str] = ()) -> 
     opened = open_source(source.source, source.mapping, **options, columns=columns, split=split, bad_row=_pass_over)
     rows = FilteredRows(opened.rows, source.filter, source.source, _pass_over)
     return replace(opened, rows=islice(rows, source.max_rows), pieces=None)
+
+
+def has_split_files(source: DataSource) -> bool:
+    """Whether `source` is a folder that gives other files as validation data than as training data."""
+    is_remote = is_url(source.source) and not source.source.startswith(("http://", "https://"))
+    if not is_remote and not Path(source.source).expanduser().is_dir():
+        return False
+    return open_rows(source, "train").files != open_rows(source, "validation").files
 
 
 def _pass_over(error: DataError) -> None:

@@ -127,6 +127,8 @@ class PipelineInputs:
     unlabeled: Sequence[str]
     options: dict[str, Any] = field(default_factory=dict)
     """The reader fields of the labeled sources."""
+    eval: Sequence[str] = ()
+    """Labeled rows to validate on."""
 
 
 @dataclass(frozen=True)
@@ -145,7 +147,7 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     """A pipeline file that trains `model` on the labeled rows and on those that `teacher` writes. If there are real
     rows to validate on, it promotes the adapter to production behind a gate, else to staging. Raises DataError for
     unusable data and ArtifactError for an unusable model."""
-    real = _draft_labeled(inputs.labeled, model, inputs.options)
+    real = _draft_labeled(inputs.labeled, model, inputs.options, inputs.eval)
     resolved = _find_teacher(teacher)
     values: dict[str, Any] = real.values if real else _make_default_values(model)
     values = {**values, **BATCH, "name": name, "packing": False}
@@ -159,7 +161,7 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     if inputs.unlabeled:
         drafts["labels"] = _draft_labels(inputs, real, resolved, shared)
     if inputs.unlabeled and real:
-        tuning = draft_data(inputs.labeled, teacher, **inputs.options).values | BATCH
+        tuning = draft_data(inputs.labeled, teacher, eval=inputs.eval, **inputs.options).values | BATCH
         tuning |= {"name": f"{name[:56]}-teacher", "packing": False}
         job = render_train_job(tuning, choose_hyperparameters(num_train, num_eval), evaluates=False)
         steps.append(_render_step("teacher:  # learns the task from your labeled rows", "train", job))
@@ -190,7 +192,7 @@ def scaffold_embed_pipeline(inputs: PipelineInputs, *, model: str, teacher: str,
     require_pooling_task(find_model(model, weights=False).folder, model, "embed")
     shared = {"teacher": teacher}
     draft = _draft_questions(inputs.documents, _find_teacher(teacher), shared)
-    labeled = [map_source(DataSource(source=source, **inputs.options)) for source in inputs.labeled]
+    labeled = [map_source(DataSource(source=source, **inputs.options)) for source in (*inputs.labeled, *inputs.eval)]
     real = [format_source(keep_positives(source)) for source in labeled]
     sources = [{"source": "${steps.questions.data}"}]
     job = render_embed_job(sources, real and {"sources": real}, model=model, name=name, num_rows=draft.num_rows)
@@ -213,11 +215,13 @@ def _render_step(heading: str, kind: str, job: str) -> str:
     return f"  {heading}\n    job:\n" + "".join(f"      {line}\n" for line in lines if line)
 
 
-def _draft_labeled(sources: Sequence[str], model: str, options: dict[str, Any]) -> DataDraft | None:
+def _draft_labeled(
+    sources: Sequence[str], model: str, options: dict[str, Any], eval: Sequence[str]
+) -> DataDraft | None:
     hint = "train on it without `--documents` and `--unlabeled`"
     for source in (source for source in sources if has_images(source, **options)):
         raise DataError(f"data source `{source}`", "has images, and a teacher writes text only", hint=hint)
-    draft = draft_data(sources, model, **options) if sources else None
+    draft = draft_data(sources, model, eval=eval, **options) if sources else None
     if draft is not None and not draft.examples.has_chats:
         hint = "pass it as `--documents` or `--unlabeled`"
         raise DataError(f"data source `{sources[0]}`", "is plain text, not prompts with completions", hint=hint)

@@ -24,14 +24,23 @@ from lmray.data.base import Example
 from lmray.data.chat.template import add_template_shims
 from lmray.data.column_kinds import list_columns
 from lmray.data.examples import DatasetSplits, read_examples
-from lmray.data.guess import GuessedSource, describe_columns, find_roles, has_images, inspect_source, to_fields
+from lmray.data.guess import (
+    GuessedSource,
+    describe_columns,
+    find_example,
+    find_roles,
+    has_images,
+    inspect_source,
+    to_fields,
+)
 from lmray.data.guess_decisions import apply_labels
 from lmray.data.images.reader import has_image_processor
+from lmray.data.labels import LabelColumn
 from lmray.data.mappings.decision import Decision
+from lmray.data.own_split import describe_part, describe_ratings, find_group, find_own_split, inspect_held_out
 from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.readers.files import SUFFIXES
-from lmray.data.readers.folder_splits import select_split
-from lmray.data.readers.sources import find_files
+from lmray.data.source_rows import has_split_files
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import CapacityError, ConfigError
@@ -73,13 +82,13 @@ data:
   train:
 """
 EVAL_SPLIT = """\
-  eval: {split: $split, by_content: true}  # the validation set: a fraction of the real rows
+  eval: $section  # the validation set: a fraction of the real rows
 """
 EVAL_SPLIT_BY_LABEL = """\
-  eval: {split: $split, by_content: true, stratify: true}  # the validation set: a fraction of each label's rows
+  eval: $section  # the validation set: a fraction of each label's rows
 """
 EVAL_SOURCES = """\
-  eval: {sources: $held_out}  # the validation files of the folder, else its test files
+  eval: {sources: $held_out}  # your own validation rows, else your test rows
 """
 GROUPED = """\
   # with `by_content`, a row keeps its side when the data grows, and rows with one input stay together
@@ -137,18 +146,20 @@ def scaffold_train_job(
     vision_model: str | None = None,
     generate: bool = True,
     machines: Sequence[Machine] = (),
+    eval: Sequence[str] = (),
     **options: Any,
 ) -> Scaffold:
     """A job file that trains `model` on `sources`, or `vision_model` if they have images. Its artifact is `name`, and
     so is its run, with a number if that is taken. With `generate=False`, a label table becomes decisions. `options`
     are the sources' `mapping` and reader fields. `machines` are a cluster's nodes with their speed, to plan for instead
-    of this machine. Raises DataError for unusable data and ArtifactError for an unusable model."""
+    of this machine. `eval` names rows to validate on. Raises DataError for unusable data and ArtifactError for an
+    unusable model."""
     if vision_model is not None and any(has_images(source, **options) for source in sources):
         model = vision_model
     place = "on the cluster" if machines else "here"
     machines = machines or (get_local_machine(),)
     on_gpu = any(machine.gpus for machine in machines)
-    draft = draft_data(sources, model, decides=not generate, on_gpu=on_gpu, **options)
+    draft = draft_data(sources, model, decides=not generate, on_gpu=on_gpu, eval=eval, **options)
     values = draft.values | {"name": name, "rows": BATCH_SIZE}
     first = _decode(values, None).changed({"resources.gpus_per_worker": int(on_gpu)})
     prepared = prepare_training(first)
@@ -189,24 +200,42 @@ def _choose_micro_batch(max_micro_batch: int | None, *, on_gpu: bool) -> int:
 
 
 def draft_data(
-    sources: Sequence[str], model: str, *, decides: bool = False, on_gpu: bool = False, **options: Any
+    sources: Sequence[str],
+    model: str,
+    *,
+    decides: bool = False,
+    on_gpu: bool = False,
+    eval: Sequence[str] = (),
+    **options: Any,
 ) -> DataDraft:
     """Reads `sources`, and chooses how `model` is trained on them; if it `decides`, a table of labels becomes
     decisions. Raises like `scaffold_train_job`."""
     found = find_model(model, weights=False)
     takes_images = has_image_processor(found.folder)
-    guesses = [inspect_source(source, takes_images=takes_images, **options) for source in sources]
-    labeled, labels = apply_labels(guesses, decides=decides)
+    own = find_own_split([DataSource(source=source, **options) for source in sources], eval)
+    guesses = [inspect_source(one.source, takes_images=takes_images, filter=one.filter, **options) for one in own.train]
+    candidates = [inspect_held_out(source, guesses, is_named=bool(eval)) for source in own.held_out]
+    labeled, held_out, labels = _apply_labels(guesses, candidates, decides=decides)
     data = DataSpec(train=tuple(one.source for one in labeled))
     examples = read_examples(data, takes_images=takes_images)
     if data.question is not None and examples.findings.get("generated"):  # a teacher's labels are trained as text
-        labeled, labels = apply_labels(guesses, decides=False)
+        labeled, held_out, labels = _apply_labels(guesses, candidates, decides=False)
         data = DataSpec(train=tuple(one.source for one in labeled))
         examples = read_examples(data, takes_images=takes_images)
     specs = data.train
 
-    notes = [*_describe_sources(labeled, examples), *_describe_example(examples.train[0])]
-    notes += [*_describe_decision(labeled[0]), *labels.notes]
+    folders = [] if eval else [one for one in specs if has_split_files(one) and one.source not in labels.unlabelled]
+    validation = [*(folder.model_copy(update={"filter": None}) for folder in folders), *held_out]
+    by = None
+    if not validation:
+        read = [column for one in labeled for column in find_roles(one.mapping, one.rows)]
+        by, group_notes = find_group(specs, read)
+        own.notes += group_notes
+
+    notes = [*_describe_sources(labeled, examples, by), *_describe_example(examples.train[0]), *own.notes]
+    notes += [*_describe_held_out(candidates, held_out), *_describe_decision(labeled[0]), *labels.notes]
+    if not labels.choices and data.question is None:
+        notes += [note for index, one in enumerate(labeled) for note in describe_ratings(one, index)]
     section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
     notes += [f"template   {reason}" for reason in describe_remedy(section)]
     values: dict[str, Any] = {"model": section, "sources": list(map(format_source, specs))}
@@ -217,17 +246,43 @@ def draft_data(
     elif examples.has_chats and not _can_generate(resolved):
         notes.append("evaluate   only the loss: for this model, tasks that generate need `evaluate.engine: vllm`")
     values["stratify"] = bool(labels.choices) or data.question is not None
-    held_out = [source for source in specs if _has_splits(source) and source.source not in labels.unlabelled]
-    values["held_out"] = list(map(format_source, held_out))
+    values["held_out"] = list(map(format_source, validation))
+    values["by"] = by
     if examples.findings.get("generated") and not render_eval(values):
         notes.append("warning    no validation set: the rows are model-generated; name a file of real rows too")
     return DataDraft(specs, examples, values, tuple(notes))
 
 
-def _describe_sources(sources: Sequence[GuessedSource], examples: DatasetSplits) -> Iterator[str]:
+def _apply_labels(
+    train: Sequence[GuessedSource], held_out: Sequence[GuessedSource], *, decides: bool
+) -> tuple[list[GuessedSource], list[DataSource], LabelColumn]:
+    """`apply_labels` for training and validation sources together, since they must ask one question. Of the validation
+    sources, only those with answers are returned."""
+    answered = [one for one in held_out if find_example(one.mapping, one.rows)]
+    alike = [one for one in answered if any(one.mapping == trained.mapping for trained in train)]
+    others = [one for one in answered if one not in alike]
+    labeled, labels = apply_labels([*train, *alike], decides=decides and not others)
+
+    # Only now is it known whether -1 hides the labels of a test file.
+    kept = [one.source for one in (*labeled[len(train) :], *others) if find_example(one.mapping, one.rows)]
+    return labeled[: len(train)], kept, labels
+
+
+def _describe_held_out(candidates: Sequence[GuessedSource], kept: Sequence[DataSource]) -> Iterator[str]:
+    used = set(map(describe_part, kept))
+    for name in (describe_part(one.source) for one in candidates):
+        if name in used:
+            yield f"split      {name}: validated on, and not trained"
+        else:
+            yield f"warning    {name}: has no answers in the columns of the training rows, and is not used"
+
+
+def _describe_sources(sources: Sequence[GuessedSource], examples: DatasetSplits, by: str | None) -> Iterator[str]:
     for source, (name, num_rows) in zip(sources, examples.mixture, strict=True):
         yield f"read       {name}: {num_rows} rows, {describe_columns(source.mapping, source.rows[0])}"
-        roles = find_roles(source.mapping, source.rows)
+        roles = find_roles(source.mapping, source.rows) | dict.fromkeys(source.source.filter or (), "split")
+        if by is not None:
+            roles[by] = "group"
         unused = examples.findings.get("unused_columns", {}).get(name, ())
         columns = list_columns(source.rows)
         for column in columns[:MAX_SHOWN_COLUMNS]:
@@ -383,9 +438,17 @@ def _measure_lengths(examples: DatasetSplits, model: ResolvedModel) -> tuple[int
 
 def render_eval(values: Mapping[str, Any]) -> str:
     """The `eval` entry of a `data` section; empty if there is no validation set."""
-    split = EVAL_SPLIT_BY_LABEL if values.get("stratify") else EVAL_SPLIT
-    template = EVAL_SOURCES if values["held_out"] else split * (values["split"] is not None)
-    return fill_template(template, **values)
+    if values["held_out"]:
+        return fill_template(EVAL_SOURCES, **values)
+    if values["split"] is None:
+        return ""
+
+    section = {"split": values["split"], "by_content": True}
+    if values.get("by"):
+        section["by"] = values["by"]
+    if values.get("stratify"):
+        return fill_template(EVAL_SPLIT_BY_LABEL, section=section | {"stratify": True})
+    return fill_template(EVAL_SPLIT, section=section)
 
 
 def render_train_job(values: Mapping[str, Any], chosen: Hyperparameters | None, *, evaluates: bool = True) -> str:
@@ -409,15 +472,9 @@ def _render_file(values: Mapping[str, Any], chosen: Hyperparameters | None) -> s
     return fill_template(HEAD, name=values.get("run_name", values["name"])) + render_train_job(values, chosen)
 
 
-def _has_splits(source: DataSource) -> bool:
-    folder = Path(source.source).expanduser()
-    files = find_files(source.source, source.mapping) if folder.is_dir() else ()
-    return len(select_split(folder, files, "train")) < len(files)
-
-
 def format_source(source: DataSource | PromptSource) -> dict[str, Any]:
     """The source as a person would write it, without defaults."""
-    options = source.model_dump(include=READER_FIELDS, exclude_none=True)
+    options = source.model_dump(mode="json", include={*READER_FIELDS, "filter"}, exclude_none=True)
     if source.mapping is None:
         return {"source": source.source, **options}
     return {"source": source.source, "mapping": to_fields(source.mapping), **options}

@@ -14,6 +14,7 @@ from lmray.data.base import Example
 from lmray.data.examples import DatasetSplits
 from lmray.data.guess_retrieval import list_roles
 from lmray.data.mappings.retrieval import Retrieval as RetrievalMapping
+from lmray.data.own_split import OwnSplit, describe_part, find_group, find_own_split
 from lmray.data.retrieval import (
     get_query,
     keep_positives,
@@ -23,6 +24,7 @@ from lmray.data.retrieval import (
     read_first_rows,
     read_retrieval_examples,
 )
+from lmray.data.source_rows import has_split_files, inherit_mappings
 from lmray.data.spec import DataSource, DataSpec, EvalData
 from lmray.errors import DataError
 from lmray.evaluate.completions import sample_evenly
@@ -112,23 +114,29 @@ def render_embed_job(
 
 
 def scaffold_embed_job(
-    sources: Sequence[str], *, model: str, name: str, machines: Sequence[Machine] = (), **options: Any
+    sources: Sequence[str],
+    *,
+    model: str,
+    name: str,
+    machines: Sequence[Machine] = (),
+    eval: Sequence[str] = (),
+    **options: Any,
 ) -> Scaffold:
-    """A job file that trains the embedder or reranker `model` on `sources`, whose other fields are `options`. Raises
-    DataError for unusable data and ArtifactError for an unusable model."""
+    """A job file that trains the embedder or reranker `model` on `sources`, whose other fields are `options`. `eval`
+    names rows to validate on. Raises DataError for unusable data and ArtifactError for an unusable model."""
     is_reranker = require_pooling_task(find_model(model, weights=False).folder, model) == "rerank"
-    specs = tuple(DataSource(source=source, **options) for source in sources)
-    instruction = _find_instruction(specs)
-    specs = tuple(map_source(spec, used=["prompt"] if instruction else []) for spec in specs)
+    own = find_own_split([DataSource(source=source, **options) for source in sources], eval)
+    instruction = _find_instruction(own.train)
+    specs = tuple(map_source(spec, used=["prompt"] if instruction else []) for spec in own.train)
     if not is_reranker:
         specs = tuple(map(keep_positives, specs))
     rows = read_retrieval_examples(DataSpec(train=specs)).train
 
-    split = choose_eval_split(len(rows))
-    ranks = split is not None and _can_rank(specs, split, is_reranker=is_reranker)
+    held_out = _choose_validation(specs, own, len(rows), is_named=bool(eval), is_reranker=is_reranker)
+    ranks = held_out is not None and _can_rank(specs, EvalData.model_validate(held_out), is_reranker=is_reranker)
     job = render_embed_job(
         list(map(format_source, specs)),
-        split and {"split": split, "by_content": True},
+        held_out,
         model=model,
         name=name,
         num_rows=len(rows),
@@ -146,12 +154,62 @@ def scaffold_embed_job(
     notes = [
         *_describe_sources(specs, prepared.examples, has_prompt=bool(decoded.model.prompts)),
         *_describe_example(prepared.examples.train[0], prepared.encoder.spec),
+        *own.notes,
         f"loss       {plan.reasons['loss']}",
         f"steps      {plan.steps}, {plan.data.eval_examples} rows held out",
     ]
-    if split and not ranks:
+    if held_out and not ranks:
         notes.append("warning    only the loss is evaluated: no validation query has relevant and irrelevant documents")
     return Scaffold(text, (*notes, *(f"warning    {line}" for line in plan.warnings)))
+
+
+def _choose_validation(
+    train: tuple[DataSource, ...], own: OwnSplit, num_rows: int, *, is_named: bool, is_reranker: bool
+) -> dict[str, Any] | None:
+    """Returns the job's `data.eval`, and adds what it chose to the notes of `own`. If the user's validation rows cannot
+    be read, that is an error only where the user named them with `--eval`, which `is_named` says."""
+    folders = [] if is_named else [one for one in train if _has_own_validation_files(one)]
+    sources = [format_source(folder.model_copy(update={"filter": None})) for folder in folders]
+    for source in own.held_out:
+        name = describe_part(source)
+        try:
+            sources.append(format_source(_map_held_out(source, train)))
+            own.notes.append(f"split      {name}: validated on, and not trained")
+        except DataError as error:
+            if is_named:
+                raise
+            own.notes.append(f"warning    {name}: is not used, since it is unlike the training rows: {error.found}")
+    if sources:
+        return {"sources": sources}
+
+    split = choose_eval_split(num_rows)
+    if split is None:
+        return None
+    section = {"split": split, "by_content": True}
+
+    # Where documents are judged for a query, a group of one document would tie all its queries together.
+    mappings = [source.mapping for source in train if isinstance(source.mapping, RetrievalMapping)]
+    if not is_reranker and not any(mapping.label for mapping in mappings):
+        by, notes = find_group(train, [column for mapping in mappings for column in list_roles(mapping)])
+        own.notes += notes
+        if by is not None:
+            section["by"] = by
+    return section
+
+
+def _has_own_validation_files(source: DataSource) -> bool:
+    return (source.mapping is None or source.mapping.name != "beir") and has_split_files(source)
+
+
+def _map_held_out(source: DataSource, train: tuple[DataSource, ...]) -> DataSource:
+    """The validation `source` with the mapping that reads it. Raises DataError if there is none."""
+    spec = inherit_mappings(
+        DataSpec(train=train, eval=EvalData(sources=(source.model_copy(update={"mapping": None}),)))
+    )
+    assert spec.eval is not None
+    mapped = map_source(spec.eval.sources[0])
+    read_retrieval_examples(spec.model_copy(update={"eval": EvalData(sources=(mapped,))}))
+    return mapped
 
 
 def _find_instruction(sources: Sequence[DataSource]) -> str | None:
@@ -168,8 +226,8 @@ def _find_instruction(sources: Sequence[DataSource]) -> str | None:
     return prompts.pop() if len(prompts) == 1 else None
 
 
-def _can_rank(sources: tuple[DataSource, ...], split: float, *, is_reranker: bool) -> bool:
-    examples = read_retrieval_examples(DataSpec(train=sources, eval=EvalData(split=split, by_content=True)))
+def _can_rank(sources: tuple[DataSource, ...], held_out: EvalData, *, is_reranker: bool) -> bool:
+    examples = read_retrieval_examples(DataSpec(train=sources, eval=held_out))
     try:
         check_queries([Retrieval()], examples, is_reranker=is_reranker)
     except DataError:
@@ -185,7 +243,7 @@ def _count_texts(row: Example, *, is_reranker: bool) -> int:
 
 def _describe_sources(sources: Sequence[DataSource], examples: DatasetSplits, *, has_prompt: bool) -> Iterator[str]:
     """Each source's rows and the role of each of its columns. `has_prompt`: `prompt` became the model's prompt."""
-    for source, line in zip(sources, examples.formats, strict=True):
+    for source, line in zip(sources, examples.formats, strict=False):
         yield f"read       {line}"
         mapping = source.mapping
         if not isinstance(mapping, RetrievalMapping):

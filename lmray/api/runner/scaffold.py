@@ -31,6 +31,7 @@ def scaffold_training(
     teacher: str | None = None,
     reading: Mapping[str, str | int | None],
     on_cluster: bool,
+    eval: Sequence[str] = (),
 ) -> Scaffold:
     """Generates the file of a training job, or of a pipeline that writes the training data first.
 
@@ -46,6 +47,9 @@ def scaffold_training(
         )
     if teacher is not None and not (documents or unlabeled):
         raise ConfigError("--teacher", "has nothing to work on", hint="add `--documents FOLDER` or `--unlabeled FILE`")
+    if eval and not data:
+        hint = "name labeled rows as DATA; a pipeline validates on them"
+        raise ConfigError("--eval", "is read like DATA, which is missing", hint=hint)
     if embed and unlabeled:
         raise ConfigError("--unlabeled", "does not apply with `--embed`", hint="pass the texts as `--documents`")
     if embed and generate:
@@ -66,7 +70,7 @@ def scaffold_training(
         options["mapping"] = source.mapping
 
     name = name or derive_name([*data, *documents, *unlabeled][0])
-    inputs = PipelineInputs(list(data), list(documents), list(unlabeled), options)
+    inputs = PipelineInputs(list(data), list(documents), list(unlabeled), options, list(eval))
     return _choose_scaffold(inputs, model, teacher, name, embed=embed, generate=generate, on_cluster=on_cluster)
 
 
@@ -102,6 +106,7 @@ def _choose_scaffold(
             model=model or DEFAULT_EMBEDDER,
             name=name,
             machines=_find_machines(on_cluster),
+            eval=inputs.eval,
             **inputs.options,
         )
     if inputs.documents or inputs.unlabeled:
@@ -110,7 +115,13 @@ def _choose_scaffold(
         )
     models = {"model": model or DEFAULT_MODEL, "vision_model": model or DEFAULT_VISION_MODEL}
     return scaffold_train_job(
-        inputs.labeled, **models, name=name, generate=generate, machines=_find_machines(on_cluster), **inputs.options
+        inputs.labeled,
+        **models,
+        name=name,
+        generate=generate,
+        machines=_find_machines(on_cluster),
+        eval=inputs.eval,
+        **inputs.options,
     )
 
 

@@ -26,7 +26,7 @@ from lmray.models.rope import get_max_positions
 from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.preflight import FindMachines, check_training
 from lmray.teams.fine_tuning.record import FineTuningRecord
-from lmray.teams.programs.sources import make_sources
+from lmray.teams.programs.sources import find_group_column, make_sources
 from lmray.train.planning.prepare import read_job_examples
 from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy, teaches_answers
 from lmray.train.scaffold import choose_data_settings, choose_schedule
@@ -112,8 +112,11 @@ def _make_first_tree(
     data: Tree = {"train": [training], "eval": {"split": 0.5}}
     if validation:
         data["eval"] = {"sources": validation}
-    elif has_labels:
-        data["eval"]["stratify"] = True
+    else:
+        if has_labels:
+            data["eval"]["stratify"] = True
+        if by := find_group_column(training, warn):
+            data["eval"]["by"] = by
     data |= {"bad_rows": request.lmray.bad_rows} if request.lmray.bad_rows else {}
     method: Tree = {"beta": requested["beta"]} if requested.get("beta", "auto") != "auto" else {}
     if (settings := request.method.reinforcement) is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 from typing import Any
 
@@ -30,11 +31,15 @@ from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.text import Text
+from lmray.data.own_split import find_group, find_own_split, find_ratings, inspect_held_out
+from lmray.data.source_rows import open_rows
 from lmray.data.spec import READER_FIELDS, DataSource
+from lmray.data.spellings import quote_labels
 from lmray.errors import DataError
 from lmray.teams.fine_tuning.request import DataColumns, FineTuningRequest
 
 COLUMNS_HINT = 'name them: `"lmray": {"columns": {"prompt": "COLUMN", "completion": "COLUMN"}}`'
+JOB_FILE_FIELDS = ("`filter", "`data.eval")
 SHEET_HINT = '`"lmray": {"sheet": "NAME"}`'
 
 
@@ -63,14 +68,48 @@ def make_sources(
             mapping = _guess(rows, opened.notes, warn, has_completions=request.method.type != "reinforcement")
         sources.append(GuessedSource(DataSource(source=location, mapping=mapping, **reading), mapping, rows))
 
+    sources = _divide_rows(sources, warn)
     has_labels = False
     if request.method.type == "supervised":
         sources, labels = apply_labels(sources, decides=False)
         has_labels = bool(labels.choices)
-        for note in labels.notes:
-            if note.startswith("warning"):
-                warn(note.removeprefix("warning").strip())
-    return [_make_entry(one.source.source, one.mapping, request, warn) for one in sources], has_labels
+        _pass_on_warnings(labels.notes, warn)
+        ratings = find_ratings(sources[0].mapping, sources[0].rows)
+        if ratings and not has_labels:
+            names = quote_labels([column.name for column in ratings])
+            warn(f"{names} may rate the answers, but every row is trained; remove the rows with bad answers")
+    return [_make_entry(one.source, one.mapping, request, warn) for one in sources], has_labels
+
+
+def find_group_column(entry: dict[str, Any], warn: Callable[[str], None]) -> str | None:
+    """The column that a split of the training file's `entry` is grouped by, if it has one."""
+    source = DataSource.model_validate(entry)
+    assert source.mapping is not None
+    by, notes = find_group([source], find_roles(source.mapping, take_sample(open_rows(source, "train").rows)))
+    _pass_on_warnings(notes, warn)
+    return by
+
+
+def _divide_rows(sources: Sequence[GuessedSource], warn: Callable[[str], None]) -> list[GuessedSource]:
+    """The training file without the rows that a column holds out. These are validated on, if there is no other file."""
+    training, *validation = sources
+    own = find_own_split([training.source])
+    _pass_on_warnings(own.notes, warn)
+    if own.held_out:
+        warn(f"only the rows that the column {quote_labels(own.train[0].filter or ())} marks for training are trained")
+    if own.held_out and not validation:
+        held_out = inspect_held_out(own.held_out[0], [training], is_named=False)
+        if find_example(held_out.mapping, held_out.rows):
+            validation = [held_out]
+    return [replace(training, source=own.train[0]), *validation]
+
+
+def _pass_on_warnings(notes: Sequence[str], warn: Callable[[str], None]) -> None:
+    """Their hints are left out where they name what only a job file has."""
+    for note in notes:
+        if note.startswith("warning"):
+            parts = note.removeprefix("warning").strip().split("; ")
+            warn("; ".join(part for part in parts if not any(field in part for field in JOB_FILE_FIELDS)))
 
 
 def _is_like(training: GuessedSource, rows: Sequence[DataRow]) -> bool:
@@ -79,7 +118,7 @@ def _is_like(training: GuessedSource, rows: Sequence[DataRow]) -> bool:
 
 
 def _make_entry(
-    location: str, mapping: Mapping, request: FineTuningRequest, warn: Callable[[str], None]
+    source: DataSource, mapping: Mapping, request: FineTuningRequest, warn: Callable[[str], None]
 ) -> dict[str, Any]:
     columns = request.lmray.columns or DataColumns()
     reading = request.lmray.model_dump(include=READER_FIELDS)
@@ -88,7 +127,8 @@ def _make_entry(
         warn('only the chosen answers are trained on; `"method": {"type": "dpo"}` learns from the rejected ones too')
     if isinstance(mapping, ChatMapping):  # by default, whether a cell counts as an image depends on which files exist
         mapping = mapping.model_copy(update={"image": columns.image or False})
-    return {"source": location, "mapping": dump(mapping), **reading, "image_files": False}
+    entry = {"source": source.source, "mapping": dump(mapping), **reading, "image_files": False}
+    return entry | source.model_dump(mode="json", include={"filter"})
 
 
 def _map_columns(columns: DataColumns) -> Mapping | None:

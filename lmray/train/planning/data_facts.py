@@ -272,6 +272,7 @@ def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iter
         hint = "`model.split_special_tokens: false` encodes them as tokens"
         yield f"{counts['escaped']} rows hold special tokens in a message, which are encoded as text; {hint}"
     yield from findings.get("unseen_images", ())
+    yield from findings.get("marked", ())
     for source, names in findings["unused_columns"].items():
         if likely := [f"`{name}`" for name in names if name.casefold() in LIKELY_INPUT]:
             hint = " (images are read in conversations, by a vision-language model)" * any(

@@ -1,0 +1,305 @@
+"""Finds the split that the user's data already has, in the names of its files or in a column, and writes it into the
+sources of a new job. It also finds the column whose groups a random split must keep together."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from lmray.config.paths import is_partition
+from lmray.config.writer import to_inline_yaml
+from lmray.data.base import DataRow, Mapping
+from lmray.data.column_kinds import Column, list_columns
+from lmray.data.guess import GuessedSource, find_example, find_roles, take_sample, try_detect
+from lmray.data.mappings.preference import Preference
+from lmray.data.mappings.text import Text
+from lmray.data.readers.downloads import download, is_url
+from lmray.data.readers.encodings import get_file_type
+from lmray.data.readers.folder_splits import find_held_out_files, find_split, find_whole_name
+from lmray.data.readers.sources import find_files
+from lmray.data.roles.marks import is_rating, marks_split, may_be_group, may_be_split, read_split
+from lmray.data.row_filter import read_value
+from lmray.data.source_rows import has_split_files, open_rows
+from lmray.data.spec import DataSource
+from lmray.data.spellings import quote_labels
+from lmray.errors import DataError
+
+MAX_SPLIT_VALUES = 100
+"""A column with more values holds something else than splits."""
+MIN_GROUPS = 10
+"""With fewer groups, one of them is much more than the fraction that a split asks for."""
+MAX_GROUP_SHARE = 0.25
+MAX_GROUP_ROWS = 200_000
+"""The rows in which group ids are counted."""
+
+
+@dataclass
+class OwnSplit:
+    """The sources of a new job, by what the user's data says of them."""
+
+    train: list[DataSource] = field(default_factory=list)
+    validation: list[DataSource] = field(default_factory=list)
+    test: list[DataSource] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    """Lines for the summary of a new job."""
+
+    @property
+    def held_out(self) -> list[DataSource]:
+        """The sources to validate on. Test rows serve only if there are no others."""
+        return self.validation or self.test
+
+    def get_part(self, split: str) -> list[DataSource]:
+        return {"train": self.train, "validation": self.validation, "test": self.test}[split]
+
+
+def find_own_split(sources: Sequence[DataSource], eval: Sequence[str] = ()) -> OwnSplit:
+    """Divides `sources` by the names of their files and by their split columns.
+
+    Args:
+        sources: What the user named as data, with the user's mapping and reader fields.
+        eval: What the user named as validation data. It takes the place of any that `sources` have.
+
+    Raises:
+        DataError: A source cannot be read.
+    """
+    own = OwnSplit()
+    files = [part for source in sources for part in _divide_glob(source)]
+    named = find_held_out_files([source.source for source in files])
+    for source in files:
+        if source.source in named:
+            own.get_part(named[source.source]).append(source)
+        else:
+            _divide_rows(source, own)
+    if len(files) == 1 and (name := find_whole_name(files[0].source)):
+        own.notes.append(f"warning    {files[0].source} is named as {name} data, but it is all there is to train on")
+
+    if eval:
+        own.test += own.validation
+        own.validation = [_read_like(sources[0], location) for location in eval]
+    if own.validation:
+        own.notes += [f"split      {describe_part(source)}: neither trained nor validated on" for source in own.test]
+    return own
+
+
+def describe_part(source: DataSource) -> str:
+    """The source, with the values that its filter keeps."""
+    conditions = source.model_dump(mode="json").get("filter")
+    return f"{source.source}, rows with {to_inline_yaml(conditions)}" if conditions else source.source
+
+
+def _read_like(source: DataSource, location: str) -> DataSource:
+    """A sheet and a header row mean nothing to a file of another type, and would make it unreadable."""
+    fields: dict[str, object] = {"source": location}
+    if get_file_type(location) != get_file_type(source.source):
+        fields |= {"sheet": None, "header_row": None}
+    return source.model_copy(update=fields)
+
+
+def inspect_held_out(source: DataSource, train: Sequence[GuessedSource], *, is_named: bool) -> GuessedSource:
+    """Returns a validation source with the first mapping of `train` that reads it, else in its own known format.
+
+    Args:
+        is_named: The user named the source as validation data. Otherwise it may be a test file without answers, and is
+            returned with a mapping that finds no example in it.
+
+    Raises:
+        DataError: The source cannot be read, or `is_named` and its rows fit no mapping.
+    """
+    rows = take_sample(open_rows(source, "validation").rows)
+    if not rows:
+        raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
+
+    guesses = [
+        GuessedSource(source.model_copy(update={"mapping": one.source.mapping}), one.mapping, rows) for one in train
+    ]
+    for guessed in guesses:
+        if find_example(guessed.mapping, rows):
+            return guessed
+    detected = try_detect(rows[:1])
+    if detected is not None and not isinstance(detected, Text | Preference) and find_example(detected, rows):
+        return GuessedSource(source.model_copy(update={"mapping": None}), detected, rows)
+    if is_named:
+        guesses[0].mapping.to_example(rows[0])  # raises the error that says what the rows lack
+    return guesses[0]
+
+
+def _divide_glob(source: DataSource) -> list[DataSource]:
+    """A glob that matches files of several splits, as narrower globs or files. Any other source stays as it is."""
+    location = source.source
+    if is_url(location) and "*" in location and not location.startswith(("http://", "https://")):
+        names = list(download(location).urls.values())
+    elif re.search(r"[*?\[]", location) and not is_url(location) and not location.startswith(("hf:", "pypi:")):
+        names = list(map(str, find_files(location, source.mapping)))
+    else:
+        return [source]
+
+    # A folder like `split=test` gives its rows a column, which divides them.
+    has_column = any(is_partition(part) and find_split(Path(part)) for name in names for part in Path(name).parts)
+    named = {} if has_column else find_held_out_files(names)
+    if not named:
+        return [source]
+
+    patterns = {}
+    for name in names:
+        folder, separator, file = name.rpartition("/")
+        pattern = folder + separator + re.sub(r"\d+", "*", file)  # shards stay one source
+        matches = [other for other in names if fnmatchcase(other, pattern)]
+        is_one_split = len({named.get(other) for other in matches}) == 1
+        is_narrower = is_one_split and len(matches) > 1 and _count_matches(pattern) == len(matches)
+        patterns[pattern if is_narrower else name] = None
+    return [source.model_copy(update={"source": pattern}) for pattern in patterns]
+
+
+def _count_matches(pattern: str) -> int:
+    return len(download(pattern).files if is_url(pattern) else find_files(pattern, None))
+
+
+def _divide_rows(source: DataSource, own: OwnSplit) -> None:
+    """Adds `source` to `own`: as a whole, or with a filter for each split that one of its columns marks."""
+    rows = take_sample(open_rows(source, "train").rows)
+    read = find_roles(source.mapping, rows) if source.mapping else {}
+    candidates = [column for column in _list_fields(rows) if column.name not in read and may_be_split(column)]
+    counts = _count_values(source, candidates) if candidates else {}
+    column = next((one for one in counts if marks_split(one, set(counts[one]))), None)
+    if column is None:
+        own.train.append(source)
+        own.notes += _describe_unknown_split(source, counts)
+        return
+
+    values: dict[str | None, list[str]] = {}
+    for text in sorted(counts[column]):
+        values.setdefault(read_split(column, text) if text else "train", []).append(text)
+    where = f"{source.source}: column `{column.name}`"
+    if "train" not in values:
+        own.train.append(source)
+        own.notes.append(f"warning    {where} marks every row as {quote_labels(counts[column])}, but they are trained")
+        return
+
+    if unknown := values.pop(None, None):
+        num_rows = sum(counts[column][text] for text in unknown)
+        found = f"has {quote_labels(unknown)} in {num_rows} rows, which names no split, so they are not used"
+        own.notes.append(f"warning    {where} {found}; to train on them, add that to the source's `filter`")
+    if has_split_files(source):  # as validation data, the folder would give other files
+        own.notes.append(f"split      {where}: only the rows marked for training are read")
+        values = {"train": values["train"]}
+    for split, texts in values.items():
+        kept = tuple({text.casefold(): text or None for text in texts}.values())
+        conditions = {column.name: kept[0] if len(kept) == 1 else kept}
+        own.get_part(split or "train").append(source.model_copy(update={"filter": conditions}))
+
+
+def _list_fields(rows: Sequence[DataRow]) -> list[Column]:
+    """The columns of `rows`, and the fields of those that hold objects, such as `metadata.split`."""
+    columns = list_columns(rows)
+    for column in list(columns):
+        keys = dict.fromkeys(key for cell in column.cells[:1] if isinstance(cell, dict) for key in cell)
+        for key in keys:
+            columns.append(Column(f"{column.name}.{key}", column.select(key).values, key=key))
+    return [_name_classes(column, rows) for column in columns]
+
+
+def _name_classes(column: Column, rows: Sequence[DataRow]) -> Column:
+    if column.name not in rows[0].class_names:
+        return column
+    return Column(column.name, [read_value(row, column.name) for row in rows], column.key)
+
+
+def _count_values(source: DataSource, columns: Sequence[Column]) -> dict[Column, Counter[str]]:
+    """The values of `columns` in all rows of `source`, but for the columns that have too many to be splits."""
+    counts = {column: Counter[str]() for column in columns}
+    for row in open_rows(source, "train").rows:
+        for column in list(counts):
+            counts[column][read_value(row, column.name)] += 1
+            if len(counts[column]) > MAX_SPLIT_VALUES:
+                del counts[column]
+        if not counts:
+            break
+    return counts
+
+
+def _describe_unknown_split(source: DataSource, counts: dict[Column, Counter[str]]) -> list[str]:
+    """A warning for a column that is called `split` or `fold`, but whose values do not say which rows are trained."""
+    for column, values in counts.items():
+        if column.has_word("split fold") and len(values) > 1 and not all(read_split(column, one) for one in values):
+            found = f"column `{column.name}` has {quote_labels(sorted(values))}, which name no splits"
+            example = to_inline_yaml({column.name: values.most_common(1)[0][0]})
+            hint = f"to keep some rows, give the source a filter like `filter: {example}`"
+            return [f"warning    {source.source}: {found}, so any row may be trained; {hint}"]
+    return []
+
+
+def find_group(sources: Sequence[DataSource], read: Collection[str]) -> tuple[str | None, list[str]]:
+    """Returns the column that names the conversation or the document of each row, if any, and lines for the summary.
+
+    Args:
+        sources: The training sources. A split can be grouped only by a column that all of them have.
+        read: The columns that their mappings read.
+    """
+    candidates = [list_columns(take_sample(open_rows(source, "train").rows)) for source in sources]
+    names = [one.name for columns in candidates for one in columns if one.name not in read and may_be_group(one)]
+    counts = {name: Counter[str]() for name in names}
+    num_rows = 0
+    for source in sources if names else ():
+        first = source.model_copy(update={"max_rows": source.max_rows or MAX_GROUP_ROWS})
+        for row in open_rows(first, "train").rows:
+            num_rows += 1
+            for name, ids in counts.items():
+                ids[read_value(row, name)] += 1
+
+    # The largest groups come first: a document holds its passages.
+    notes = []
+    for name in sorted(counts, key=lambda name: len(counts[name])):
+        ids = counts[name]
+        num_alone = ids.pop("", 0)
+        largest = max(ids.values(), default=0)
+        if largest < 2:
+            continue
+        if names.count(name) < len(sources):
+            problem = "not every source has it"
+        elif len(ids) + num_alone < MIN_GROUPS or largest > MAX_GROUP_SHARE * num_rows:
+            problem = f"its {len(ids)} groups are too few or too uneven to split by"
+        else:
+            return name, [f"split      column `{name}` has {len(ids)} groups, whose rows stay on one side"]
+        hint = f"`data.eval.by={shlex.quote(name)}` keeps them together"
+        notes.append(f"warning    rows with one `{name}` may be in training and in validation: {problem}; {hint}")
+    return None, notes
+
+
+def find_ratings(mapping: Mapping, rows: Sequence[DataRow], used: Iterable[str] = ()) -> list[Column]:
+    """The unread columns of `rows` that may rate their answers. The columns `used` are read by others."""
+    if isinstance(mapping, Text | Preference):  # plain text has no answer, and a preference says which is better
+        return []
+    read = {*find_roles(mapping, rows), *used}
+    return [column for column in list_columns(rows) if column.name not in read and is_rating(column)]
+
+
+def describe_ratings(guessed: GuessedSource, index: int) -> list[str]:
+    """A warning if columns rate the written answers of the training source at `index`, with a filter to paste."""
+    ratings = find_ratings(guessed.mapping, guessed.rows, guessed.source.filter or ())
+    if not ratings:
+        return []
+    column = next((one for one in ratings if one.has_word("correct correctness")), ratings[0])
+    names = quote_labels([one.name for one in ratings])
+    override = f"data.train.{index}.filter={to_inline_yaml({column.name: _suggest_condition(column)})}"
+    found = f"{names} may rate the answers, but every row is trained, however it is rated"
+    hint = (
+        f"to keep only the good rows, check and add the override {shlex.quote(override)}, or that `filter` in the job"
+    )
+    return [f"warning    {guessed.source.source}: {found}; {hint}"]
+
+
+def _suggest_condition(column: Column) -> object:
+    """The better half of a scale, or the better verdict."""
+    is_flaw = column.has_word("toxicity hallucination hallucinated rank")
+    texts = sorted(set(column.texts) - {""}, key=str.casefold)
+    numbers = sorted({float(text) for text in texts if re.fullmatch(r"-?\d+(\.\d+)?", text)})
+    if len(numbers) == len(texts) > 1:
+        bound = numbers[len(numbers) // 2 - 1] if is_flaw else numbers[(len(numbers) + 1) // 2]
+        return {"max" if is_flaw else "min": int(bound) if bound.is_integer() else bound}
+    good = r"false|no" if is_flaw else r"true|yes|good|.*up|like|correct|👍|○"
+    return next((text for text in texts if re.fullmatch(good, text, re.IGNORECASE)), texts[-1])
