@@ -33,7 +33,7 @@ def test_own_validation_rows_are_used_and_test_rows_are_not(tmp_path, tiny_model
         job = lmray.new_job(parts["train"], eval=parts["validation"], model=model)
     elif form == "DatasetDict":
         splits = {name: encode(rows, TEAMS if name == "train" else TEAMS[::-1]) for name, rows in parts.items()}
-        job = lmray.new_job(datasets.DatasetDict(splits), model=model)
+        job = lmray.new_job(datasets.DatasetDict(splits.items()), model=model)
     elif form == "files":
         job = lmray.new_job(
             [write_jsonl(tmp_path / f"{name}.jsonl", rows) for name, rows in parts.items()], model=model

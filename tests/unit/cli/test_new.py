@@ -270,6 +270,19 @@ def test_embed_job_runs_and_its_result_is_served(cli, tmp_path, kind):
 
 
 @pytest.mark.integration
+def test_embed_follows_a_split_column_or_the_named_validation_rows(cli, tmp_path):
+    rows = [row | {"split": "train" if number < 30 else "test"} for number, row in enumerate(make_rows(40))]
+    write_jsonl(Path("pairs.jsonl"), rows)
+    write_jsonl(Path("checked.jsonl"), make_rows(6))
+    command = ["new", "train", "--embed", "pairs.jsonl", "--model", save_model(tmp_path / "encoder", "encoder")]
+
+    result = cli(*command)
+    assert "10 rows held out" in result.err and load(written(result)).data.train[0].filter == {"split": "train"}
+    result = cli(*command, "--eval", "checked.jsonl")
+    assert "6 rows held out" in result.err and load(written(result)).data.train[0].filter == {"split": "train"}
+
+
+@pytest.mark.integration
 def test_embed_prints_the_roles_and_an_example_and_trains_no_mismatch(cli, tmp_path):
     rows = [{"id": n, "question1": f"card {n}", "question2": f"fee {n}", "is_duplicate": n % 2} for n in range(20)]
     write_jsonl(Path("pairs.jsonl"), rows)

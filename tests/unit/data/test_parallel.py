@@ -105,6 +105,23 @@ def test_shards_give_the_cache_and_the_errors_of_one_process(tmp_path):
         assert isinstance(expected, kind) and any(pool.results), name
 
 
+def test_shards_keep_class_names_and_the_filter(tmp_path):
+    for name, names in (("a", ["no", "yes"]), ("b", ["yes", "no"])):
+        features = {"info": {"features": {"completion": {"_type": "ClassLabel", "names": names}}}}
+        table = pa.Table.from_pylist([{"prompt": names[n % 2], "completion": n % 2, "n": n} for n in range(60)])
+        pq.write_table(
+            table.replace_schema_metadata({"huggingface": json.dumps(features)}), tmp_path / f"{name}.parquet"
+        )
+
+    for conditions, count in ((None, 120), ({"n": {"min": 10}}, 100)):
+        spec = DataSpec.model_validate({"train": [{"source": str(tmp_path / "*.parquet"), "filter": conditions}]})
+        pool = Pool()
+        with parallel.use_pool(lambda pool=pool: nullcontext(pool)):
+            train = read_examples(spec).train
+        assert len(train) == count and any(pool.results)
+        assert all(example.completion == example.messages[0]["content"] for example in train)
+
+
 def test_logged_conversations_grow_across_shards(tmp_path):
     def log(topic: int, length: int) -> dict:
         turns = [{"role": ("user", "assistant")[n % 2], "content": f"{topic} {n}"} for n in range(2 * length)]

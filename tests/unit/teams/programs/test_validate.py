@@ -62,6 +62,16 @@ def test_auto_is_what_lmray_new_chooses(endpoint, tiny_model, tmp_path, count):
     assert validation.hyperparameters == {"n_epochs": epochs, "batch_size": 8, "learning_rate_multiplier": 1}
 
 
+def test_split_and_group_columns_are_honored(endpoint):
+    rows = [row | {"conversation_id": number // 2} for number, row in enumerate(chat_rows(30))]
+    assert get_job(check(endpoint, to_jsonl(rows))).data.eval.by == "conversation_id"
+
+    marked = [row | {"split": "train" if number < 24 else "test"} for number, row in enumerate(rows)]
+    data = get_job(check(endpoint, to_jsonl(marked))).data
+    assert (data.train[0].filter, data.eval.sources[0].filter) == ({"split": "train"}, {"split": "test"})
+    assert not data.eval.sources[0].image_files
+
+
 @pytest.mark.slow
 def test_request_overrides_the_template_which_overrides_auto(tiny_model, tmp_path):
     train = {"learning_rate": 0.01, "max_steps": 7, "per_device_train_batch_size": 4, "seed": 5}
