@@ -24,7 +24,7 @@ from lmray.store.runs.storage import make_run_storage
 from lmray.store.storage.files import write_atomic
 from lmray.store.storage.store import open_store
 from lmray.sweep.record import RESULT_FILE, Trial, read_trials
-from lmray.sweep.trial_jobs import apply_values, get_train_job, make_trial_job, produces_any
+from lmray.sweep.trial_jobs import get_train_job, make_trial_job, produces_any, resolve_trial_job
 from lmray.sweep.trials import TrialStore
 
 PLACEMENT_FIELDS = (
@@ -195,7 +195,7 @@ def get_timed_metrics(sweep: SweepJob) -> set[str]:
 
 def make_best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
     """The original job with the best trial's values, which `lmray run` can repeat."""
-    return apply_values(sweep, trial.values).changed({"name": f"{sweep.name[:59]}-best"})
+    return resolve_trial_job(sweep, trial.values).changed({"name": f"{sweep.name[:59]}-best"})
 
 
 def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:

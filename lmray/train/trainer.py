@@ -389,7 +389,10 @@ class Trainer:
 
     def _record_evaluation(self, step: int, metrics: dict[str, float]) -> str | None:
         """Gives the monitor the validation `metrics`. Returns a description of the divergence, if there is one."""
-        record = partial(self.monitor.record_evaluation, is_comparable=self.control.is_loss_comparable)
+        # A validation that only a sweep's rung asks for neither selects a step nor ends the training. So a trial has
+        # the same result as its job when that runs alone.
+        is_comparable = self.control.is_loss_comparable and self._is_validated_by_job(step)
+        record = partial(self.monitor.record_evaluation, is_comparable=is_comparable)
         own = _get_metric_sign(self._own_metric) * metrics[self._own_metric]
         if self.metric_for_best == self._own_metric or not math.isfinite(own):
             return record(step, own, self.job.train)
@@ -400,18 +403,13 @@ class Trainer:
             raise make_refusal(self.job, f"the validation at step {step} reported only {reported}")
         if not math.isfinite(value):
             return f"`{self.metric_for_best}` is {value}"
-
-        # A sweep's first rungs come early and close together, where a score may still be flat. They must not end a
-        # trial that would train on as a job of its own.
-        eval_steps = self.job.train.eval_steps
-        is_scheduled = bool(eval_steps and step % eval_steps == 0)
-        return record(step, self.metric_sign * value, self.job.train, tiebreak=own, uses_patience=is_scheduled)
+        return record(step, self.metric_sign * value, self.job.train, tiebreak=own)
 
     def _save_example_values(self) -> None:
         """Writes the last evaluation's values per example on rank 0, if this step is the run's result so far."""
         step = self.state.step
         folder = self.ctx.folder
-        is_result = not self.job.train.load_best_model_at_end or self.monitor.best_step == step or not self.plan.steps
+        is_result = not self.job.train.load_best_model_at_end or self.monitor.best_step in (step, None)
         if self.ctx.rank == 0 and self._example_values and is_result:
             write = partial(write_example_values, folder, step, self._example_values)
             hint = f"once {folder} can be written, the same command resumes"
@@ -420,8 +418,12 @@ class Trainer:
     def _should_evaluate(self, step: int) -> bool:
         if not self.prepared.eval_sequences:
             return False
+        return step == self.until or self._is_validated_by_job(step)
+
+    def _is_validated_by_job(self, step: int) -> bool:
+        """Whether the job validates after `step` even if it is not a sweep's trial."""
         eval_steps = self.job.train.eval_steps
-        is_last = step in (self.plan.steps, self.until) or self.control.should_stop
+        is_last = step == self.plan.steps or self.control.should_stop
         return is_last or bool(eval_steps and step % eval_steps == 0)
 
     def _evaluate(self) -> dict[str, float]:

@@ -36,6 +36,12 @@ def test_best_job_is_original_job_with_best_values(make):
     assert job.output == sweep.job.output and job.train.eval_steps == sweep.job.train.eval_steps
 
 
+def test_best_job_saves_its_result_as_the_trial_did(make):
+    sweep = make(space={"output.quantize": {"choice": [None, "q8_0"]}})
+    best = make_best_job(sweep, Trial("a", {"output.quantize": None}, "finished"))
+    assert best.quantize == make_trial_job(sweep, {"output.quantize": None}, "a").quantize == "merged"
+
+
 @pytest.mark.parametrize(("kind", "source"), [("adapter", None), ("model", "/there/model")])
 def test_timing_job_evaluates_trial_output(make, kind, source):
     evaluate = {"tasks": ["decode_speed", "f1"], "engine": "native"}  # which cannot run the timed task
