@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
@@ -125,10 +126,10 @@ def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:
 
 
 def _write_review(run: str, out: Path | None, *, seed: int, max_examples: int | None, as_json: bool) -> None:
-    from lmray.evaluate.review import write_sheet
+    from lmray.evaluate.review import SHEET, write_sheet
 
     storage = _find_run(run)
-    sheet = out or storage.folder / "sheet.html"
+    sheet = out or storage.folder / SHEET
     count = write_sheet(storage.folder, sheet, seed=seed, max_examples=max_examples)
     storage.push()
     print_stderr(f"{count} prompts; next: lmray evaluate --votes FILE {run}")
@@ -140,10 +141,39 @@ def _add_votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
 
     if len(runs) != 1:
         raise ConfigError("--votes", f"{len(runs)} runs given", allowed="one: lmray evaluate --votes FILE RUN")
-    storage = _find_run(runs[0])
-    review = asdict(count_votes(storage.folder, votes))
-    storage.push()
-    emit({"run": runs[0], "human_review": review}, format_yaml(review), as_json=as_json)
+    run = runs[0]
+    storage = _find_run(run)
+    if (archive := _find_archive_with_sheet(run, storage, votes)) is not None:
+        storage = archive
+        run = str(archive.folder) if Path(run).expanduser().is_dir() else archive.folder.name
+        print_stderr(f"note: these votes are of an earlier evaluation, and are added to its run, `{run}`")
+
+    try:
+        review = asdict(count_votes(storage.folder, votes))
+    finally:  # votes on completions that have changed since are kept too
+        storage.push()
+    emit({"run": run, "human_review": review}, format_yaml(review), as_json=as_json)
+
+
+def _find_archive_with_sheet(run: str, storage: RunStorage, votes: Path) -> RunStorage | None:
+    """The latest archive `NAME.N` of the run that has the sheet of `votes`, unless the run itself has that sheet."""
+    from lmray.evaluate.review import has_sheet
+    from lmray.store.storage.store import open_store
+
+    if has_sheet(storage.folder, votes):
+        return None
+    if Path(run).expanduser().is_dir():
+        names = [path.name for path in storage.folder.parent.iterdir()]
+    else:
+        names = open_store().folders("runs")
+
+    matches = (re.fullmatch(rf"{re.escape(storage.folder.name)}\.([0-9]+)", name) for name in names)
+    for match in sorted(filter(None, matches), key=lambda match: int(match[1]), reverse=True):
+        archive = storage.sibling(match[0])
+        archive.pull()
+        if has_sheet(archive.folder, votes):
+            return archive
+    return None
 
 
 def _find_run(run: str) -> RunStorage:

@@ -47,6 +47,7 @@ from lmray.evaluate.prepare import (
 )
 from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
 from lmray.evaluate.result_cache import ResultCache, clear_result_cache, make_processor_key, result_cache_path
+from lmray.evaluate.review import archive_review
 from lmray.evaluate.score_digests import hash_scores
 from lmray.evaluate.servers import list_server_targets
 from lmray.evaluate.thumbnails import save_thumbnails
@@ -68,6 +69,7 @@ from lmray.store.artifacts.evaluations import Scores
 from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.metrics.progress_state import with_label
 from lmray.store.runs.owner import take_over_evaluation
+from lmray.store.runs.storage import FolderRunStorage, open_run_storage
 from lmray.store.storage.files import folder_digests, read_json, sha256_json, write_atomic, write_json
 
 RESULT = "result.json"
@@ -79,7 +81,7 @@ logger = get_logger(__name__)
 
 def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation | None = None) -> Result:
     """Evaluate every target, resuming an interrupted attempt. Writes `job.yaml`, `answers-LABEL.jsonl`,
-    `comparison.html` and finally `result.json` to the run folder.
+    `comparison.html` and finally `result.json` to the run folder. An earlier evaluation with a review is archived.
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
     that others are compared with), `deltas` (differences with intervals, by label and metric), `judge` (a judge's
@@ -95,6 +97,8 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         prepared = prepare_evaluation(pin_versions(job, artifact_versions))
     if warning := find_length_warning(job, prepared):
         logger.warning(warning)
+    storage = open_run_storage(job)
+    archive_review(storage if storage.folder == ctx.folder else FolderRunStorage(ctx.folder))
     take_over_evaluation(job, ctx.folder)
     if (ctx.folder / RESULT).is_file():
         clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused

@@ -1,6 +1,7 @@
 """Blind human review: a sheet with two targets' completions side by side, and the tally of its votes.
 
-Sides are randomized per prompt and recorded in `review-key.json` in the run folder, not in the sheet.
+Sides are randomized per prompt and recorded in `review-key.json` in the run folder, not in the sheet. The folder
+`reviews/` keeps the key of every sheet and every file of votes with its tally, so that nothing replaces people's work.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import random
+import shutil
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -16,15 +18,20 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
 from lmray.evaluate.confidence import reference_label, wilson_interval
 from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.store.metrics.page import render_page
+from lmray.store.runs.archive import find_free_archive
+from lmray.store.runs.storage import RunStorage
 from lmray.store.storage.files import sha256_json, write_atomic, write_json
 
 KEY = "review-key.json"
 RESULT = "result.json"
+SHEET = "sheet.html"
+REVIEWS = "reviews"
 CHOICES = ("left", "right", "tie", "bad")
 """`bad` means that both are bad, and counts as a tie."""
 _STYLE = """
@@ -33,6 +40,7 @@ margin: 0 0 2.2rem } label { margin-right: 1.4rem } legend { font-weight: 600; c
 .bar { position: sticky; bottom: 0; background: #fff; border-top: 1px solid var(--line); padding: .7rem 0 }
 button { font: inherit; padding: .3rem 1rem }
 """
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -71,7 +79,7 @@ class ReviewResult:
 
 def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None = None) -> int:
     """Write the sheet of the run folder `run` to `out` and its key to the folder; return the number of prompts.
-    Invalidates the votes of an earlier sheet. Raises ArtifactError unless two targets completed the same prompts."""
+    The votes of earlier sheets stay valid. Raises ArtifactError unless two targets completed the same prompts."""
     by_label = _read_completions(run)
     reference, other = _select_pair(run, by_label)
     pairs = sample_evenly([*zip(by_label[reference], by_label[other], strict=True)], max_examples)
@@ -79,6 +87,9 @@ def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None
     left = tuple(rng.choice((reference, other)) for _ in pairs)
     digests = {label: _digest(records) for label, records in by_label.items()}
     sheet = sha256_json([digests, left, seed])[:16]
+    if (run / KEY).is_file():  # people may still be voting on the earlier sheet
+        earlier = _read_key(run)
+        write_json(run / REVIEWS / f"key-{earlier.sheet}.json", asdict(earlier))
     write_json(run / KEY, asdict(ReviewKey(sheet, (reference, other), digests, left)))
     blocks = [_render_pair(index, pair, run, swapped=left[index] == other) for index, pair in enumerate(pairs)]
     write_atomic(out, _render_page(sheet, blocks))
@@ -88,18 +99,30 @@ def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None
 def count_votes(run: Path, votes: Path) -> ReviewResult:
     """Tally `votes` and add `eval.human_win_rate` to the run's `result.json`, with counts and interval under
     `details.human_review`, and `eval.judge_agreement` if the run has a judge.
-    Raises ArtifactError without a key or result, and DataError for votes of another sheet."""
+    The result has the votes that were counted last, and `reviews/` keeps all votes with their tallies.
+    Raises ArtifactError without a key or result, and DataError for votes of another run's sheet."""
     key = _read_key(run)
     result_path = run / RESULT
     if not result_path.is_file():
         raise ArtifactError(str(result_path), "does not exist: the run has not finished")
+    sheet, _ = _parse_votes(votes)
+    key = _find_key(run, sheet) or key
+    choices = _read_votes(votes, key)
+
     by_label = _read_completions(run)
     changed = [label for label, records in by_label.items() if key.answers.get(label) != _digest(records)]
-    if changed:
-        hint = f"`lmray evaluate --review {run}` creates a new sheet"
+    if changed:  # the votes are of other completions than the result, so only their own file gets the tally
+        kept = _save_votes(run, key, choices, _tally(key, choices, {}))
+        hint = f"the votes and their tally are in {kept}; `lmray evaluate --review {run}` creates a new sheet"
         raise ArtifactError(str(run), f"the completions of `{changed[0]}` changed since the sheet", hint=hint)
-    review = _tally(key, _read_votes(votes, key), by_label)
+
+    review = _tally(key, choices, by_label)
     result = json.loads(result_path.read_text(encoding="utf-8"))
+    replaced = result.get("details", {}).get("human_review")
+    if replaced is not None and replaced != asdict(review):
+        _keep_tally(run, replaced)
+    _save_votes(run, key, choices, review)
+
     result["metrics"]["eval.human_win_rate"] = review.win_rate
     result["metrics"].pop("eval.judge_agreement", None)  # of earlier votes
     if review.judge_agreement is not None:
@@ -107,6 +130,53 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
     result.setdefault("details", {})["human_review"] = asdict(review)
     write_json(result_path, result)
     return review
+
+
+def archive_review(storage: RunStorage) -> None:
+    """If the run has a review, copies the run to `NAME.1`, or the first free number, and takes the review out of the
+    run. An evaluation calls this before it replaces the run's completions.
+
+    The run is copied and not renamed, because the evaluation holds locks and open files in the run's folder.
+    """
+    run = storage.folder
+    if not (run / KEY).is_file():
+        return
+
+    archive = find_free_archive(storage)
+    archive.pull()  # discards what a removed archive has left in this machine's mirror of a bucket
+    shutil.copytree(run, archive.folder, ignore=shutil.ignore_patterns(".*"), symlinks=True, dirs_exist_ok=True)
+    archive.push()
+    logger.warning(f"run `{run.name}` has a human review, so its evaluation is kept as run `{archive.folder.name}`")
+
+    if (run / REVIEWS).is_dir():
+        shutil.rmtree(run / REVIEWS)
+    (run / SHEET).unlink(missing_ok=True)
+    (run / KEY).unlink()
+
+
+def has_sheet(run: Path, votes: Path) -> bool:
+    """Whether `votes` are of a sheet of the run in the folder `run`. Raises DataError if the file holds no votes."""
+    sheet, _ = _parse_votes(votes)
+    return _find_key(run, sheet) is not None
+
+
+def _save_votes(run: Path, key: ReviewKey, choices: Mapping[int, str], review: ReviewResult) -> Path:
+    """Stores the votes with their tally, as a file that can be counted again. Returns that file."""
+    votes = [{"question": index + 1, "choice": choice} for index, choice in sorted(choices.items())]
+    path = run / REVIEWS / f"votes-{sha256_json([key.sheet, votes])[:16]}.json"
+    write_json(path, {"sheet": key.sheet, "votes": votes, "human_review": asdict(review)})
+    return path
+
+
+def _keep_tally(run: Path, tally: Mapping[str, object]) -> None:
+    """Says where the `tally` stays that other votes replace in the result. Earlier releases had it only there."""
+    for path in sorted((run / REVIEWS).glob("votes-*.json")):
+        if json.loads(path.read_bytes()).get("human_review") == tally:
+            break
+    else:
+        path = run / REVIEWS / f"tally-{sha256_json(tally)[:16]}.json"
+        write_json(path, {"human_review": tally})
+    logger.warning(f"these votes replace earlier votes in the run's result; the earlier tally stays in {path}")
 
 
 def _tally(
@@ -127,20 +197,24 @@ def _tally(
     return ReviewResult(target, against, *tally, rate, low, high, agreement)
 
 
-def _read_votes(path: Path, key: ReviewKey) -> dict[int, str]:
-    """`{question: choice}`, with questions numbered from 0."""
+def _parse_votes(path: Path) -> tuple[object, list[tuple[object, object]]]:
+    """The sheet's id, and each question with its choice, as the file has them."""
     shape = '{"sheet": ..., "votes": [{"question": 1, "choice": "left"}, ...]}'
     try:
         value = json.loads(path.read_text(encoding="utf-8"))
-        sheet = value["sheet"]
-        listed = [(vote["question"], vote["choice"]) for vote in value["votes"]]
+        return value["sheet"], [(vote["question"], vote["choice"]) for vote in value["votes"]]
     except OSError as error:
         raise DataError(str(path), f"cannot be read: {error.strerror}") from None
     except (ValueError, KeyError, TypeError):
         hint = "`Save votes` on the sheet writes it"
         raise DataError(str(path), "is not a votes file", allowed=shape, hint=hint) from None
+
+
+def _read_votes(path: Path, key: ReviewKey) -> dict[int, str]:
+    """`{question: choice}`, with questions numbered from 0."""
+    sheet, listed = _parse_votes(path)
     if sheet != key.sheet:
-        hint = "these votes belong to another sheet, or to an earlier sheet of this run"
+        hint = "these votes belong to a sheet of another run"
         raise DataError(str(path), f"is for sheet `{sheet}`", allowed=f"sheet `{key.sheet}`", hint=hint)
     choices: dict[int, str] = {}
     for question, choice in listed:
@@ -151,18 +225,29 @@ def _read_votes(path: Path, key: ReviewKey) -> dict[int, str]:
             raise DataError(where, f"choice `{choice}`", allowed=", ".join(CHOICES))
         if question - 1 in choices:
             raise DataError(where, "is voted on twice", hint="a file holds one reviewer's votes")
-        choices[question - 1] = choice
+        choices[question - 1] = str(choice)
     if not choices:
         raise DataError(str(path), "contains no votes")
     return choices
 
 
 def _read_key(run: Path) -> ReviewKey:
+    """The key of the run's latest sheet."""
     try:
-        fields: dict[str, Any] = json.loads((run / KEY).read_text(encoding="utf-8"))
+        return _decode_key(run / KEY)
     except FileNotFoundError:
         hint = f"`lmray evaluate --review {run}` creates a sheet"
         raise ArtifactError(str(run / KEY), "does not exist: the run has no review sheet", hint=hint) from None
+
+
+def _find_key(run: Path, sheet: object) -> ReviewKey | None:
+    """The key of the run's latest sheet, or of an earlier sheet, that has the id `sheet`."""
+    paths = [*run.glob(KEY), *(run / REVIEWS).glob("key-*.json")]
+    return next((key for key in map(_decode_key, paths) if key.sheet == sheet), None)
+
+
+def _decode_key(path: Path) -> ReviewKey:
+    fields: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
     return ReviewKey(fields["sheet"], tuple(fields["targets"]), fields["answers"], tuple(fields["left"]))
 
 

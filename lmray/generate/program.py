@@ -27,7 +27,7 @@ from lmray.generate.plan import (
     plan_generation,
 )
 from lmray.generate.shards import ShardRecord, busy_seconds
-from lmray.generate.synthesis import has_current_rows, write_rows
+from lmray.generate.synthesis import has_current_rows, keep_edited_rows, write_rows
 from lmray.generate.worker import open_shard_store, start_worker
 from lmray.job import BatchJob, SynthesizeJob
 from lmray.scheduling.resources.cuda import select_device
@@ -96,6 +96,8 @@ def generate(
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     write_json(folder / PLAN, plan.to_json())
     shards.clean_up()
+    if isinstance(job, SynthesizeJob):
+        keep_edited_rows(job, folder / RESULT)
     (folder / RESULT).unlink(missing_ok=True)
     write_json(output_folder(job) / OWNER, plan.owner)
     done = shards.find_finished()

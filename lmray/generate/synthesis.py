@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.components.recipes.base import TeacherRequest, TeacherSample, find_user_text
 from lmray.data.base import Example
@@ -39,7 +41,7 @@ from lmray.store.metrics.page import (
     render_preformatted,
     render_table,
 )
-from lmray.store.storage.files import sha256_file, write_atomic
+from lmray.store.storage.files import keep_if_edited, read_json, sha256_file, write_atomic
 from lmray.store.storage.store import run_folder
 
 ROWS = "train.jsonl"
@@ -50,6 +52,7 @@ NUM_DROPPED_SHOWN = 5
 MAX_SKIPPED_SHOWN = 100
 MAX_CELL_CHARS = 600
 STYLE = "td { white-space: pre-wrap }"
+logger = get_logger(__name__)
 
 
 def write_rows(
@@ -118,6 +121,16 @@ def has_current_rows(job: SynthesizeJob, plan: GeneratePlan, details: Mapping[st
     path = output_folder(job) / ROWS
     is_current = details.get("selection") == _get_selection(plan)
     return is_current and path.is_file() and sha256_file(path) == details.get("data_sha256")
+
+
+def keep_edited_rows(job: SynthesizeJob, result_path: Path) -> None:
+    """Keeps a copy of the rows if somebody has edited them since the result at `result_path`. The run restores them."""
+    if not result_path.is_file():
+        return
+    result = read_json(result_path, hint="remove it, and the same command rebuilds it from the shards")
+    path = output_folder(job) / ROWS
+    if copy := keep_if_edited(path, result.get("details", {}).get("data_sha256")):
+        logger.warning(f"{path} was edited, and is written again; the edited rows are kept as {copy.name}")
 
 
 def _read_samples(output: OutputRow, count: int, tools: Tools) -> list[TeacherSample]:

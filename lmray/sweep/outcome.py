@@ -24,7 +24,7 @@ from lmray.errors import LmrayError
 from lmray.job import SweepJob, TrainJob
 from lmray.store.metrics.plots import set_fonts
 from lmray.store.runs.layout import UPLOAD_FOLDER
-from lmray.store.storage.files import replace_folder, write_atomic, write_json
+from lmray.store.storage.files import keep_if_edited, replace_folder, sha256_file, write_atomic, write_json
 from lmray.store.storage.sheets import escape_formula
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.failures import summarize_failures
@@ -49,11 +49,14 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     """Writes all outputs to the run folder; `best.yaml` only if there is a best trial. `trials` must be ranked."""
     best = pick_best(job, trials)
     metric, mode = next(iter(job.objectives.items()))
+    best_digest = _read_best_digest(folder)
     if best is not None:
         best_job = make_best_job(job, best)
         keep_uploads(best_job, folder)
         text = yaml.safe_dump(dump(best_job), sort_keys=False, allow_unicode=True)
+        _keep_edited_best_job(folder / "best.yaml", text, best_digest)
         write_atomic(folder / "best.yaml", text)
+        best_digest = sha256_file(folder / "best.yaml")
     margin = get_margin(job)
     content = {
         "status": status,
@@ -61,6 +64,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
         "mode": mode,
         "objectives": dict(job.objectives),
         "best": best.id if best else None,
+        "best_job_sha256": best_digest,
         "baseline": baseline.id if (baseline := find_baseline(job, trials)) else None,
         "with_weights": [trial.id for trial in trials if has_weights(folder, trial)],
         "front": [trial.id for trial in find_pareto_front(job, trials)],
@@ -74,6 +78,20 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     write_atomic(folder / "trials.csv", format_csv(job, trials))
     plot_sweep(folder / "sweep.png", job, trials)
     write_report(folder / "report.html", job, trials, is_over=status == "succeeded")
+
+
+def _read_best_digest(folder: Path) -> str | None:
+    """The SHA-256 of `best.yaml` as the sweep last wrote that file. None if it was not recorded."""
+    try:
+        return json.loads((folder / "sweep.json").read_bytes()).get("best_job_sha256")
+    except (FileNotFoundError, ValueError):  # without a digest, `best.yaml` is kept
+        return None
+
+
+def _keep_edited_best_job(path: Path, text: str, written_digest: str | None) -> None:
+    """Keeps the file at `path`, which `text` is about to replace, if somebody may have edited it."""
+    if path.is_file() and path.read_bytes() != text.encode() and (copy := keep_if_edited(path, written_digest)):
+        logger.warning(f"{path} is written again; the earlier file, which may have been edited, is kept as {copy.name}")
 
 
 def keep_uploads(job: TrainJob, folder: Path) -> None:

@@ -42,8 +42,13 @@ def archive_runs(
         raise
 
 
-def _archive(storage: RunStorage) -> RunStorage:
+def find_free_archive(storage: RunStorage) -> RunStorage:
+    """Returns the storage of `NAME.1`, or of the first number that no archive of the run has."""
     name = storage.folder.name
-    archived = next(candidate for number in count(1) if not (candidate := storage.sibling(f"{name}.{number}")).exists())
+    return next(candidate for number in count(1) if not (candidate := storage.sibling(f"{name}.{number}")).exists())
+
+
+def _archive(storage: RunStorage) -> RunStorage:
+    archived = find_free_archive(storage)
     storage.rename(archived.folder.name)
     return archived

@@ -41,7 +41,7 @@ _IN_SUBFOLDER = _match_any(
     rf"base-[0-9a-f]{{12}}/({_MODEL_FILE}|[^/]+\.(safetensors|json|jinja|model|txt|py))",
     rf"(adapter|model|pruned|quantized)/{_MODEL_FILE}",
     r"(answers|data)/(part-\d+\.(jsonl|parquet)|(manifest|run)\.json|(train|dropped)\.jsonl|report\.html)",
-    r"(steps|trackers)/[^/]+\.json|shards/\d+\.[\w.]+|thumbnails/\w+\.(png|jpeg)|search/state\.safetensors",
+    r"(reviews|steps|trackers)/[^/]+\.json|shards/\d+\.[\w.]+|thumbnails/\w+\.(png|jpeg)|search/state\.safetensors",
     r"tensorboard/events\.out\.tfevents\.[^/]+",
     rf"{UPLOAD_FOLDER}/.+",
     # Plug-ins and libraries choose the names in these folders, and a run deletes most of them as it goes.

@@ -49,6 +49,23 @@ def write_atomic(path: Path, content: bytes | str) -> None:
     fsync(path.parent)
 
 
+def keep_if_edited(path: Path, written_digest: str | None) -> Path | None:
+    """Copies a generated file that is about to be written again, if somebody has edited it.
+
+    Args:
+        path: The file, which may be missing.
+        written_digest: The SHA-256 of the file as lmray wrote it. If that is unknown, the file is always copied.
+
+    Returns:
+        The copy, `NAME.edited-DIGEST`, or None if no copy is needed. Its suffix keeps it out of globs like `*.jsonl`.
+    """
+    if not path.is_file() or (digest := sha256_file(path)) == written_digest:
+        return None
+    copy = path.with_name(f"{path.name}.edited-{digest[:8]}")
+    write_atomic(copy, path.read_bytes())
+    return copy
+
+
 def make_temporary_path(path: Path) -> Path:
     """A unique hidden path in the folder of `path`, tagged with this host and process id."""
     return path.with_name(f".{path.name}.{_writer_id()}-{secrets.token_hex(4)}.tmp")

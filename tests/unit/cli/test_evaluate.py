@@ -13,8 +13,9 @@ from lmray.context import LocalContext
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import KEY
 from lmray.on_ray import evaluate as on_ray
+from lmray.store.runs.layout import list_foreign_files
 from lmray.store.runs.storage import open_run_storage, pull_run_folder
-from lmray.store.storage.store import run_folder
+from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.tiny import tiny_adapter_folder
 
 
@@ -91,6 +92,32 @@ def test_run_in_bucket_is_reviewed_from_other_machines(compared, local_jobs, cli
     monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "third"))
     result = json.loads((pull_run_folder(local_jobs[0]) / "result.json").read_text(encoding="utf-8"))
     assert result["metrics"]["eval.human_win_rate"] == 1.0
+
+
+@pytest.mark.parametrize("place", ["folder", "bucket"])
+def test_a_second_evaluation_keeps_the_review(compared, local_jobs, cli, tmp_path, monkeypatch, request, place):
+    if place == "bucket":
+        monkeypatch.setenv("LMRAY_STORE", request.getfixturevalue("bucket"))
+    compared()
+    storage = open_run_storage(local_jobs[0])
+    storage.push()
+    assert cli("evaluate", "--review", "比較").code == 0
+    votes = write_votes_for_tuned(json.loads((storage.folder / KEY).read_bytes()), tmp_path / "votes.json")
+    assert cli("evaluate", "--votes", votes, "比較").code == 0
+
+    for _ in range(2):
+        compared("--max-examples", "2")
+        storage.push()
+
+    store = open_store()
+    assert store.folders("runs") == ["比較", "比較.1"]
+    assert b"human_win_rate" in store.get("runs/比較.1/result.json")
+    assert list_foreign_files([key.split("/", 2)[2] for key in store.list("runs/比較.1")]) == []
+
+    monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "another machine"))
+    counted = json.loads(cli("evaluate", "--votes", votes, "比較", "--json").out)
+    assert (counted["run"], counted["human_review"]["wins"]) == ("比較.1", 4)
+    assert b"human_win_rate" not in store.get("runs/比較/result.json")
 
 
 def test_progress_goes_to_stderr(cli, monkeypatch, tiny_model, tiny_data):

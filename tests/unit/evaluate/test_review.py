@@ -153,14 +153,29 @@ def test_changed_completions_invalidate_the_sheet(run, tmp_path):
     write_answers(run, "base", prompt="other")
     with pytest.raises(ArtifactError, match="changed since the sheet"):
         count_votes(run, votes)
+    [kept] = (run / "reviews").iterdir()
+    assert len(json.loads(kept.read_bytes())["votes"]) == QUESTIONS
+    assert "human" not in (run / "result.json").read_text(encoding="utf-8")
 
 
-def test_new_sheet_invalidates_earlier_votes(run, tmp_path):
+def test_votes_of_an_earlier_sheet_count_by_its_own_sides(run, tmp_path):
     write_sheet(run, tmp_path / "sheet.html", seed=0)
-    votes = vote(run, tmp_path / "votes.json", lambda *_: "left")
-    write_sheet(run, tmp_path / "sheet.html", seed=1)
-    with pytest.raises(DataError, match="is for sheet"):
-        count_votes(run, votes)
+    votes = vote(run, tmp_path / "votes.json", lambda _, left: "left" if left == "tuned" else "right")
+    write_sheet(run, tmp_path / "sheet.html", seed=1, max_examples=5)
+    assert count_votes(run, votes).wins == QUESTIONS
+
+
+def test_no_tally_is_lost_to_later_votes(run, tmp_path):
+    result = json.loads((run / "result.json").read_bytes())
+    result["details"]["human_review"] = {"ties": 7}  # as an earlier release has left it
+    (run / "result.json").write_text(json.dumps(result))
+    write_sheet(run, tmp_path / "sheet.html")
+    for choice in ("tie", "bad", "bad"):
+        count_votes(run, vote(run, tmp_path / "votes.json", lambda *_, choice=choice: choice))
+
+    kept = {json.loads(path.read_bytes())["human_review"]["ties"]: path for path in (run / "reviews").iterdir()}
+    assert kept.keys() == {7, QUESTIONS, 0}
+    assert count_votes(run, kept[QUESTIONS]).ties == QUESTIONS
 
 
 def test_run_without_sheet_or_result_is_rejected(run, tmp_path):

@@ -177,6 +177,17 @@ def test_label_reads_calls_between_control_tokens_or_refuses_the_teacher(tiny_mo
     assert written["messages"][-1] == {"role": "assistant", "content": "", "tool_calls": [call]}
 
 
+def test_edited_rows_are_kept_when_the_run_restores_its_own(synthesis, teacher):
+    rows = Path(run_in_process(synthesis()).details["data"])
+    generated = rows.read_bytes()
+    rows.write_bytes(b"corrected\n")
+
+    run_in_process(synthesis())
+    assert rows.read_bytes() == generated
+    run_in_process(synthesis(filters={"rewards": [{"name": "regex", "pattern": "Gate.*"}], "min_reward": 1}))
+    assert [path.read_bytes() for path in rows.parent.glob("*.edited-*")] == [b"corrected\n"]
+
+
 def test_other_filters_reuse_the_completions_and_other_prompts_do_not(synthesis, teacher):
     first = run_in_process(synthesis())
     assert run_in_process(synthesis()).status == "already-done"

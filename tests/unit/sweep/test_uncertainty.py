@@ -94,6 +94,19 @@ def test_the_report_begins_with_the_answer(make, trials, tmp_path):
     )
 
 
+def test_only_an_edited_best_job_is_kept_when_the_winner_changes(make, trials, tmp_path, monkeypatch):
+    for name in ("plot_sweep", "write_report"):
+        monkeypatch.setattr(f"lmray.sweep.outcome.{name}", lambda *_, **__: None)
+    job = make(space=SPACE)
+    for trial in trials[:2]:
+        write_outcome(tmp_path, job, [trial], status="succeeded", artifact=None)
+    assert list(tmp_path.glob("best.yaml.*")) == []
+
+    (tmp_path / "best.yaml").write_text("# mine")
+    write_outcome(tmp_path, job, trials, status="succeeded", artifact=None)
+    assert [path.read_text() for path in tmp_path.glob("best.yaml.*")] == ["# mine"]
+
+
 def test_tied_picks_the_cheapest_that_is_shown_to_be_within_the_margin(make, trials, tmp_path):
     job = make(space=SPACE, pick="tied")
     compared = compare_trials(job, tmp_path, trials)
