@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -11,7 +12,7 @@ from pathlib import Path
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.config.places import store_place
-from lmray.errors import ConfigError, RemoteError
+from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.store.storage.target import find_target
 
 logger = get_logger(__name__)
@@ -75,6 +76,41 @@ class Location:
         if reply["exit_code"]:
             raise RemoteError(self.address, "\n".join(failure) or f"`lmray {command[0]}` failed; see its messages")
         return reply["stdout"]
+
+    def describe_newer_local_version(self, ref: str) -> str | None:
+        """Returns a warning if this machine's store has a newer version than the cluster's version `ref`.
+
+        `lmray run` trains on this machine even if a cluster is saved, so a promotion by name that follows the run does
+        not take the run's result. The cluster is only asked if this machine's store has the name.
+        """
+        from lmray.on_ray.jobs.command import execute_command
+        from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
+        from lmray.store.storage.store import open_store
+
+        name = ArtifactRef.parse(ref).name
+        registry = Artifacts(open_store(retry=None))
+        try:
+            versions = registry.list_by_registration(name)
+            if not versions:
+                return None
+            local = versions[-1]
+            registered = registry.read_registration_time(local)
+        except (ArtifactError, OSError) as error:
+            return f"cannot tell whether this machine's store has a newer version of `{name}`: {error}"
+
+        options = [] if self.store is None else [f"--store={self.store}"]
+        words = ["artifacts", "show", "--json", *options, "--", ref]
+        reply = execute_command(words, self.address, show=lambda line: None, variables={})
+        found = f"this machine's store has {local.ref}"
+        hint = f"`lmray artifacts promote {local.ref} STAGE --local` promotes it here"
+        if reply["exit_code"]:
+            return f"{found}, and the saved cluster shows no version of `{name}`; {hint}"
+
+        shown = json.loads(reply["stdout"])
+        # A cluster with an earlier release knows only the first registration.
+        if shown["id"] == local.id or registered <= shown.get("registered", shown["created"]):
+            return None
+        return f"{found}, which is newer than the saved cluster's {name}@{shown['id'][:12]}; {hint}"
 
 
 def log_line(line: str) -> None:

@@ -94,7 +94,14 @@ def open_model(
 
     ref = ArtifactRef.parse(str(source).removeprefix("artifact:"))
     version = _find_version(str(ref), location)
-    return Model(version, location, is_newest=ref.at is None, device=device, trust_remote_code=trust_remote_code)
+    return Model(
+        version,
+        location,
+        is_newest=ref.at is None,
+        device=device,
+        trust_remote_code=trust_remote_code,
+        is_on_saved_cluster=address is None and location.address is not None,
+    )
 
 
 class Model:
@@ -114,8 +121,10 @@ class Model:
         is_newest: bool = False,
         device: str | None = None,
         trust_remote_code: bool = False,
+        is_on_saved_cluster: bool = False,
     ):
         self.location = location
+        self._is_on_saved_cluster = is_on_saved_cluster
         self._source = source
         self._is_newest = is_newest
         self._device = device
@@ -218,7 +227,8 @@ class Model:
     def promote(self, stage: Literal["candidate", "staging", "production"], *, yes: bool = False) -> None:
         """Assigns `stage` to this version, as `lmray artifacts promote` does.
 
-        The promotion is recorded in the audit log. A warning names each endpoint that cannot follow it.
+        The promotion is recorded in the audit log, and the old and the new score are logged. Warnings name each gate
+        that has refused this version, and each endpoint that cannot follow the promotion.
 
         Raises:
             ArtifactError: The model was opened from a folder. Or it was opened by a bare `NAME`, a colleague made this
@@ -231,14 +241,18 @@ class Model:
             raise ArtifactError(f"promotion to {stage}", f"the {describe_newest(version)}", hint=hint)
 
         ref = f"{version.name}@{version.id}"
+        if self._is_newest and self._is_on_saved_cluster and (newer := self.location.describe_newer_local_version(ref)):
+            logger.warning(newer)
+
         if self.location.address is not None:
             self.location.run_command(["artifacts", "promote"], [ref, stage])
         else:
-            from lmray.serve.promotion_warnings import list_promotion_warnings
+            from lmray.serve.promotion import promote_version
 
-            registry = self._open_registry()
-            registry.promote(ref, stage)
-            for warning in list_promotion_warnings(registry, version, stage):
+            promoted = promote_version(self._open_registry(), ref, stage)
+            if promoted.scores is not None:
+                logger.info(str(promoted.scores))
+            for warning in promoted.warnings:
                 logger.warning(warning)
         logger.info(f"{version.name}@{stage} is now {version.ref}, in {self.location}")
 

@@ -26,6 +26,7 @@ from lmray.common.units import human_bytes
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
+    from lmray.serve.promotion import PromotionResult
     from lmray.store.artifacts.artifact import Artifact, Artifacts
 
 COLUMNS = ("artifact", "kind", "stages", "base", "size", "created", "owner", "score", "rows", "endpoints")
@@ -81,18 +82,22 @@ def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson 
     """Show a version with its metrics and stage history."""
     from lmray.store.artifacts.evaluations import Evaluations
     from lmray.store.artifacts.overview import find_endpoints
+    from lmray.store.artifacts.verdicts import read_verdicts
 
     registry = _open_registry(store)
     version = registry.find(artifact)
     value = asdict(version)
     if not version.origin:
         del value["origin"]
+    value["registered"] = registry.read_registration_time(version)
     endpoints = find_endpoints(registry.store)
     value["endpoints"] = None if endpoints is None else endpoints.get(version.ref, [])
     value |= {"stages": registry.stages(version.name), "log": registry.stage_history(version.name)}
     history = Evaluations(registry.store).history(version.name)
     if evaluations := [asdict(evaluation) for evaluation in history if evaluation.version == version.ref]:
         value["evaluations"] = evaluations
+    if verdicts := read_verdicts(registry.store, version):
+        value["verdicts"] = [asdict(verdict) | {"gates": list(verdict.gates)} for verdict in verdicts]
     emit(value, format_yaml({**value, "parents": list(version.parents)}), as_json=as_json)
 
 
@@ -118,6 +123,7 @@ def add(
     from lmray.models.importing.folder import ImportRequest
     from lmray.models.loading.adapter_folder import read_adapter_folder
     from lmray.models.pooling.spec import LABELS
+    from lmray.serve.promotion import promote_version
     from lmray.store.artifacts.artifact import check_stage
 
     if stage is not None:
@@ -128,8 +134,7 @@ def add(
     with clean_stdout(as_json):
         added = import_artifact(registry, request, check_served=read_adapter_folder)
     if stage is not None:
-        registry.promote(added.artifact.ref, stage)
-        _warn_of_endpoints(registry, added.artifact, stage)
+        _print_promotion(promote_version(registry, added.artifact.ref, stage))
     for note in added.notes:
         print_stderr(f"note: {note}")
     summary = _summarize(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
@@ -159,10 +164,14 @@ def promote(
     yes: Yes = False,
 ) -> None:
     """Assign a stage to a version. Endpoints that serve the stage switch to it."""
+    from lmray.serve.promotion import promote_version
+
     registry = _open_registry(store)
     artifact = confirm_promotion(registry, artifact, stage, yes=yes)
-    version = registry.promote(artifact, stage)
-    value = {"artifact": version.ref, "stage": stage} | _warn_of_endpoints(registry, version, stage)
+    promoted = promote_version(registry, artifact, stage)
+    _print_promotion(promoted)
+    version = promoted.version
+    value = {"artifact": version.ref, "stage": stage} | promoted.to_json()
     emit(value, f"{version.name}@{stage} is now {version.ref}", as_json=as_json)
 
 
@@ -302,6 +311,13 @@ def export(
     else:
         value = export_to_folder(registry, version, target, options)
     emit(value, str(target), as_json=as_json)
+
+
+def _print_promotion(promoted: PromotionResult) -> None:
+    if promoted.scores is not None:
+        print_stderr(str(promoted.scores))
+    for warning in promoted.warnings:
+        print_stderr(f"warning: {warning}")
 
 
 def _warn_of_endpoints(registry: Artifacts, version: Artifact, stage: str) -> dict[str, list[str]]:

@@ -128,11 +128,15 @@ def _shorten(text: str, width: int = 150) -> str:
 
 def _promote_and_export(trained: Result) -> Path:
     from lmray.models.exporting.export import export
+    from lmray.serve.promotion import promote_version
 
     artifacts = Artifacts(open_store())
     assert trained.artifact is not None
-    artifact = artifacts.promote(trained.artifact, "production")
+    promoted = promote_version(artifacts, trained.artifact, "production")
+    artifact = promoted.version
     print_stderr(f"  {artifact.ref} is now {artifact.name}@production")
+    for warning in promoted.warnings:
+        print_stderr(f"  warning: {warning}")
     merged = Path(trained.run) / "merged"
     if not merged.is_dir():
         with display_progress() as progress:

@@ -1,4 +1,5 @@
-"""The questions before a command touches a colleague's run or version. Only a person at a terminal is asked."""
+"""The questions before a command touches a colleague's run or version, or promotes a version that a gate has refused.
+Only a person at a terminal is asked."""
 
 from __future__ import annotations
 
@@ -19,21 +20,36 @@ CONFIRM_RESTART = "confirm-restart"
 
 
 def confirm_promotion(registry: Artifacts, artifact: str, stage: str, *, yes: bool) -> str:
-    """The reference to promote. A name alone becomes that of its newest version, so that no version that is registered
-    during the question takes the place of the confirmed one."""
-    from lmray.store.artifacts.artifact import ArtifactRef, check_stage, describe_newest
+    """Asks if a gate has refused the version, or if a name alone means a colleague's version. Who types `NAME@VERSION`
+    has chosen the version, and is not asked.
+
+    Returns the reference to promote. After a question it is `NAME@VERSION`, so that no version that is registered
+    meanwhile takes the place of the confirmed version.
+    """
+    from lmray.serve.promotion import propose_promotion
+    from lmray.store.artifacts.artifact import ArtifactRef, describe_newest
+    from lmray.store.artifacts.stages import STAGES
     from lmray.store.audit.owners import is_colleague
 
-    check_stage(stage)
-    if ArtifactRef.parse(artifact).at is not None or yes or not can_ask():
+    at = ArtifactRef.parse(artifact).at
+    if yes or not can_ask() or at not in (None, *STAGES):
         return artifact
 
-    version = registry.find(artifact)
-    # With --address, the command runs again after the answer. By then the newest version may be the user's own.
+    proposed = propose_promotion(registry, artifact, stage)
+    version = proposed.version
+    facts = proposed.describe_refusals()
+    if at is None and is_colleague(version.owner):
+        facts.append(f"The {describe_newest(version)}.")
+
+    # With --address, the command runs again after the answer. By then the reference may mean another version.
     client = CLIENT.get()
-    has_asked = client is not None and client.confirmed is not None
-    if is_colleague(version.owner) or has_asked:
-        confirm(f"The {describe_newest(version)}. Promote it to {stage}?", declined="nothing was promoted")
+    if not facts and client is not None and client.confirmed is not None:
+        facts.append(f"`{artifact}` is {version.ref} by now.")
+
+    if facts:
+        if proposed.scores is not None:
+            facts.append(str(proposed.scores))
+        confirm("\n".join([*facts, f"Promote it to {stage}?"]), declined="nothing was promoted")
     return f"{version.name}@{version.id}"
 
 

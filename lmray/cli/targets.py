@@ -74,6 +74,8 @@ def _add_target(function: Callable[..., None], name: str) -> Callable[..., None]
                 if name in REMOVALS and not values.get("dry_run"):
                     values["yes"] = _check_removal(name, target, yes=values["yes"])
                 print_stderr(f"cluster: {target.address} (saved; `--local` works on this machine)")
+                if name == "artifacts promote" and "@" not in values["artifact"]:
+                    _warn_of_local_version(values["artifact"], target)
             elif local and need != "store":
                 _warn_of_tunnel()
             elif target.address is None:
@@ -115,6 +117,13 @@ def _check_removal(name: str, target: Target, *, yes: bool) -> bool:
         print_stderr(f"note: in a script, `--yes` holds for the saved cluster only with `--address {target.address}`")
         return False
     return yes
+
+
+def _warn_of_local_version(name: str, target: Target) -> None:
+    from lmray.api.location import Location
+
+    if warning := Location(target.address, target.store).describe_newer_local_version(name):
+        print_stderr(f"warning: {warning}")
 
 
 def note_local_work(store: str | None = None) -> None:

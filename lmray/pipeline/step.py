@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,12 +35,14 @@ from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecor
 from lmray.pipeline.rescoring import ScoringStoppedError, read_scores
 from lmray.pipeline.resolve import export_folder, extract_outputs
 from lmray.programs import JobRunner
-from lmray.serve.promotion_warnings import list_promotion_warnings
+from lmray.serve.promotion import ProposedPromotion, promote_version
 from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.verdicts import Verdict, record_verdict
 from lmray.store.audit.log import record as record_in_audit_log
 from lmray.store.runs.archive import archive_runs, is_run_conflict
 from lmray.store.storage.bucket_store import is_bucket_url
 from lmray.store.storage.store import open_store
+from lmray.store.storage.target import format_local_option
 
 logger = get_logger(__name__)
 
@@ -93,6 +97,8 @@ def find_cached_record(step: ReadyStep) -> StepRecord | None:
     passed = tuple(verdict for verdict in earlier.verdicts if verdict.passed and verdict.gate in texts)
     kept = replace(earlier, verdicts=passed)
     if {verdict.gate for verdict in passed} == texts and (step.is_promoted or _are_current(step, step.name, kept)):
+        if gates and earlier.failed_gate:  # the gate that refused the version was removed, and the other gates passed
+            _record_gates(step, kept)
         return kept
     return None if any(gate.production for gate in gates) else _with_verdicts(step, earlier)
 
@@ -130,7 +136,8 @@ def run_step(step: ReadyStep, started: StepRecord, run: JobRunner, call: Callabl
 
 
 def _promote(step: ReadyStep, config: Promotion) -> str:
-    """Raises ArtifactError if production, or the version that is to replace it, is not the one that the gates saw."""
+    """Raises ArtifactError if a gate has refused the version. Raises it too if production, or the version that is to
+    replace production, is not the version that the gates saw."""
     artifacts = Artifacts(open_store(step.pipeline.storage))
     version = artifacts.find(config.artifact)
 
@@ -144,10 +151,39 @@ def _promote(step: ReadyStep, config: Promotion) -> str:
                 hint = "rerun the command, which compares the versions that are there now"
                 raise ArtifactError(f"artifact `{version.name}`", found, hint=hint)
 
-    artifacts.promote(version.ref, config.stage, check=check if config.stage == PRODUCTION_STAGE else None)
-    for warning in list_promotion_warnings(artifacts, version, config.stage):
+    approve = partial(_refuse_failed_gates, step)
+    check_production = check if config.stage == PRODUCTION_STAGE else None
+    promoted = promote_version(artifacts, version.ref, config.stage, approve=approve, check=check_production)
+    if promoted.scores is not None:
+        logger.info("%s: %s", step.name, promoted.scores)
+    for warning in promoted.warnings:
         logger.warning("%s: %s", step.name, warning)
     return version.ref
+
+
+def _refuse_failed_gates(step: ReadyStep, proposed: ProposedPromotion) -> None:
+    """Raises ArtifactError if a gate, of this pipeline or of another pipeline, has refused the version."""
+    version = proposed.version
+    if proposed.previous is not None and proposed.previous.id == version.id:  # somebody has overruled the gate
+        return
+
+    for refusal in proposed.refusals:
+        if _is_waived(step, proposed.stage, refusal):
+            continue
+        storage = step.pipeline.storage
+        place = f" --store {shlex.quote(storage)}" if storage else format_local_option()
+        hint = f"to promote it all the same: lmray artifacts promote {version.ref} {proposed.stage}{place}"
+        raise ArtifactError(f"promotion to {proposed.stage}", refusal.describe_refusal(version), hint=hint)
+
+
+def _is_waived(step: ReadyStep, stage: str, refusal: Verdict) -> bool:
+    """Whether the pipeline's own file lets the promotion `step` go on, although a gate has refused the version."""
+    if refusal.pipeline != step.pipeline.name or refusal.step not in step.pipeline.steps:
+        return False
+    if not step.pipeline.steps[refusal.step].gate:  # the user has removed the gate
+        return True
+    # A gate that evaluates `NAME@staging` can check the version again only after the version is in that stage.
+    return refusal.step not in step.completed and stage != PRODUCTION_STAGE
 
 
 def _pin_candidate(job: Job, version: str | None) -> Job:
@@ -217,13 +253,15 @@ def _with_verdicts(step: ReadyStep, record: StepRecord, run: JobRunner | None = 
 
 
 def _record_gates(step: ReadyStep, checked: StepRecord) -> None:
-    """Records the verdicts in the audit log, under the version that the step made or evaluated."""
+    """Records the verdicts beside the version that the step made or evaluated, and in the audit log."""
     last = step.config.targets[-1] if isinstance(step.config, EvaluateJob) else None
     evaluated = last and (last.adapter or (last.model or "").removeprefix("artifact:"))
     target = checked.gives.get("artifact") or checked.version or evaluated or step.pipeline.name
     action = "gate.fail" if checked.failed_gate else "gate.pass"
     verdicts = [one.describe() for one in checked.verdicts]
     store = open_store(step.pipeline.storage)
+    if ref := checked.gives.get("artifact") or checked.version:
+        record_verdict(store, ref, Verdict(step.pipeline.name, step.name, not checked.failed_gate, tuple(verdicts)))
     record_in_audit_log(store, action, target, pipeline=step.pipeline.name, step=step.name, gates=verdicts)
 
 

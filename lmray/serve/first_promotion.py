@@ -11,9 +11,10 @@ from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
+from lmray.serve.promotion import ProposedPromotion, promote_version
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts, describe_newest
 from lmray.store.artifacts.stages import STAGES
-from lmray.store.audit.log import AuditLog
+from lmray.store.artifacts.verdicts import list_refusals
 from lmray.store.audit.owners import is_colleague
 from lmray.store.storage.store import open_store
 
@@ -30,36 +31,44 @@ def is_unused_stage(registry: Artifacts, ref: ArtifactRef) -> bool:
 
 
 def describe_failed_gate(registry: Artifacts, version: Artifact) -> str | None:
-    """Says which gate has refused `version`, and has not passed it since; None if there is none. Only the audit log
-    keeps a verdict after its pipeline has run again or was removed."""
-    passed = set[str]()
-    for entry in AuditLog(registry.store).read(newest_first=True):
-        if entry.target != version.ref:
-            continue
-        if entry.action == "artifact.register":
-            break
-        gate = f"the gate of step `{entry.details.get('step')}` in pipeline `{entry.details.get('pipeline')}`"
-        if entry.action == "gate.pass":
-            passed.add(gate)
-        elif entry.action == "gate.fail" and gate not in passed:
-            return f"{version.ref} did not pass {gate}"
-    return None
+    """Says which gate has refused `version`, and has not passed it since; None if there is none."""
+    refusals = list_refusals(registry.store, version)
+    return refusals[-1].describe_refusal(version) if refusals else None
 
 
 def initialize_stages(job: ServeJob, actor: str | None = None) -> None:
     """Promotes the newest version to each unused stage of `job`, if the job asks for that. Raises ArtifactError."""
     for ref, newest in _find_first_versions(job).items():
         registry = Artifacts(open_store(job.storage), actor=actor, audit_details={"endpoint": job.name})
+        check = partial(_check_unused, registry, ref)
         try:
-            version = registry.promote(newest, str(ref.at), check=partial(_check_unused, registry, ref))
+            promoted = promote_version(
+                registry, newest, str(ref.at), approve=_refuse_failed_gate, check=check, names_endpoints=False
+            )
         except _StageUsedError:
             continue
         except OSError as error:
             hint = f"with write access to the store: lmray artifacts promote {newest} {ref.at}"
             raise ArtifactError(f"artifact `{ref}`", f"is empty, and cannot be set: {error}", hint=hint) from None
+
+        version = promoted.version
         logger.info("%s: %s was empty, and is now %s", job.name, ref, version.ref)
+        if promoted.scores is not None:
+            logger.info("%s: %s", job.name, promoted.scores)
+        for warning in promoted.warnings:
+            logger.warning("%s: %s", job.name, warning)
         if is_colleague(version.owner, actor):
             logger.warning("%s: the %s", job.name, describe_newest(version))
+
+
+def _refuse_failed_gate(proposed: ProposedPromotion) -> None:
+    if proposed.refusals:
+        raise _make_gate_error(proposed.version, proposed.stage, proposed.describe_refusals()[-1])
+
+
+def _make_gate_error(version: Artifact, stage: str, failure: str) -> ArtifactError:
+    hint = f"to serve it all the same: lmray artifacts promote {version.ref} {stage}"
+    return ArtifactError(f"artifact `{version.name}@{stage}`", f"is empty, and the newest version {failure}", hint=hint)
 
 
 def _check_unused(registry: Artifacts, ref: ArtifactRef) -> None:
@@ -97,6 +106,5 @@ def _find_first_versions(job: ServeJob) -> dict[ArtifactRef, ArtifactRef]:
     newest = {ref: registry.find(ref.name) for ref in refs if is_unused_stage(registry, ref)}
     for ref, version in newest.items():
         if failure := describe_failed_gate(registry, version):
-            hint = f"to serve it all the same: lmray artifacts promote {version.ref} {ref.at}"
-            raise ArtifactError(f"artifact `{ref}`", f"is empty, and the newest version {failure}", hint=hint)
+            raise _make_gate_error(version, str(ref.at), failure)
     return {ref: ArtifactRef.parse(version.ref) for ref, version in newest.items()}

@@ -73,7 +73,7 @@ def read_last_adapters(store: Store, endpoint: str) -> list[LastServed] | None:
 
 def list_predecessors(registry: Artifacts, followed: ArtifactRef) -> list[Artifact]:
     """The versions that `followed` named before its current one, latest first."""
-    versions = registry.versions(followed.name)
+    versions = registry.list_by_registration(followed.name)
     if followed.at is None:
         return list(reversed(versions[:-1]))
     if followed.at not in STAGES:

@@ -10,10 +10,12 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.errors import DataError
 from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
 from lmray.models.registration import NOT_COMPARED, Verification, register_model
+from lmray.serve.promotion import promote_version
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.runs.event_segments import EVENTS, combine_stamps, read_event_log
 from lmray.store.runs.index import flatten, select_finite
@@ -47,6 +49,7 @@ OUTCOME_FILES = (
 PROGRESS_FILES = (TRIAL_FILE, EVENTS, REMOVED_FILE)
 Stamps = Mapping[str, tuple[int | str, ...]]
 """The stamps of a sweep's files, by their paths in its folder."""
+logger = get_logger(__name__)
 
 
 class SweepFollower:
@@ -174,7 +177,15 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
 
 
 def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
-    """Registers a finished trial's result under the sweep's `output.artifact`, and puts the new version in production.
+    """Registers a finished trial's result, puts that version in production, and logs the promotion's warnings."""
+    promoted = promote_version(registry, register_finished_trial(folder, trial_id, registry).ref, "production")
+    for warning in promoted.warnings:
+        logger.warning(warning)
+    return promoted.version
+
+
+def register_finished_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
+    """Registers a finished trial's result under the sweep's `output.artifact`.
     The saved model is not checked against the outputs that its trainer recorded, because the console runs no models."""
     job = _read_job(folder)
     trial = next((trial for trial in read_trials(folder) if trial.id == trial_id), None)
@@ -194,7 +205,7 @@ def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
     if (drift := describe_drift(job, trial, run)) is not None:
         hint = "in a sweep with `search.keep_weights: all`, no trial is trained again"
         raise DataError(f"trial `{trial_id}`", f"its weights were removed; {drift}", hint=hint)
-    return registry.promote(register_trial(job, run, registry).ref, "production")
+    return register_trial(job, run, registry)
 
 
 def register_trial(

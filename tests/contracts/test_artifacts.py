@@ -6,6 +6,7 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -42,6 +43,22 @@ def test_concurrent_promotions_are_all_in_the_history(artifacts, tmp_path):
     )
     assert artifacts.stages("calls") == {"production": versions[-1]}
     assert artifacts.rollback("calls", "production").id == versions[-2]
+
+
+def test_a_name_means_the_version_that_was_registered_last_whatever_the_clocks_say(artifacts, tmp_path, monkeypatch):
+    good = register(artifacts, tmp_path / "one", b"good")
+    with monkeypatch.context() as patch:
+        ahead = SimpleNamespace(time=lambda: good.created + 3600)
+        patch.setattr("lmray.store.artifacts.artifact.time", ahead)
+        patch.setattr("lmray.store.artifacts.registrations.time", ahead)
+        bad = register(artifacts, tmp_path / "one", b"bad")
+    assert artifacts.find("calls") == bad
+
+    assert register(artifacts, tmp_path / "one", b"good") == good == artifacts.find("calls")
+    assert artifacts.versions("calls") == [good, bad]
+
+    artifacts.store.remove("artifacts/calls/registrations.json")  # as in the store of an earlier release
+    assert artifacts.find("calls") == bad
 
 
 def test_files_round_trip_and_corruption_is_reported_and_repaired(artifacts, tmp_path):

@@ -18,12 +18,15 @@ from lmray.store.artifacts.changes import announce_change
 from lmray.store.artifacts.fingerprints import get_fingerprints_key
 from lmray.store.artifacts.gc_guard import removal_lock
 from lmray.store.artifacts.stages import encode_document
+from lmray.store.artifacts.verdicts import verdicts_key
 from lmray.store.audit.log import record
 from lmray.store.storage.files import ABANDONED_AFTER_S
 from lmray.store.storage.store import Store
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_HISTORY_FILE = re.compile(r"stages\.json|(evaluations|score-digests|log)/[^/]+\.json|fingerprints/[^/]+\.bin")
+_HISTORY_FILE = re.compile(
+    r"(stages|registrations)\.json|(evaluations|score-digests|verdicts|log)/[^/]+\.json|fingerprints/[^/]+\.bin"
+)
 """Matches the files that lmray keeps in an artifact's folder beside the versions."""
 
 
@@ -124,7 +127,7 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
         renew()
         _remove_records(reader, current.versions)
         for artifact in current.versions:
-            store.remove(get_fingerprints_key(artifact))
+            store.remove(verdicts_key(artifact), get_fingerprints_key(artifact))
             record(store, "artifact.remove", artifact.ref, actor=registry.actor)
             renew()
 

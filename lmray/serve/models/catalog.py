@@ -21,6 +21,7 @@ from lmray.serve.models.kept_adapters import KeptAdapters
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.store.artifacts.artifact import STAGES, Artifact, ArtifactRef, Artifacts
 from lmray.store.artifacts.changes import RegistryFollower
+from lmray.store.artifacts.registrations import registrations_key
 from lmray.store.artifacts.served import Canary, ServedAdapter
 from lmray.store.storage.store import KeyListing, Store
 
@@ -144,7 +145,7 @@ class AdapterCatalog:
         """The latest compatible version of `name`, by stage history or by age, that is not in `rejected`."""
         try:
             served = self.match(name)
-            versions = {version.id: version for version in reversed(self._artifacts.versions(name))}
+            versions = {version.id: version for version in reversed(self._artifacts.list_by_registration(name))}
             if served is not None and served.stage in STAGES:
                 history = self._artifacts.stage_history(name)
                 log = [change["previous"] for change in history if change["stage"] == served.stage]
@@ -227,7 +228,9 @@ class AdapterCatalog:
 
     def _stamp(self, name: str, served: ServedAdapter, store: KeyListing) -> object:
         stages = store.stamp(f"artifacts/{name}/stages.json")
-        return stages if served.stage in STAGES else (stages, *store.list(f"artifacts/{name}/versions"))
+        if served.stage in STAGES:
+            return stages
+        return stages, store.stamp(registrations_key(name)), *store.list(f"artifacts/{name}/versions")
 
     def _read(self, name: str, served: ServedAdapter, stamp: object, cached: CatalogEntry | None) -> CatalogEntry:
         """Reads the entry of `name`. An incompatible version leaves the previous one in place."""

@@ -24,6 +24,7 @@ from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.store.artifacts.changes import announce_change
 from lmray.store.artifacts.gc_guard import write_guarded
+from lmray.store.artifacts.registrations import read_registrations, record_registration
 from lmray.store.artifacts.stages import STAGES, StageLog, check_stage, encode_document, make_corrupt_error
 from lmray.store.audit.log import get_default_actor, record
 from lmray.store.audit.owners import format_owner, is_colleague
@@ -173,7 +174,8 @@ class Artifacts:
 
         The version's record is written last, so no reader finds a version without its files. `base`, `kind`, `parents`,
         `run_key`, `metrics` and `origin` become the fields of the `Artifact`. With `link`, a file store hard-links
-        large files, which become read-only.
+        large files, which become read-only. Content that is registered again keeps its version and its record, and
+        becomes the version that the bare name means.
 
         Raises:
             ArtifactError: A file may contain code, `kind` is unknown, or a file that `kind` requires is missing.
@@ -210,6 +212,7 @@ class Artifacts:
                 record(self.store, "artifact.register", artifact.ref, actor=self.actor, kind=kind)
 
         write_guarded(self.store, write)
+        record_registration(self.store, name, version)
         announce_change(self.store, name)
         return self.find(ArtifactRef(name, version))
 
@@ -232,12 +235,21 @@ class Artifacts:
         keys = self.store.list(f"artifacts/{name}/versions")
         return sorted((self._read(key) for key in keys), key=lambda artifact: artifact.created)
 
+    def list_by_registration(self, name: str) -> list[Artifact]:
+        """All versions of `name`, in the order of their last registrations. The last is what the bare name means."""
+        times = read_registrations(self.store, name)
+        return sorted(self.versions(name), key=lambda artifact: times.get(artifact.id, artifact.created))
+
+    def read_registration_time(self, artifact: Artifact) -> float:
+        """When the version was registered last, in seconds since the epoch."""
+        return read_registrations(self.store, artifact.name).get(artifact.id, artifact.created)
+
     def stages(self, name: str) -> dict[str, str]:
         """Returns the id of the version that each stage of `name` holds."""
         return StageLog(self.store, name).current()
 
     def find(self, ref: ArtifactRef | str) -> Artifact:
-        """Returns the version that `ref` names. A bare name means the latest version.
+        """Returns the version that `ref` names. A bare name means the version that was registered last.
 
         Raises:
             ArtifactError: No single version matches. The error lists the choices.
@@ -253,7 +265,7 @@ class Artifacts:
         if len(matches) == 1:
             return self._read(matches[0])
 
-        versions = self.versions(ref.name)
+        versions = self.list_by_registration(ref.name)
         if not versions:
             names = self.names()
             allowed = ", ".join(names) or "nothing is registered yet"
@@ -305,6 +317,8 @@ class Artifacts:
 
     def promote(self, ref: ArtifactRef | str, stage: str, *, check: Callable[[], None] | None = None) -> Artifact:
         """Points a stage at a version, logs the change, and returns the version.
+
+        This is only the write. `lmray.serve.promotion.promote_version` also reads the gates' verdicts and the scores.
 
         Args:
             ref: The version to promote.

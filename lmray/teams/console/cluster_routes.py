@@ -72,13 +72,12 @@ class ClusterRoutes:
         await self._runs.check_run(http, name)
 
         def promote() -> dict[str, Any]:
-            from lmray.serve.promotion_warnings import list_promotion_warnings
-            from lmray.sweep.overview import promote_trial
+            from lmray.serve.promotion import promote_version
+            from lmray.sweep.overview import register_finished_trial
 
             registry = Artifacts(self._store, actor=get_actor(http))
-            version = promote_trial(self._pull_trial(name, id), id, registry)
-            warnings = list_promotion_warnings(registry, version, "production")
-            return {"artifact": version.ref} | ({"warnings": warnings} if warnings else {})
+            version = register_finished_trial(self._pull_trial(name, id), id, registry)
+            return {"artifact": version.ref} | promote_version(registry, version.ref, "production").to_json()
 
         return await call_store(promote)
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.keys import ApiKey, get_team
+from lmray.serve.promotion import promote_version
 from lmray.serve.promotion_warnings import list_call_warnings
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.store.runs.index import select_finite
@@ -45,18 +46,18 @@ def change_production(
         raise HttpError(404, error_body(f"unknown model `{name}`", code="model_not_found", param="model"))
     if is_rollback != (at == STAGE):
         raise RequestError("model", f"is `{name}`", allowed=before["name"] if is_rollback else ", ".join(versions))
-    if not is_rollback:
-        version = registry.promote(ArtifactRef(model.artifact, at), STAGE)
-    elif before["previous"] is None:
+    if is_rollback and before["previous"] is None:
         message = f"`{name}` has no previous version to roll back to"
         raise HttpError(409, error_body(message, code="not_done", param="model"))
-    else:
-        version = registry.rollback(model.artifact, STAGE)
 
-    described = _describe_model(registry, model, _find_jobs(jobs, team))
-    if warnings := list_call_warnings(registry, version, STAGE):
-        described["warnings"] = warnings
-    return described
+    report: dict[str, object] = {}
+    if is_rollback:
+        version = registry.rollback(model.artifact, STAGE)
+        if warnings := list_call_warnings(registry, version, STAGE):
+            report["warnings"] = warnings
+    else:  # a team is not told of the other endpoints that share the store
+        report = promote_version(registry, ArtifactRef(model.artifact, at), STAGE, names_endpoints=False).to_json()
+    return _describe_model(registry, model, _find_jobs(jobs, team)) | report
 
 
 def find_version(jobs: JobRecords, name: str, key: ApiKey | None) -> tuple[FineTunedModel, str]:

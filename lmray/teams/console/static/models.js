@@ -89,7 +89,8 @@ export async function modelPanel(id, { session, signal }, shown) {
     const model = await post(`api/models/${action}`, { model: name }, signal);
     announce(`Version ${findVersion(model, model.production).number} is in production`);
     await show(model);
-    fill(errors, ...(model.warnings ?? []).map((warning) => h("div.notice.warn", warning)));
+    fill(errors, ...(model.scores ? [h("div.notice", model.scores.text)] : []),
+      ...(model.warnings ?? []).map((warning) => h("div.notice.warn", warning)));
   }
   async function show(model) {
     const name = model.production ? model.name : shown ?? model.versions.at(-1).name;

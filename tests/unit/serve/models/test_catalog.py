@@ -93,11 +93,15 @@ def test_promotions_rollbacks_and_new_names_are_seen(small):
 
 
 def test_without_a_stage_the_newest_version_is_served(small):
-    small.keep("helper", "one")
+    first = small.keep("helper", "one")
     catalogue = make(small, ("helper", None))
     second = small.keep("helper", "two")
     catalogue.refresh()
     assert current(catalogue) == {"helper": second.id}
+
+    small.keep("helper", "one")
+    catalogue.refresh()
+    assert current(catalogue) == {"helper": first.id}
 
 
 @pytest.mark.parametrize("content", ["{", '{"parents": [], "files": {"a.json": 3}}'])

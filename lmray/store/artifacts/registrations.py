@@ -1,0 +1,46 @@
+"""When each version of an artifact was registered last, in `artifacts/NAME/registrations.json`.
+
+A version's record never changes, so it keeps its first `created` when the same content is registered again. Earlier
+releases do not write this file, and their versions count as registered when they were created.
+"""
+
+from __future__ import annotations
+
+import time
+
+from pydantic import TypeAdapter
+
+from lmray.store.artifacts.stages import encode_document, make_corrupt_error
+from lmray.store.storage.store import Store
+
+_TIMES = TypeAdapter(dict[str, float])
+
+
+def read_registrations(store: Store, name: str) -> dict[str, float]:
+    """Returns the seconds since the epoch, by version id. Raises ArtifactError if the file is corrupt."""
+    return _decode(store, name, store.get(registrations_key(name)))
+
+
+def record_registration(store: Store, name: str, version: str) -> None:
+    """Makes `version` the version of `name` that was registered last."""
+    key = registrations_key(name)
+    while True:
+        document = store.get(key)
+        times = _decode(store, name, document)
+        # The clock of the machine that made the previous registration may be ahead of this machine's clock.
+        times[version] = round(max(time.time(), max(times.values(), default=0.0) + 0.001), 3)
+        if store.compare_and_swap(key, document, encode_document(times)):
+            return
+
+
+def registrations_key(name: str) -> str:
+    return f"artifacts/{name}/registrations.json"
+
+
+def _decode(store: Store, name: str, document: bytes | None) -> dict[str, float]:
+    if document is None:
+        return {}
+    try:
+        return _TIMES.validate_json(document)
+    except ValueError:
+        raise make_corrupt_error(store, registrations_key(name), "not the times of registrations") from None

@@ -1,0 +1,95 @@
+"""What the gates of pipelines have said of a version, in `artifacts/NAME/verdicts/ID.json`.
+
+The verdicts outlast the pipeline's run. They are no part of the version's id, record or files, so no export has them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+
+from pydantic import TypeAdapter
+
+from lmray.common.logs import get_logger
+from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.stages import encode_document, make_corrupt_error
+from lmray.store.audit.log import AuditLog
+from lmray.store.storage.store import Store
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """What the gates of one step said when they last checked a version. The field names are keys in the file."""
+
+    pipeline: str
+    step: str
+    passed: bool
+    gates: tuple[str, ...] = ()
+    """The outcome of each gate, with its numbers."""
+
+    def describe_refusal(self, version: Artifact) -> str:
+        refusal = f"{version.ref} did not pass the gate of step `{self.step}` in pipeline `{self.pipeline}`"
+        return f"{refusal} ({'; '.join(self.gates)})" if self.gates else refusal
+
+
+_VERDICTS = TypeAdapter(list[Verdict])
+
+
+def record_verdict(store: Store, ref: str, verdict: Verdict) -> None:
+    """Stores `verdict` on the version `ref`, a `NAME@VERSION`, in place of the same step's earlier verdict."""
+    name, _, digits = ref.partition("@")
+    folder = f"artifacts/{name}/versions"
+    if not any(key.startswith(f"{folder}/{digits}") for key in store.list(folder)):
+        return  # the version has been removed since its step ran, and nothing would remove its verdict
+
+    version = Artifacts(store).find(ref)
+    key = verdicts_key(version)
+    while True:
+        document = store.get(key)
+        earlier = _decode(store, version, document)
+        others = [one for one in earlier if (one.pipeline, one.step) != (verdict.pipeline, verdict.step)]
+        if store.compare_and_swap(key, document, encode_document([asdict(one) for one in (*others, verdict)])):
+            return
+
+
+def read_verdicts(store: Store, version: Artifact) -> list[Verdict]:
+    """Returns each step's last verdict on `version`, oldest first. Raises ArtifactError if the file is corrupt."""
+    return _decode(store, version, store.get(verdicts_key(version)))
+
+
+def list_refusals(store: Store, version: Artifact) -> list[Verdict]:
+    """Returns the verdicts of the steps that have refused `version`, and have not passed it since."""
+    return [verdict for verdict in read_verdicts(store, version) if not verdict.passed]
+
+
+def verdicts_key(version: Artifact) -> str:
+    return f"artifacts/{version.name}/verdicts/{version.id}.json"
+
+
+def _decode(store: Store, version: Artifact, document: bytes | None) -> list[Verdict]:
+    if document is None:
+        return _read_audit_log(store, version)
+    try:
+        return _VERDICTS.validate_json(document)
+    except ValueError:
+        raise make_corrupt_error(store, verdicts_key(version), "not a list of verdicts") from None
+
+
+def _read_audit_log(store: Store, version: Artifact) -> list[Verdict]:
+    """Returns the verdicts of earlier releases, which wrote them only to the audit log."""
+    verdicts: dict[tuple[str, str], Verdict] = {}
+    try:
+        for entry in AuditLog(store).read(newest_first=True):
+            if entry.target != version.ref:
+                continue
+            if entry.action == "artifact.register":
+                break
+            if entry.action in ("gate.pass", "gate.fail"):
+                pipeline = str(entry.details.get("pipeline"))
+                step = str(entry.details.get("step"))
+                gates = tuple(entry.details.get("gates", ()))
+                verdicts.setdefault((pipeline, step), Verdict(pipeline, step, entry.action == "gate.pass", gates))
+    except PermissionError as error:  # a store may keep its audit log from those who train and promote
+        logger.warning("cannot tell whether a gate of an earlier release has refused %s: %s", version.ref, error)
+    return list(reversed(verdicts.values()))

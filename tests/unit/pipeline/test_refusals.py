@@ -1,0 +1,44 @@
+"""A gate's refusal outlasts its pipeline's run, and holds for other pipelines."""
+
+from __future__ import annotations
+
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.verdicts import list_refusals
+from lmray.store.storage.store import open_store
+from tests.unit.pipeline.conftest import PROMOTE, TRAIN
+
+FAILING = "eval.loss <= 0.1"
+BY_NAME = {"promote": {"promote": {"artifact": "colours", "stage": "production"}}}
+
+
+def gated(*gates):
+    return {"train": {"job": TRAIN, "gate": list(gates)}, "promote": PROMOTE}
+
+
+def test_another_pipeline_refuses_the_version_until_a_person_promotes_it(fake, make, stages):
+    job = make(gated(FAILING))
+    assert fake(job).status == "failed"
+    registry = Artifacts(open_store(job.storage))
+    registry.store.remove("audit/", "runs/")
+
+    for name in ("release", "other"):
+        [why] = fake(make(BY_NAME, name=name)).details["failed"]
+        assert FAILING in why and f"promote {registry.find('colours').ref} production --store {job.storage}" in why
+    assert stages() == {}
+
+    registry.promote("colours", "production")
+    assert fake(make(BY_NAME, name="other")).status == "succeeded"
+
+
+def test_without_its_gate_the_pipeline_promotes_and_warns(fake, make, stages, caplog):
+    fake(make(gated(FAILING)))
+    assert fake(make(gated())).status == "succeeded"
+    assert "production" in stages() and FAILING in caplog.text
+
+
+def test_the_remaining_gates_lift_the_refusal(fake, make):
+    fake(make(gated(FAILING, "eval.loss <= 1")))
+    job = make(gated("eval.loss <= 1"))
+    assert fake(job).status == "succeeded"
+    store = open_store(job.storage)
+    assert list_refusals(store, Artifacts(store).find("colours")) == []
