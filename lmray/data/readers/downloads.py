@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
@@ -44,8 +46,8 @@ def is_url(source: str) -> bool:
 def download(url: str, split: Split | None = None) -> Listing:
     """Downloads the files of `url`. Except over http, it may be a glob, or a folder of which `split` selects files.
 
-    Files are cached by URL and version (ETag, date, size), so changed data is downloaded again. Raises DataError if the
-    download fails.
+    Files are cached by URL and version (ETag, date, size), so changed data is downloaded again. A file that has only a
+    size is downloaded each time. Raises DataError if the download fails.
     """
     where = f"data source `{url}`"
     try:
@@ -136,9 +138,22 @@ def _download_cached(filesystem: AbstractFileSystem, path: str, where: str) -> P
     mark_in_use(file)
     file.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(file.with_name(f".{file.name}.lock")):
-        if not file.is_file():
+        # A size alone does not tell whether a label was corrected.
+        if not file.is_file() or version.keys() <= {"size"}:
+            _wait_out_second(version)
             _fetch(filesystem, path, file, where)
     return file
+
+
+def _wait_out_second(version: Mapping[str, str]) -> None:
+    """A web server without ETags dates a file to the second. A copy that is made within that second could miss an edit
+    that leaves the date as it is."""
+    if version.keys() - {"size"} != {"Last-Modified"}:
+        return
+    date = parsedate_tz(version["Last-Modified"])
+    if date is not None:
+        remaining_s = mktime_tz(date) + 1.0 - time.time()
+        time.sleep(min(max(remaining_s, 0.0), 1.0))
 
 
 def _fetch(filesystem: AbstractFileSystem, path: str, file: Path, where: str) -> None:

@@ -1,10 +1,12 @@
 import json
+import os
 import threading
 import zipfile
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from importlib import metadata
 from itertools import islice
+from types import SimpleNamespace
 
 import fsspec
 import pytest
@@ -133,15 +135,31 @@ def values(source: str) -> list[dict]:
 def test_a_url_is_downloaded_once_and_again_when_it_changed(web, tmp_path):
     folder, url, asked = web
     (folder / "x.jsonl").write_text('{"a": 1}\n', encoding="utf-8")
+    os.utime(folder / "x.jsonl", (1e9, 1e9))
     (row,) = open_source(f"{url}/x.jsonl", None).rows
     assert (row.value, row.where) == ({"a": 1}, f"{url}/x.jsonl:1")
     assert values(f"{url}/x.jsonl") == [{"a": 1}]
     assert asked.count("GET") == 1
     (folder / "x.jsonl").write_text('{"a": 1}\n{"a": 2}\n', encoding="utf-8")
+    os.utime(folder / "x.jsonl", (1e9, 1e9))
     assert values(f"{url}/x.jsonl") == [{"a": 1}, {"a": 2}]
     assert values(f"{url}/x.jsonl?download=true") == [{"a": 1}, {"a": 2}]
     cached = [path for path in (tmp_path / "cache" / "data").iterdir() if not path.name.startswith(".")]
     assert len(cached) == 3 and {path.suffix for path in cached} == {".jsonl"}
+
+
+def test_a_copy_is_not_made_within_the_second_of_its_date(web, monkeypatch):
+    folder, url, _ = web
+    path = folder / "x.jsonl"
+
+    def write(number: int) -> None:
+        path.write_text(f'{{"a": {number}}}\n', encoding="utf-8")
+        os.utime(path, (1e9, 1e9))
+
+    write(1)
+    clock = SimpleNamespace(time=lambda: 1e9 + 0.5, sleep=lambda seconds: seconds >= 0.5 and write(2))
+    monkeypatch.setattr("lmray.data.readers.downloads.time", clock)
+    assert values(f"{url}/x.jsonl") == [{"a": 2}]
 
 
 def test_failed_download_is_reported(web, tmp_path):
