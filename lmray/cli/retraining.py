@@ -127,8 +127,8 @@ def explain_new_labels(job: Job, command: CommandLine | None, failure: str) -> D
 
 
 def describe_finished_federation(job: Job, command: CommandLine | None) -> str:
-    """A federation has no digest of its sites' data, so new data gets the earlier result and no refusal."""
-    found = f"federation `{job.name}` finished earlier, and lmray does not check whether its data has changed since"
+    """No digest of its data leaves a site behind a `superlink`, so new data gets the earlier result and no refusal."""
+    found = f"federation `{job.name}` finished earlier, and lmray cannot check whether its sites' data has changed"
     return f"{found}\n  {_describe_commands(job, command, {})}"
 
 

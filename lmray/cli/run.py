@@ -98,7 +98,7 @@ def run_job_file(
         failures = result.details.get("failed")  # a pipeline returns the errors of its steps
         if failures and (error := explain_new_labels(job, command, "\n".join(failures))):
             print_stderr(f"error: {error}")
-        if job.kind == "federate" and result.status == "already-done":
+        if getattr(job, "superlink", None) is not None and result.status == "already-done":
             print_stderr(f"note: {describe_finished_federation(job, command)}")
     print_result_and_exit(result, as_json=as_json)
 

@@ -1,4 +1,4 @@
-"""Field annotations: fields left out of the run key at their default, and fields that hold a path."""
+"""Field annotations: fields left out of the run key at their default, and fields that hold a path or name code."""
 
 from __future__ import annotations
 
@@ -34,7 +34,12 @@ class HoldsPath:
     """The path is an output and need not exist yet."""
 
 
-Mark = TypeVar("Mark", OmitDefaultFromRunKey, HoldsPath)
+@dataclass(frozen=True)
+class HoldsCode:
+    """Marks a field, in `Annotated`, that names the user's code as `MODULE:NAME`, or holds a tuple of such names."""
+
+
+Mark = TypeVar("Mark", OmitDefaultFromRunKey, HoldsPath, HoldsCode)
 Place = tuple[str | int, ...]
 
 

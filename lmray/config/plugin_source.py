@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import ast
 import hashlib
+import os
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
+from importlib import invalidate_caches
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, resolve_name
 from itertools import accumulate
@@ -52,6 +54,29 @@ def hash_sources(specs: Iterable[ModuleSpec]) -> str:
     for place, file in sorted(item for spec in specs for item in list_files(spec).items()):
         digest.update(place.as_posix().encode() + b"\0" + hashlib.sha256(file.read_bytes()).digest())
     return f"sha256:{digest.hexdigest()[:16]}"
+
+
+def add_working_directory() -> None:
+    """Makes the modules of the working directory importable. It comes last, so that its files hide no library."""
+    if os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())
+
+
+def hash_code(reference: str) -> str:
+    """Digest of the source behind `MODULE:NAME`, by the rules for plug-ins. Empty for code of lmray or of the standard
+    library, and for a module that has no file or cannot be found."""
+    module = reference.partition(":")[0]
+    if module.partition(".")[0] in ("lmray", "__main__", *sys.stdlib_module_names):
+        return ""
+    add_working_directory()
+    invalidate_caches()  # the file may be newer than this process
+    source = find_source(module)
+    if source is None:
+        return ""
+
+    root = get_root(source).resolve()
+    is_installed = root.name in ("site-packages", "dist-packages")
+    return hash_sources([source] if is_installed else follow_imports(source, [root, Path.cwd().resolve()]))
 
 
 def follow_imports(first: ModuleSpec, folders: Collection[Path]) -> list[ModuleSpec]:

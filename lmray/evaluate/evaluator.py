@@ -21,6 +21,7 @@ from lmray.components.tasks.episodes import Episodes
 from lmray.components.tasks.refusals import Refusals
 from lmray.components.tasks.retention import Retention
 from lmray.components.tasks.retrieval import Retrieval
+from lmray.config.plugin_source import hash_code
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
 from lmray.data.chat.contents import list_images
@@ -49,6 +50,7 @@ from lmray.evaluate.result_cache import ResultCache
 from lmray.evaluate.retention import tokenize_retention
 from lmray.evaluate.retrieval import RetrievalScores, score_retrieval
 from lmray.job import EvaluateArgs
+from lmray.job.inputs import list_inputs
 from lmray.models.loading.load import get_pad_token_id, get_stop_token_ids
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.rope import get_max_positions
@@ -201,9 +203,10 @@ class ModelEvaluator:
         options: Any = {"adapter": self.adapter, "batch_size": batch_size, "device": self.device}
         compute = partial(run_episodes, task, self.model, self.tokenizer, examples, target, threads=self.threads)
         total = len(examples) * task.num_episodes
-        # The environment reads the columns, which no other part of the cache's key covers.
+        # No other part of the cache's key covers the user's code, or the columns that the environment reads.
+        code = [hash_code(one.source) for one in list_inputs(task) if one.category == "code"]
         columns = json.dumps([dict(example.columns) for example in examples], default=str)
-        key = f"episodes {sha256_json(columns)[:16]}"
+        key = f"episodes {sha256_json([columns, code])[:16]}"
         return self._run_cached(key, partial(compute, **options), phase="episodes", total=total)
 
     def run_benchmarks(self, task: Task, *, batch_size: int) -> dict[str, float]:

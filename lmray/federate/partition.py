@@ -23,19 +23,25 @@ def partition_dataset(job: FederateJob) -> None:
     files = {site.name: get_partition_file(job, site.name) for site in job.sites}
     if all(path.is_file() for path in files.values()):
         return
-    lines: dict[str, list[str]] = {name: [] for name in files}
+    for name, text in make_partitions(job).items():
+        write_atomic(files[name], text)
+
+
+def make_partitions(job: FederateJob) -> dict[str, str]:
+    """The text of each site's partition file."""
+    names = [site.name for site in job.sites]
+    lines: dict[str, list[str]] = {name: [] for name in names}
     trust_remote_code = job.job.model.trust_remote_code
     takes_images = find_job_model(job.job).find_image_processor(trust_remote_code=trust_remote_code)
     rows: Sequence[Example] = read_examples(job.job.data, takes_images=takes_images).train
     site_of_group: dict[int, str] = {}
     for row in rows:
-        name = site_of_group.setdefault(hash_prompt(row, None), [*files][len(site_of_group) % len(files)])
+        name = site_of_group.setdefault(hash_prompt(row, None), names[len(site_of_group) % len(names)])
         lines[name].append(json.dumps(_to_record(row), ensure_ascii=False))
     if empty := [name for name, partition in lines.items() if not partition]:
         problem = f"has {len(site_of_group)} distinct prompt(s), which leaves none for site `{empty[0]}`"
         raise DataError("job.data.train", problem, hint="use fewer sites or more data")
-    for name, partition in lines.items():
-        write_atomic(files[name], "\n".join(partition) + "\n")
+    return {name: "\n".join(partition) + "\n" for name, partition in lines.items()}
 
 
 def _to_record(row: Example) -> dict[str, Any]:

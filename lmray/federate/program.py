@@ -4,8 +4,8 @@ It reaches sites only through the `Sites` protocol. The round records on disk (`
 state: killed at any moment, the same job resumes in the same round, and a site answers a repeated request with the same
 result.
 
-Run folder: `job.yaml`, `plan.json`, `data/` (the partitions), `rounds/`, `sites/`, and at the end `adapter/`,
-`federate.png`, `report.html` and, last, `result.json`.
+Run folder: `job.yaml`, `plan.json`, `inputs.json`, `data/` (the partitions), `rounds/`, `sites/`, and at the end
+`adapter/`, `federate.png`, `report.html` and, last, `result.json`.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError
 from lmray.federate.aggregation import SiteUpload, factors_from_arrays, make_aggregation_mode
+from lmray.federate.inputs import check_same_inputs, list_federation_inputs
 from lmray.federate.jobs import JOB_FILE, check_federation, get_aggregator
 from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, SecureMean, TrainRequest, TrainResult, join_digests
 from lmray.federate.outcome import RESULT_FILE, finalize_federation, make_eval_request
@@ -64,6 +65,7 @@ from lmray.federate.weights import (
     weight_products,
 )
 from lmray.job import FederateJob, Site
+from lmray.job.inputs import identify_inputs, write_inputs
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_atomic, write_json
@@ -96,9 +98,15 @@ class Sites(Protocol):
 
 
 def read_finished_result(job: FederateJob, folder: Path) -> Result | None:
-    """The result of the federation in `folder`, if it has finished with the number of rounds that `job` asks for."""
+    """The result of the federation in `folder`, if it has finished with the number of rounds that `job` asks for.
+    Raises ConfigError if `folder` holds a federation, finished or not, with other settings or inputs."""
+    stored = check_federation(job, folder)
+    if stored is None:
+        return None
+    check_same_inputs(job, folder)
+
     path = folder / RESULT_FILE
-    if not path.is_file() or (stored := check_federation(job, folder)) is None or stored.rounds != job.rounds:
+    if not path.is_file() or stored.rounds != job.rounds:
         return None
     fields = read_json(path, hint="remove it; the same command writes it again")
     return Result(**{"details": {}, **fields, "status": "already-done"}).with_run_folder(folder)
@@ -112,8 +120,11 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
     started = time.monotonic()
     folder = open_run_storage(job).folder
     stored = check_federation(job, folder)
+    if stored is not None:
+        check_same_inputs(job, folder)
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_owner_if_new(folder)
+    write_inputs(folder, identify_inputs(list_federation_inputs(job), job.storage))
     write_atomic(folder / JOB_FILE, yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     coordinator = Coordinator(job, sites, setup, folder)
     write_json(folder / PLAN_FILE, {"sites": [asdict(plan) for plan in coordinator.plans.values()]})

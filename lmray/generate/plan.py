@@ -150,8 +150,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         check_responses(tokenizer, f"model `{job.model.source}`", action="read the answers of")
     if isinstance(prompts, TeacherPrompts) and prompts.first_with_tools is not None:
         check_tool_format(tokenizer, f"model `{job.model.source}`", row=prompts.first_with_tools)
-    pinned = {text: adapter.name for text, adapter in plan.adapters.items()} if plan else {}
-    adapters = _resolve_adapters(job, model, prompts, pinned)
+    adapters = _resolve_adapters(job, model, prompts, _read_pinned_adapters(job, plan))
     system_messages = _read_system_messages(job, model, adapters)
     if plan is None:  # workers do not repeat the warning
         _warn_of_decision_models(job, model, adapters)
@@ -175,6 +174,17 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     _check_schema(job, tokenizer, get_json_schema(job, prompts))
     sampling_defaults = {} if pooling else _choose_sampling_defaults(job, model, plan)
     return PreparedGeneration(model, tokenizer, prompts, adapters, pooling, sampling_defaults, system_messages)
+
+
+def _read_pinned_adapters(job: BatchJob, plan: GeneratePlan | None) -> dict[str, str]:
+    """The version of each adapter in `plan`, or else in the plan of an unfinished run, whose shards must agree."""
+    if plan is not None:
+        return {text: adapter.name for text, adapter in plan.adapters.items()}
+    path = run_folder(job) / PLAN
+    if not path.is_file() or path.with_name("result.json").is_file():
+        return {}
+    stored = read_json(path, hint=RESTART_HINT)
+    return {text: adapter["name"] for text, adapter in stored["adapters"].items()} if _is_plan(stored) else {}
 
 
 def _warn_of_decision_models(job: BatchJob, model: ResolvedModel, adapters: Mapping[str, ResolvedAdapter]) -> None:

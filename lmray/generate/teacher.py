@@ -25,8 +25,11 @@ from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
 from lmray.generate.facts import SynthesisFacts
 from lmray.job import SynthesizeJob
+from lmray.job.inputs import identify_inputs, list_changed, list_unplanned_inputs, read_inputs
 from lmray.models.precision import resolve_dtype
-from lmray.store.storage.files import sha256_file, sha256_json
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.storage.files import read_json, sha256_file, sha256_json
+from lmray.store.storage.store import run_folder
 
 MAX_LISTED = 3
 
@@ -78,6 +81,7 @@ class TeacherPrompts(LazySequence[PromptRow]):
         settings += [hash_judge(judge, job.storage) for judge in judges]
         by = job.data.eval.by if job.data.eval is not None else None
         groups = [ascii(seed.columns.get(by)) for seed in seeds] if by else []
+        selection = sha256_json([settings, groups, hash_splits((self.train, self.held_out, seeds))])
         urls = [getattr(reward, "url", None) for reward in job.filters.rewards]
         return {
             "recipe": job.recipe.name,
@@ -93,8 +97,23 @@ class TeacherPrompts(LazySequence[PromptRow]):
                 plan_judge(judge, storage=job.storage, dtype=resolve_dtype("auto", "cpu")[0]).summary
                 for judge in judges
             ],
-            "selection": sha256_json([settings, groups, hash_splits((self.train, self.held_out, seeds))]),
+            "selection": _add_reward_inputs(job, selection),
         }
+
+
+def _add_reward_inputs(job: SynthesizeJob, selection: str) -> str:
+    """`selection` with the digests of the rewards' code and models, so that new ones filter the rows again."""
+    current = identify_inputs(list_unplanned_inputs(job.filters), job.storage)
+    if not current:
+        return selection
+
+    # A finished run of an earlier release has no such digests in its selection, and stays finished.
+    path = run_folder(job) / "result.json"
+    if path.is_file() and read_json(path, hint=RESTART_HINT).get("details", {}).get("selection") == selection:
+        recorded = {field.removeprefix("filters."): one for field, one in (read_inputs(path.parent) or {}).items()}
+        if not list_changed(recorded, current):
+            return selection
+    return sha256_json([selection, [identity.digest for identity in current.values()]])
 
 
 def describe_synthesis(facts: Mapping[str, Any]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
@@ -15,6 +16,7 @@ from lmray.job.base import Job
 from lmray.store.runs.archive import RESTART_HINT
 
 AnyJob = TypeVar("AnyJob", bound=Job)
+_ARTIFACT = re.compile(r"artifact:(?P<name>[^@]+)(@(?P<version>[0-9a-f]{8,})|@[a-z]+)?")
 
 
 def load_stored_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
@@ -70,5 +72,20 @@ def _find_differences(before: object, now: object, key: str, but: Collection[str
     if isinstance(before, dict) and isinstance(now, dict):
         for name in {*before, *now}:
             yield from _find_differences(before.get(name), now.get(name), f"{key}.{name}".lstrip("."), but)
-    elif before != now:
+    elif not _is_same_value(before, now):
         yield key
+
+
+def _is_same_value(before: object, now: object) -> bool:
+    """A resumed job names the version that its stage was resolved to. Whether that is the stored run's version is a
+    matter of content, which the digests of its inputs decide."""
+    if isinstance(before, list) and isinstance(now, list):
+        return len(before) == len(now) and all(map(_is_same_value, before, now))
+    if isinstance(before, dict) and isinstance(now, dict):
+        return before.keys() == now.keys() and all(_is_same_value(before[name], now[name]) for name in now)
+    if isinstance(before, str) and isinstance(now, str):
+        old = _ARTIFACT.fullmatch(before)
+        new = _ARTIFACT.fullmatch(now)
+        if old and new and bool(old["version"]) != bool(new["version"]):
+            return old["name"] == new["name"]
+    return before == now

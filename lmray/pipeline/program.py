@@ -3,6 +3,7 @@ the completed steps. It starts jobs only through a `JobRunner`."""
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,12 +22,14 @@ from lmray.common.redaction import redact_urls
 from lmray.common.units import human_seconds
 from lmray.config import Config, dump
 from lmray.context import Result, RunContext
+from lmray.errors import LmrayError
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import find_dependencies, sort_into_levels
+from lmray.pipeline.changes import ChangeDetector, StepIdentity
 from lmray.pipeline.gates import check_gates
 from lmray.pipeline.graph import format_graph, render_graph
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord, read_steps, write_step
-from lmray.pipeline.resolve import compute_step_key, download_named_folders, resolve_references, step_job
+from lmray.pipeline.resolve import download_named_folders, resolve_references, step_job
 from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
 from lmray.programs import JobRunner
 from lmray.store.metrics.names import METRICS
@@ -39,6 +42,7 @@ from lmray.store.metrics.page import (
     render_preformatted,
     render_table,
 )
+from lmray.store.runs.changes import join_some
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.storage.files import write_atomic, write_json
 
@@ -91,6 +95,8 @@ class _Pipeline:
         self._needs = find_dependencies(self._tree)
         self._order = [name for level in sort_into_levels(self._tree) for name in level]
         self._earlier = read_steps(ctx.folder)
+        was_interrupted = _was_interrupted(ctx.folder)
+        self._changes = ChangeDetector(job, self._earlier, was_interrupted=was_interrupted, run=executor.run)
         self._records: dict[str, StepRecord] = {}
         """Steps that this attempt has started or found complete."""
         self._running: dict[Future[StepRecord], str] = {}
@@ -125,18 +131,38 @@ class _Pipeline:
             for name in self._order:
                 if name in self._records or not self._is_ready(name):
                     continue
-                step = self._resolve(name)
+                try:
+                    step, identity = self._resolve(name)
+                except LmrayError as error:
+                    self._fail_unstarted(name, error)
+                    continue
                 if (cached := find_cached_record(step)) is not None:
-                    self._finish(name, cached)
+                    self._finish(name, cached, is_cached=cached == step.earlier)
                     progressed = True
                 elif self._has_capacity(step):
-                    started = StepRecord(RUNNING, step.key, time.time(), job=redact_urls(dump(step.config)))
-                    self._records[name] = started
-                    if step.done is None:  # or only its gates are left, and a kill must not lose its metrics
-                        self._save(name, started)
-                    self._executor.log(f"{name}: starting")
-                    self._running[threads.submit(self._run_step, step, started)] = name
+                    self._start(step, identity, threads)
         return bool(self._running)
+
+    def _start(self, step: ReadyStep, identity: StepIdentity, threads: ThreadPoolExecutor) -> None:
+        job = redact_urls(dump(step.config))
+        started = StepRecord(
+            RUNNING, step.key, time.time(), job=job, settings=identity.settings, inputs=identity.inputs
+        )
+        self._records[step.name] = started
+        if step.done is None:  # or only its gates are left, and a kill must not lose its metrics
+            self._save(step.name, started)
+
+        changed = join_some([f"`{source}`" for source in identity.changed_sources], ", ")
+        self._executor.log(f"{step.name}: starting" + (f", because of a change in {changed}" if changed else ""))
+        self._running[threads.submit(self._run_step, step, started)] = step.name
+
+    def _fail_unstarted(self, name: str, error: LmrayError) -> None:
+        """Fails a step whose inputs cannot be read. Its earlier record stays, so that an outage repeats no step."""
+        record = StepRecord(FAILED, began=time.time(), error=str(error))
+        self._records[name] = record
+        if name not in self._earlier:
+            self._save(name, record)
+        self._executor.log(f"{name}: {describe_outcome(record, is_cached=False)}")
 
     def _is_ready(self, name: str) -> bool:
         records = self._records.values()
@@ -151,22 +177,23 @@ class _Pipeline:
         job = step.config if isinstance(step.config, Job) else None
         return not running or self._executor.has_capacity(job, running)
 
-    def _resolve(self, name: str) -> ReadyStep:
+    def _resolve(self, name: str) -> tuple[ReadyStep, StepIdentity]:
         step = self._job.steps[name]
         config: Config | None = step_job(self._job, name) if step.job else step.promote or step.export
         assert config is not None
 
-        # This comes first, because the key holds the stamps of those files.
+        # This comes first, because the key covers the content of those files.
         download = partial(download_named_folders, self._job, config)
         self._ctx.retry(
             f"reading the inputs of `{name}`", download, hint="rerun the command once the store is reachable"
         )
 
         config = resolve_references(config, {other: record.gives for other, record in self._records.items()})
-        key = compute_step_key(config, {parent: self._records[parent].key for parent in self._needs[name]})
         completed = {parent: self._records[parent] for parent in self._needs[name]}
-        earlier = self._earlier.get(name)
-        return ReadyStep(name, self._job, self._tree, config, key, earlier, completed, self._is_promoted(name))
+        identity = self._changes.identify(name, config, {parent: record.key for parent, record in completed.items()})
+        is_promoted = self._is_promoted(name)
+        ready = ReadyStep(name, self._job, self._tree, config, identity.key, identity.earlier, completed, is_promoted)
+        return ready, identity
 
     def _is_promoted(self, name: str) -> bool:
         """Whether promotions wait for step `name`, and an earlier attempt made all of them after that step."""
@@ -183,19 +210,20 @@ class _Pipeline:
         """Runs a step in a worker thread and turns any error into its record."""
         self._has_run_step = True
         try:
-            return run_step(step, started, self._executor.run, self._executor.call)
+            record = run_step(step, started, self._executor.run, self._executor.call)
+            return self._changes.complete_inputs(step.name, record) if record.state == SUCCEEDED else record
         except KeyboardInterrupt:
             return started.finish(STOPPED)
         except Exception as error:
             return started.finish(FAILED, error=redact_urls(str(error)) or type(error).__name__)
 
-    def _finish(self, name: str, record: StepRecord) -> None:
+    def _finish(self, name: str, record: StepRecord, *, is_cached: bool = False) -> None:
         """Saves and logs the outcome of a step."""
         earlier = self._earlier.get(name)
         self._records[name] = record
         if record != earlier:
             self._save(name, record)
-        self._executor.log(f"{name}: {describe_outcome(record, is_cached=record == earlier)}")
+        self._executor.log(f"{name}: {describe_outcome(record, is_cached=is_cached or record == earlier)}")
 
     def _save(self, name: str, record: StepRecord) -> None:
         """Blocks until the record is durable, so that no later step's output can outlive it."""
@@ -224,6 +252,14 @@ class _Pipeline:
         write_json(self._ctx.folder / RESULT, result.to_json())
         self._executor.log(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/report.html")
         return result
+
+
+def _was_interrupted(folder: Path) -> bool:
+    """Whether the last attempt of the pipeline in `folder` was stopped or killed."""
+    try:
+        return json.loads((folder / RESULT).read_bytes())["status"] == STOPPED
+    except (FileNotFoundError, ValueError):  # this attempt replaces the file
+        return True
 
 
 def write_report(folder: Path, job: PipelineJob, records: Mapping[str, StepRecord]) -> None:

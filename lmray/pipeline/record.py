@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ArtifactError
+from lmray.job.inputs import Identity, decode_identities
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json, write_json
 
@@ -74,6 +75,10 @@ class StepRecord:
     """The digest of each score among `metrics`."""
     version: str | None = None
     """`NAME@VERSION` of the version that the metrics are of."""
+    settings: str = ""
+    """The part of `key` that covers the step's config and its dependencies. Empty in a record of an earlier release."""
+    inputs: Mapping[str, Identity] = field(default_factory=dict)
+    """The inputs that the step ran with, by field."""
 
     @property
     def failed_gate(self) -> bool:
@@ -110,8 +115,10 @@ def _read(path: Path) -> StepRecord:
     hint = f"remove it and rerun the command to repeat the step; {RESTART_HINT}"
     fields = read_json(path, hint=hint)
     try:
-        return StepRecord(**{**fields, "verdicts": tuple(GateResult(**verdict) for verdict in fields["verdicts"])})
-    except (TypeError, KeyError):
+        verdicts = tuple(GateResult(**verdict) for verdict in fields["verdicts"])
+        inputs = decode_identities(fields.get("inputs", {}))
+        return StepRecord(**{**fields, "verdicts": verdicts, "inputs": inputs})
+    except (AttributeError, TypeError, KeyError):
         raise ArtifactError(str(path), "is not a step record", hint=hint) from None
 
 

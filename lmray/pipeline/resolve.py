@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from lmray.config import Config, Document, decode, dump, dump_for_run_key
-from lmray.config.paths import entry_file, glob_files, is_partition, list_paths
-from lmray.config.uploaded import find_uploaded_root
+from lmray.config.paths import list_paths
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import REFERENCE, find_references
+from lmray.job.inputs import Identity, identify_inputs, list_inputs
 from lmray.store.runs.mirror import is_synced
 from lmray.store.runs.storage import open_run_storage
-from lmray.store.storage.files import sha256_file, sha256_json
+from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import run_folder
 
 C = TypeVar("C", bound=Config)
@@ -71,42 +71,31 @@ def extract_outputs(result: Result) -> dict[str, str]:
     return {name: str(value) for name, value in outputs.items() if value}
 
 
-def compute_step_key(config: Config, dependency_keys: Mapping[str, str]) -> str:
-    """A step's cache key: a digest of its config, the stamps of the files it reads, and its dependencies' keys."""
+def compute_step_key(
+    config: Config, dependency_keys: Mapping[str, str], inputs: Mapping[str, Identity] | None = None
+) -> str:
+    """A step's cache key: a digest of its config, its dependencies' keys, and the content of its `inputs`. The
+    default of `inputs` is the local data that `config` names."""
+    if inputs is None:
+        local = [one for one in list_inputs(config) if one.category in ("data", "files") and not one.is_remote]
+        inputs = identify_inputs(local, None)
+    digests = {field: identity.digest for field, identity in inputs.items()}
+    return sha256_json([hash_settings(config, dependency_keys), digests])
+
+
+def hash_settings(config: Config, dependency_keys: Mapping[str, str]) -> str:
+    """The part of a step's key that does not depend on the content of its inputs."""
+    return sha256_json([dump_settings(config), sorted(dependency_keys.items())])
+
+
+def dump_settings(config: Config) -> dict[str, Any]:
+    """The fields of a step's config that affect its result."""
     tree = dump_for_run_key(config)
     for part in (tree, tree.get("job")):
         if isinstance(part, dict):
             for name in PLACEMENT:
                 part.pop(name, None)
-    return sha256_json([tree, _file_stamps(config), sorted(dependency_keys.items())])
-
-
-def _file_stamps(config: Config) -> list[tuple[str, int, int]]:
-    """Name, size and version of every file that `config` names. Cheap; if a stamp changes spuriously, the step's own
-    run still compares the data by digest."""
-    stamps = []
-    for _, text, annotation in list_paths(config):
-        path = Path(entry_file(text) or text).expanduser()
-        if not annotation.is_output and not text.startswith("${"):
-            files = path.rglob("*") if path.is_dir() else [path, *glob_files(path)]
-            is_uploaded = find_uploaded_root(path) is not None
-            for file in filter(Path.is_file, files):
-                name = file.name if annotation.or_name else _name_with_partitions(file)
-                stamps.append((name, *_stamp(file, by_content=is_uploaded)))
-    return sorted(stamps)
-
-
-def _name_with_partitions(file: Path) -> str:
-    """The names of a data file's partition folders are cells of its rows."""
-    return "/".join([*filter(is_partition, file.parent.parts), file.name])
-
-
-def _stamp(file: Path, *, by_content: bool) -> tuple[int, int]:
-    """Size and version, which is the modification time. An uploaded file gets a new one on each cluster, and is small:
-    its content stands in, so that a resumed pipeline does not repeat its finished steps."""
-    stat = file.stat()
-    version = int(sha256_file(file), 16) if by_content else stat.st_mtime_ns
-    return stat.st_size, version
+    return tree
 
 
 def export_folder(job: PipelineJob, name: str) -> Path:

@@ -4,22 +4,37 @@ whose inputs have changed in between are never ranked together."""
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from lmray.common.logs import get_logger
 from lmray.components.methods.base import get_data_kind
 from lmray.config import dump
-from lmray.errors import ConfigError
+from lmray.data.mappings.decision import UNKNOWN_LABEL
+from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError
 from lmray.job import SweepJob, TrainJob
+from lmray.job.inputs import (
+    Input,
+    check_unchanged,
+    identify_inputs,
+    list_inputs,
+    list_unplanned_inputs,
+    read_inputs,
+    write_inputs,
+)
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
 from lmray.store.storage.files import read_json
+from lmray.store.storage.store import run_folder
 from lmray.sweep.comparability import describe_measure, find_difference
-from lmray.sweep.record import Trial
+from lmray.sweep.record import RESULT_FILE, Trial
 from lmray.sweep.trial_jobs import make_trial_job, produces_any, resolve_trial_job
 from lmray.train.planning.prepare import UNKNOWN, prepare_training
 from lmray.train.record import PLAN
 from lmray.train.validation_digests import read_validation_digests
+
+logger = get_logger(__name__)
 
 MAX_CHECKED = 8
 """The maximum number of combinations of model and data that are read again when a sweep resumes."""
@@ -59,7 +74,17 @@ def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
     """Raises ConfigError if the model, data or teacher of a trial's `job` has changed since the trial wrote its plan
     into the folder `run`."""
     stored = read_input_digests(run) or {}
-    prepared = prepare_training(job)
+    what = f"sweep `{sweep.name}`"
+    folder = run_folder(sweep)
+    # The plans cover the rest, and read through a file that was only saved again.
+    inputs = [one for one in list_sweep_inputs(sweep) if not one.is_planned or one.category == "artifact"]
+    check_unchanged(what, inputs, folder, sweep.storage)
+    try:
+        prepared = prepare_training(job)
+    except (ArtifactError, DataError) as error:
+        if (folder / RESULT_FILE).is_file() and UNKNOWN_LABEL not in str(error):
+            _check_unreadable(sweep, error)
+        raise
     teacher = prepared.teacher.digest if prepared.teacher else ""
     current = {"model": prepared.model.digest, "data": prepared.digest, "teacher": teacher}
 
@@ -70,6 +95,35 @@ def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
     if changed:
         found = f"already exists with a different {', '.join(changed)}, so new trials would not compare with its own"
         raise ConfigError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
+
+
+def list_sweep_inputs(sweep: SweepJob) -> list[Input]:
+    """The inputs that must stay the same. Those of the output may change on resume."""
+    return [one for one in list_inputs(sweep) if not one.field.startswith("job.output.")]
+
+
+def record_sweep_inputs(sweep: SweepJob, folder: Path) -> None:
+    """Records the inputs of `sweep`, but for the models that the trials' plans cover."""
+    identities = {}
+    for one in list_sweep_inputs(sweep):
+        if (one.category == "model" and one.is_planned) or one.is_unfetched_wheel:
+            continue
+        with suppress(ArtifactError, DataError):  # only the trials that need this input fail, and they say why
+            identities |= identify_inputs([one], sweep.storage)
+    write_inputs(folder, identities)
+
+
+def _check_unreadable(sweep: SweepJob, error: LmrayError) -> None:
+    """A finished sweep stays finished if its files are gone, or if only today's checks refuse them. This raises if the
+    cause of `error` is another: data that has changed, or that cannot be downloaded."""
+    what = f"sweep `{sweep.name}`"
+    data = [one for one in list_sweep_inputs(sweep) if one.category == "data"]
+    try:
+        check_unchanged(what, data, run_folder(sweep), sweep.storage)
+    except DataError as cause:
+        found = f"cannot tell whether its data has changed: {cause.where}: {cause.found}"
+        raise LmrayError(what, found, hint=cause.hint) from None
+    logger.warning("%s has finished, but its job cannot be prepared today: %s: %s", what, error.where, error.found)
 
 
 def check_same_references(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> None:
@@ -144,6 +198,10 @@ class InputGuard:
         if inputs is not None:
             described = {f"the {part}": digest for part, digest in inputs.items()}
             self._compare(("inputs", name_inputs(job)), trial, described)
+        recorded = read_inputs(run) or {}
+        for one in list_unplanned_inputs(job):  # a reward's code may be edited while the sweep runs
+            if one.field in recorded:
+                self._compare(("input", one.source), trial, {f"`{one.source}`": recorded[one.field].digest})
 
         digests = read_validation_digests(run)
         if digests is not None:

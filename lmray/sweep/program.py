@@ -40,6 +40,7 @@ from lmray.sweep.curve.analysis import read_curve
 from lmray.sweep.curve.report import write_curve
 from lmray.sweep.failures import list_failed, summarize_failures
 from lmray.sweep.formatting import format_value, list_shown_metrics, tabulate_trials
+from lmray.sweep.inputs import record_sweep_inputs
 from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep, write_sweep
 from lmray.sweep.outcome import log_outcome, make_no_eligible_trial_error, write_outcome
 from lmray.sweep.overview import register_trial
@@ -126,6 +127,7 @@ def run_sweep(
     # Remove the old result first. After a kill, an old result beside the new job file would mark the job as finished.
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_owner_if_new(folder)
+    record_sweep_inputs(job, folder)
     write_sweep(job, folder)
 
     log = logger.info if progress else lambda text: None

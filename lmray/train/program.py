@@ -3,6 +3,7 @@
 The run folder holds `job.yaml`, `plan.json`, `data.json`, `events.jsonl`, `progress.json`, `attempts.json`,
 checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `loss.png`, `report.html` and, written last, `result.json`.
 The last step adds `probe.json`, `call.json` and, for a decision model, `decision.json`.
+Rewards, tools and artifacts add `inputs.json`.
 Validation adds `validation.json`, and `losses.json` or `example_metrics.json`.
 Quantization adds `quantized/`. Images add `thumbnails/`, pruning `masks.jsonl` and `pruned/`, an OOM
 `memory.json`, a hang `stacks-RANK.txt`, and profiling `trace-RANK.json.gz`. A run with a `result.json` is finished.
@@ -30,12 +31,13 @@ from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
 from lmray.job import TrainJob
+from lmray.job.inputs import keep_resolved_versions, record_run_inputs
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
 from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.storage.files import read_json, write_atomic, write_json
-from lmray.store.storage.store import open_store
+from lmray.store.storage.store import open_store, run_folder
 from lmray.train.allocator import enable_expandable_segments
 from lmray.train.call import describe_call, save_call
 from lmray.train.callbacks.base import Callback, TrainerCallback
@@ -157,6 +159,9 @@ def train(
     enable_expandable_segments(ctx.device)
     with ctx.sync_errors():
         _check_workers(job, ctx)
+        # A caller that brings a plan or the data has resolved the job's artifacts, and a trial's are its sweep's.
+        if plan is None and prepared is None and ctx.folder == run_folder(job):
+            job = keep_resolved_versions(job, ctx.folder)
         prepared = prepared or prepare_training(job)
 
     # Only rank 0 plans: a plan depends on the machine, and all ranks must run the same one.
@@ -535,6 +540,7 @@ def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
     (folder / RESULT).unlink(missing_ok=True)  # left by a finished run that was quantized differently
     archive_stack_dumps(folder)
 
+    record_run_inputs(job, folder)
     write_json(folder / PLAN, plan.to_json())
     write_json(folder / DATA, redact_urls(compute_statistics(prepared)))
     if prepared.eval_sequences:

@@ -53,6 +53,7 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
     from lmray.api.runner.kinds import open_data_pool
     from lmray.data.parallel import use_pool
     from lmray.data.sampling import sample_large_data
+    from lmray.job.inputs import keep_resolved_versions
     from lmray.on_ray.auto_gpus import resolve_auto_gpus
     from lmray.store.runs.kind import check_same_kind
     from lmray.store.runs.owner import name_owner_in_refusals
@@ -64,7 +65,7 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         sample_large_data(enabled=not full),
         name_owner_in_refusals(job),
     ):
-        report = CHECKS[job.kind](job, cluster=cluster, examples=examples)
+        report = CHECKS[job.kind](keep_resolved_versions(job), cluster=cluster, examples=examples)
         if job.kind != "serve":  # an endpoint has no run
             check_same_kind(job, job.kind)
     report.lines += check_engines(job, cluster=cluster)
@@ -227,11 +228,15 @@ def _drop_unused_generation(job: TrainJob, sweep: SweepJob, values: Mapping[str,
 def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckReport:
     """Each site's work per round, and the resource that limits it."""
     from lmray.data.sampling import sample_large_data
+    from lmray.federate.inputs import check_same_inputs
     from lmray.federate.jobs import check_federation
     from lmray.federate.plan import format_plans, plan_sites
     from lmray.federate.prepare import check_aggregator, prepare_federation
 
-    check_federation(job, pull_run_folder(job))
+    folder = pull_run_folder(job)
+    if check_federation(job, folder) is not None:
+        with sample_large_data(enabled=False):
+            check_same_inputs(job, folder)
     check_run_writable(job)
     on_gpu = any(site.gpus for site in job.sites)
     names = ", ".join(site.name for site in job.sites)
@@ -462,11 +467,12 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
     """
     from lmray.api.runner.server_checks import describe_teacher_requests
     from lmray.job import TrainJob
+    from lmray.job.inputs import keep_resolved_versions
     from lmray.job.synthesize import has_server_teacher
     from lmray.store.runs.archive import is_run_conflict
 
     try:
-        return CHECKS[job.kind](job, cluster=cluster, examples=0)
+        return CHECKS[job.kind](keep_resolved_versions(job), cluster=cluster, examples=0)
     except LmrayError as error:
         if not is_run_conflict(error):
             raise

@@ -16,6 +16,7 @@ from pydantic import field_validator
 
 from lmray.components.rewards.base import Reward, RewardFn, RewardInput
 from lmray.config import OmitDefaultFromRunKey
+from lmray.config.annotations import HoldsCode
 from lmray.data.base import Example
 from lmray.data.chat.contents import IMAGE_MARK, list_images, to_content_parts
 from lmray.data.chat.turn_weights import strip_weights
@@ -26,7 +27,7 @@ from lmray.inference.episodes.tools import import_callable
 class Python(Reward):
     """Scores completions with a Python function, which runs on every worker with the job's privileges."""
 
-    function: str
+    function: Annotated[str, HoldsCode()]
     """The reward function, `PACKAGE.MODULE:FUNCTION`, sync or `async`. It receives the lists that it names as
     parameters: `prompts`, `completions`, `completion_ids`, `final_answers` (completions without reasoning content),
     `expected` (the dataset's answers), `images` (each prompt's, as Pillow images), `environments` and any dataset

@@ -8,6 +8,7 @@ from typing import Annotated
 from pydantic import AfterValidator, Field, model_validator
 
 from lmray.config import Config, OmitDefaultFromRunKey, OmitFromRunKey
+from lmray.config.annotations import HoldsCode
 
 
 def _check_reference(value: str) -> str:
@@ -23,10 +24,10 @@ Seconds = Annotated[float, Field(gt=0.0, le=86_400.0)]
 class EpisodeArgs(Config):
     """The tools and limits of episodes. Fields have TRL's names where TRL has them."""
 
-    tools: Annotated[tuple[Reference, ...], OmitDefaultFromRunKey()] = ()
+    tools: Annotated[tuple[Reference, ...], HoldsCode(), OmitDefaultFromRunKey()] = ()
     """Functions that the model may call, each `PACKAGE.MODULE:FUNCTION`, sync or `async`. Their type hints and
     docstrings describe them to the model. They run with the job's privileges."""
-    environment: Annotated[Reference | None, OmitDefaultFromRunKey()] = None
+    environment: Annotated[Reference | None, HoldsCode(), OmitDefaultFromRunKey()] = None
     """A class, `PACKAGE.MODULE:CLASS`, of which each episode gets an instance. `reset` receives the row's columns, and
     may return text that is appended to the prompt. `get_reward` scores the episode, and `close` ends it; both are
     optional. Its other public methods are tools."""

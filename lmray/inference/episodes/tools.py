@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import inspect
-import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
+from lmray.config.plugin_source import add_working_directory
 from lmray.errors import ConfigError
 from lmray.models import transformers_internals
 
@@ -17,10 +16,13 @@ Function = Callable[..., Any]
 
 def import_callable(reference: str, where: str) -> Function:
     """The function or class `MODULE:NAME`, also from the working directory. Raises ConfigError."""
-    if os.getcwd() not in sys.path:
-        sys.path.append(os.getcwd())  # last, so that its files hide no library
-
     module, _, name = reference.partition(":")
+    if module == "__main__":  # it would import here, but not in the process that runs the job
+        found = f"`{reference}` is defined in the running script or notebook, which the job's workers cannot import"
+        hint = f"move `{name}` into a file in the working directory, such as `my_code.py`, and write `my_code:{name}`"
+        raise ConfigError(where, found, hint=f"{hint}; in a notebook, begin its cell with `%%writefile my_code.py`")
+
+    add_working_directory()
     try:
         value = getattr(import_module(module), name)
     except Exception as error:  # importing runs user code

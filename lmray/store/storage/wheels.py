@@ -20,12 +20,16 @@ from lmray.store.storage.files import replace_folder
 _PACKAGE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(==[A-Za-z0-9.!+_-]+)?")
 
 
+def get_wheel_folder(package: str) -> Path:
+    return cache_root() / "wheels" / package
+
+
 def fetch_wheel(package: str) -> Path:
     """A cached folder with the unpacked wheel of `package` (`NAME` or `NAME==VERSION`), downloaded on first use. Raises
     ArtifactError if the name is invalid or the download fails."""
     if not _PACKAGE.fullmatch(package):
         raise ArtifactError(f"pypi:{package}", "is not a valid package name", allowed="NAME or NAME==VERSION")
-    folder = cache_root() / "wheels" / package
+    folder = get_wheel_folder(package)
     mark_in_use(folder)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(folder.with_name(f".{package}.lock")):

@@ -9,6 +9,7 @@ from typing import Any
 from lmray.config import dump_for_run_key
 from lmray.errors import ArtifactError
 from lmray.job import TrainJob
+from lmray.job.inputs import INPUTS_FILE, check_unchanged, list_unplanned_inputs
 from lmray.job.train import TrainArgs
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.resume_check import check_same_plan
@@ -63,6 +64,12 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
         identity["data"]["formats"] = prepared.examples.formats
         check_same_plan(stored, identity, folder)
     check_same_calibration(job, stored["model"])
+
+    # A run may have failed because of the very bug that its user has now fixed, and its checkpoints may be worth days.
+    hint = RESTART_HINT
+    if not (folder / "result.json").is_file():
+        hint += f"; to resume all the same, remove `{INPUTS_FILE}` from the run's folder in the store"
+    check_unchanged(f"run `{job.name}`", list_unplanned_inputs(job), folder, job.storage, hint=hint)
     return stored
 
 

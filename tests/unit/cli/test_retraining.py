@@ -129,7 +129,8 @@ def test_finished_federation_says_how_to_retrain(cli, monkeypatch):
         open_store().put(f"runs/{name}/job.yaml", b"{}")
     config = Path(__file__).parents[3] / "configs/federate/demo.yaml"
 
-    ran = cli("run", config, "name=clinics", "job.data.train=[{source: 'http://me:hunter2@127.0.0.1/a.jsonl'}]")
+    data = "job.data.train=[{source: 'http://me:hunter2@127.0.0.1/a.jsonl'}]"
+    ran = cli("run", config, "name=clinics", data, "superlink.address=127.0.0.1:9093")
 
     assert ran.code == 0 and read_commands(ran.err)[0][-1] == "name=clinics-3"
     assert "name=clinics-2" in ran.err, "the latest run may be an interrupted retraining"

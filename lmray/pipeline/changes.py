@@ -1,0 +1,281 @@
+"""Decides whether a step has changed since an earlier attempt: in its settings, its dependencies or its inputs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from lmray.common.redaction import redact_urls
+from lmray.config import Config, Document, decode, dump
+from lmray.config.paths import entry_file, glob_files, is_partition, list_paths
+from lmray.config.uploaded import find_uploaded_root
+from lmray.errors import ConfigError
+from lmray.evaluate.prepare import prepare_evaluation, select_shortest
+from lmray.evaluate.score_digests import hash_scores
+from lmray.job import EvaluateJob, GenerateJob, Job, PipelineJob
+from lmray.job.graph import find_dependencies
+from lmray.job.inputs import (
+    VERSION_DIGITS,
+    Identity,
+    Input,
+    find_kept_versions,
+    identify_inputs,
+    list_changed,
+    list_inputs,
+    list_row_adapters,
+    list_unplanned_inputs,
+    read_inputs,
+    write_inputs,
+)
+from lmray.models.loading.load import read_stop_token_ids
+from lmray.pipeline.record import SUCCEEDED, StepRecord
+from lmray.pipeline.resolve import compute_step_key, dump_settings, hash_settings
+from lmray.programs import JobRunner
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.artifacts.stages import StageLog
+from lmray.store.runs.archive import is_run_conflict
+from lmray.store.runs.storage import open_run_storage, pull_run_folder
+from lmray.store.storage.files import sha256_file, sha256_json
+from lmray.store.storage.retry import Retry
+from lmray.store.storage.store import open_store
+
+
+@dataclass(frozen=True)
+class StepIdentity:
+    """What a step is now. The fields are those of `StepRecord`."""
+
+    key: str
+    """The earlier record's key, if the step has not changed."""
+    settings: str
+    inputs: Mapping[str, Identity]
+    """What the step reads if it runs now."""
+    earlier: StepRecord | None
+    """The earlier record. An unchanged record of an earlier release has gained its settings and inputs."""
+    changed_sources: tuple[str, ...] = ()
+    """The inputs whose content is the reason for a new key."""
+
+
+class ChangeDetector:
+    """Compares the steps of a pipeline with their `earlier` records.
+
+    Args:
+        was_interrupted: Whether the last attempt was stopped or killed.
+        run: Runs a job. It is asked only whether a finished run of an earlier release is still the job's.
+    """
+
+    def __init__(self, job: PipelineJob, earlier: Mapping[str, StepRecord], *, was_interrupted: bool, run: JobRunner):
+        self._job = job
+        self._earlier = earlier
+        self._was_interrupted = was_interrupted
+        self._run = run
+        self._needs = find_dependencies(dump(job)["steps"])
+        self._known: dict[str, StepIdentity] = {}
+        """A step that waits for capacity is asked for again and again, and reading its inputs may take long."""
+        self._deferred: dict[str, list[Input]] = {}
+
+    def identify(self, name: str, config: Config, dependency_keys: Mapping[str, str]) -> StepIdentity:
+        """The identity of step `name`, with its references resolved in `config`. Raises like `identify_inputs`."""
+        if name not in self._known:
+            self._known[name] = self._identify(name, config, dependency_keys)
+        return self._known[name]
+
+    def complete_inputs(self, name: str, record: StepRecord) -> StepRecord:
+        """The `record` of step `name`, with the wheels that its job has downloaded."""
+        fetched = [one for one in self._deferred[name] if not one.is_unfetched_wheel]
+        return replace(record, inputs={**record.inputs, **identify_inputs(fetched, self._job.storage)})
+
+    def _identify(self, name: str, config: Config, dependency_keys: Mapping[str, str]) -> StepIdentity:
+        inputs = list_inputs(config)
+        if isinstance(config, GenerateJob):
+            inputs += list_row_adapters(config)
+
+        # The step's job downloads a wheel by itself, so that is done here only if there is a digest to compare with.
+        earlier = self._earlier.get(name)
+        known = earlier.inputs if earlier else {}
+        self._deferred[name] = [one for one in inputs if one.is_unfetched_wheel and one.field not in known]
+        inputs = [one for one in inputs if one not in self._deferred[name]]
+
+        current = identify_inputs(inputs, self._job.storage)
+        if isinstance(config, Job):
+            for field, version in find_kept_versions(config).items():
+                current[field] = replace(current[field], digest=version)
+
+        settings = hash_settings(config, dependency_keys)
+        key = compute_step_key(config, dependency_keys, current)
+        if earlier is not None and not earlier.settings:
+            began_with = self._find_former_inputs(name, config, dependency_keys, inputs, current)
+            if began_with is not None:
+                earlier = replace(earlier, settings=settings, inputs=began_with)
+        if earlier is None or earlier.settings != settings:
+            return StepIdentity(key, settings, current, earlier)
+
+        changed = list_changed(earlier.inputs, current)
+        sources = []
+        for one in inputs:
+            if one.field in changed and not self._is_ignored_move(name, one, current[one.field].digest):
+                sources.append(current[one.field].source)
+        if sources:
+            return StepIdentity(key, settings, current, earlier, tuple(dict.fromkeys(sources)))
+        return StepIdentity(earlier.key, settings, current, earlier)
+
+    def _is_ignored_move(self, name: str, one: Input, version: str) -> bool:
+        """Whether the finished step `name` stays finished, although its input `one` now means `version`."""
+        if not one.can_move or self._earlier[name].state != SUCCEEDED:
+            return False
+
+        # A promotion follows the steps that it waits for. By itself it would promote a version that no gate has seen.
+        if self._job.steps[name].promote is not None and self._needs[name]:
+            return True
+
+        dependents = self._list_dependents(name)
+        if self._was_interrupted and not all(self._has_finished_after(other, name) for other in dependents):
+            return True  # the pipeline finishes what it began, and its next run takes the new version
+
+        # A pipeline that continues its own model would otherwise train again at each run, on the same rows.
+        ref = f"{one.ref.name}@{version}"
+        if one.ref.at is None:
+            records = [self._earlier[other] for other in (name, *dependents) if other in self._earlier]
+            return any(record.gives.get("artifact") == ref for record in records)
+        return self._has_promoted(ref, one.ref.at)
+
+    def _has_promoted(self, ref: str, stage: str) -> bool:
+        """Whether a step of this pipeline has promoted `ref` to `stage`. A kill may have kept it from saying so."""
+        for name, record in self._earlier.items():
+            promotion = record.job or {}
+            is_promotion = name in self._job.steps and promotion.get("stage") == stage and not record.error
+            if is_promotion and record.gives.get("artifact", promotion.get("artifact")) == ref:
+                return True
+        return False
+
+    def _has_finished_after(self, name: str, dependency: str) -> bool:
+        record = self._earlier.get(name, StepRecord())
+        return record.state == SUCCEEDED and record.began >= self._earlier[dependency].began
+
+    def _list_dependents(self, name: str) -> set[str]:
+        direct = {other for other, needed in self._needs.items() if name in needed}
+        return direct.union(*map(self._list_dependents, direct))
+
+    def _find_former_inputs(
+        self,
+        name: str,
+        config: Config,
+        dependency_keys: Mapping[str, str],
+        inputs: list[Input],
+        current: Mapping[str, Identity],
+    ) -> dict[str, Identity] | None:
+        """The inputs with which a step of an earlier release ran, which its record does not have. None if the step's
+        settings or its data have changed since."""
+        earlier = self._earlier[name]
+        has_same_key = earlier.key == _compute_former_key(config, dependency_keys)
+        if not has_same_key and not self._has_same_settings(name, config, dependency_keys):
+            return None
+
+        former = dict(current)
+        pins = {}
+        for one in inputs:
+            version = self._find_version_at(one, earlier.began) if one.can_move else None
+            if version is not None and version != current[one.field].digest:
+                former[one.field] = replace(current[one.field], digest=version)
+                if "=" not in one.field:
+                    pins[one.field] = one.pin(version)
+
+        if not isinstance(config, Job):
+            return former
+        # The former key covered the sizes and times of local files, and nothing else.
+        downloads = [one for one in inputs if one.category == "data" and re.match(r"hf:|.+://", one.source)]
+        is_covered = has_same_key and not downloads
+        if earlier.state != SUCCEEDED or not (pull_run_folder(config) / "result.json").is_file():
+            return former if is_covered else None
+
+        job = config.changed(pins) if pins else config
+        if isinstance(job, EvaluateJob):
+            return former if is_covered or _has_same_scored_inputs(job, earlier, inputs) else None
+        if not self._is_already_done(job):
+            return None
+        _record_unplanned_inputs(config, current)
+        return former
+
+    def _has_same_settings(self, name: str, config: Config, dependency_keys: Mapping[str, str]) -> bool:
+        """Compares with the config in the record, for a step whose files have other times."""
+        earlier = self._earlier[name]
+        for dependency, key in dependency_keys.items():
+            record = self._earlier.get(dependency)
+            if record is None or record.key != key or record.began > earlier.began:
+                return False
+        try:
+            # Decoding gives the fields that later releases have added their defaults.
+            stored = decode(type(config), Document(f"the record of step `{name}`", dict(earlier.job or {})))
+        except ConfigError:  # such as for a plug-in that has been edited
+            return False
+        return redact_urls(dump_settings(stored)) == redact_urls(dump_settings(config))
+
+    def _find_version_at(self, one: Input, time: float) -> str | None:
+        """The version that the stage or the bare name `one` meant at `time`."""
+        store = open_store(self._job.storage)
+        ref = one.ref
+        if ref.at is None:
+            ids = [version.id for version in Artifacts(store).versions(ref.name) if version.created <= time]
+        else:
+            entries = [entry for entry in StageLog(store, ref.name).entries() if entry["stage"] == ref.at]
+            ids = [entry["version"] for entry in entries if (entry["time"] or 0.0) <= time]
+        return ids[-1][:VERSION_DIGITS] if ids and ids[-1] else None
+
+    def _is_already_done(self, job: Job) -> bool:
+        """Lets the finished run of `job` compare the job with the digests in its plan."""
+        try:
+            return self._run(job).status == "already-done"
+        except ConfigError as error:
+            if is_run_conflict(error):
+                return False
+            raise
+
+
+def _has_same_scored_inputs(job: EvaluateJob, earlier: StepRecord, inputs: list[Input]) -> bool:
+    """An evaluation has no plan. The digests of its scores cover its rows, and file times its local models."""
+    for one in inputs:
+        if one.category in ("model", "files"):
+            path = Path(one.source).expanduser()
+            files = path.rglob("*") if path.is_dir() else [path]
+            if any(file.is_file() and file.stat().st_mtime > earlier.began for file in files):
+                return False
+    if not earlier.digests:
+        return False
+
+    prepared = prepare_evaluation(job)
+    digests = hash_scores(
+        earlier.digests,
+        job.evaluate,
+        prepared.held_out,
+        prepared.tokenizer,
+        shots=select_shortest(prepared.few_shot_pool, job.targets[-1].num_fewshot),
+        stop_token_ids=read_stop_token_ids(prepared.model.folder),
+        storage=job.storage,
+    )
+    return digests == earlier.digests
+
+
+def _record_unplanned_inputs(job: Job, current: Mapping[str, Identity]) -> None:
+    """Gives a run of an earlier release today's digests of its code, so that the run notices the next edit too."""
+    identities = {one.field: current[one.field] for one in list_unplanned_inputs(job)}
+    storage = open_run_storage(job)
+    if identities and job.kind != "federate" and read_inputs(storage.folder) is None:
+        with storage.write_lock(), storage.syncing_up(Retry()):
+            write_inputs(storage.folder, identities)
+
+
+def _compute_former_key(config: Config, dependency_keys: Mapping[str, str]) -> str:
+    """The key that earlier releases gave a step, from the name, size and time of each local file that it names."""
+    stamps = []
+    for _, text, annotation in list_paths(config):
+        if annotation.is_output or text.startswith("${"):
+            continue
+        path = Path(entry_file(text) or text).expanduser()
+        files = path.rglob("*") if path.is_dir() else [path, *glob_files(path)]
+        is_uploaded = find_uploaded_root(path) is not None  # such a file gets a new time on each cluster
+        for file in filter(Path.is_file, files):
+            name = file.name if annotation.or_name else "/".join([*filter(is_partition, file.parent.parts), file.name])
+            status = file.stat()
+            stamps.append((name, status.st_size, int(sha256_file(file), 16) if is_uploaded else status.st_mtime_ns))
+    return sha256_json([dump_settings(config), sorted(stamps), sorted(dependency_keys.items())])
