@@ -67,6 +67,9 @@ def select_by_content(
     """Boolean mask of the validation examples of a split `by_content`. `ids_M` are those of `get_group_id`."""
     assert spec.split is not None
     groups_M, is_greeting_M = find_groups(fingerprints, ids_M)
+    if (groups_M == groups_M[0]).all() and (ids_M == NO_ID).all():
+        # Copies of one row can only be split by position. The plan warns that the validation rows are trained on.
+        groups_M = np.arange(len(groups_M), dtype=np.uint64)
     keys_G, group_M, sizes_G = np.unique(groups_M, return_inverse=True, return_counts=True)
     is_allowed_G = np.ones(len(keys_G), dtype=bool)
     is_allowed_G[group_M[is_greeting_M]] = False

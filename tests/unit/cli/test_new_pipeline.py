@@ -56,7 +56,7 @@ def test_with_labeled_rows_every_step_holds_out_the_same_ones_and_a_gate_guards_
     assert [one.source for one in train.data.train] == ["faq.jsonl", "${steps.questions.data}", "${steps.labels.data}"]
     for name in ("teacher", "questions", "labels", "evaluate"):
         assert (steps[name].job.data.train, steps[name].job.data.eval) == (train.data.train[:1], train.data.eval), name
-    assert train.data.eval.by_prompt and train.train.load_best_model_at_end
+    assert train.data.eval.by_content and train.train.load_best_model_at_end
     assert steps["labels"].job.recipe.unlabeled[0].mapping.prompt == "text"
     assert "eval.loss < base.loss" in steps["evaluate"].gate and steps["promote"].promote.stage == "production"
 

@@ -140,6 +140,11 @@ def test_few_rows_fill_both_sides(split, count):
             assert 0 < len(dataset.eval) < count
 
 
+def test_copies_of_one_row_are_split_and_counted_as_seen(split):
+    dataset = split(make_tickets(1) * 10)
+    assert 0 < len(dataset.eval) == dataset.findings["overlap"] < 10
+
+
 def test_one_frequent_input_does_not_fill_the_validation_set(split):
     rows = make_tickets(50) + [make_chat("Unsubscribe", "team-0")] * 100
     assert all(len(split(rows, seed=seed).eval) <= 50 for seed in range(12))

@@ -72,6 +72,7 @@ def test_plans_and_scores_count_the_rows_of_a_version_and_of_its_parent(make_tra
     assert "14 of the 20" in (Path(result.run) / "comparison.html").read_text()
 
 
+@pytest.mark.slow
 def test_comparison_with_production_leaves_out_what_either_version_has_seen(make_training, write, artifacts):
     split = {"split": 0.3, "by_content": True}
     artifacts.promote(run_in_process(make_training("first", range(30), split)).artifact, "production")
