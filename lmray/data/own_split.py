@@ -67,14 +67,10 @@ def find_own_split(sources: Sequence[DataSource], eval: Sequence[str] = ()) -> O
     Raises:
         DataError: A source cannot be read.
     """
-    own = OwnSplit()
     files = [part for source in sources for part in _divide_glob(source)]
-    named = find_held_out_files([source.source for source in files])
-    for source in files:
-        if source.source in named:
-            own.get_part(named[source.source]).append(source)
-        else:
-            _divide_rows(source, own)
+    own = _divide_files(files, must_train=False)
+    if not own.train:
+        own = _divide_files(files, must_train=True)
     if len(files) == 1 and (name := find_whole_name(files[0].source)):
         own.notes.append(f"warning    {files[0].source} is named as {name} data, but it is all there is to train on")
 
@@ -83,6 +79,18 @@ def find_own_split(sources: Sequence[DataSource], eval: Sequence[str] = ()) -> O
         own.validation = [_read_like(sources[0], location) for location in eval]
     if own.validation:
         own.notes += [f"split      {describe_part(source)}: neither trained nor validated on" for source in own.test]
+    return own
+
+
+def _divide_files(files: Sequence[DataSource], *, must_train: bool) -> OwnSplit:
+    """`must_train`: a file is trained on even if a column marks all its rows as held out."""
+    own = OwnSplit()
+    named = find_held_out_files([source.source for source in files])
+    for source in files:
+        if source.source in named:
+            own.get_part(named[source.source]).append(source)
+        else:
+            _divide_rows(source, own, must_train=must_train)
     return own
 
 
@@ -159,7 +167,7 @@ def _count_matches(pattern: str) -> int:
     return len(download(pattern).files if is_url(pattern) else find_files(pattern, None))
 
 
-def _divide_rows(source: DataSource, own: OwnSplit) -> None:
+def _divide_rows(source: DataSource, own: OwnSplit, *, must_train: bool) -> None:
     """Adds `source` to `own`: as a whole, or with a filter for each split that one of its columns marks."""
     rows = take_sample(open_rows(source, "train").rows)
     read = find_roles(source.mapping, rows) if source.mapping else {}
@@ -175,7 +183,7 @@ def _divide_rows(source: DataSource, own: OwnSplit) -> None:
     for text in sorted(counts[column]):
         values.setdefault(read_split(column, text) if text else "train", []).append(text)
     where = f"{source.source}: column `{column.name}`"
-    if "train" not in values:
+    if "train" not in values and (must_train or has_split_files(source)):
         own.train.append(source)
         own.notes.append(f"warning    {where} marks every row as {quote_labels(counts[column])}, but they are trained")
         return

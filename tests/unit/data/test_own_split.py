@@ -157,3 +157,13 @@ def test_a_new_way_to_validate_replaces_the_old():
     assert with_overrides(Document("job", split), ["data.eval.sources=[{source: a}]"]).tree == sources
     assert with_overrides(Document("job", sources), ["data.eval.split=0.2"]).tree == {"data": {"eval": {"split": 0.2}}}
     assert merge(split, {"data": {"eval": {"split": 0.2}}})["data"]["eval"]["by"] == "id"
+
+
+def test_a_file_whose_rows_are_all_marked_test_is_trained_only_if_there_is_no_other():
+    first = DataSource(source=write("a.jsonl", split=["train"]))
+    second = DataSource(source=write("b.jsonl", split=["test"]))
+    own = find_own_split([first, second])
+    assert [[one.source for one in part] for part in (own.train, own.held_out)] == [["a.jsonl"], ["b.jsonl"]]
+
+    alone = find_own_split([second])
+    assert (alone.train, alone.held_out) == ([second], []) and "they are trained" in alone.notes[0]
