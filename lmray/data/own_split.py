@@ -71,8 +71,7 @@ def find_own_split(sources: Sequence[DataSource], eval: Sequence[str] = ()) -> O
     own = _divide_files(files, must_train=False)
     if not own.train:
         own = _divide_files(files, must_train=True)
-    if len(files) == 1 and (name := find_whole_name(files[0].source)):
-        own.notes.append(f"warning    {files[0].source} is named as {name} data, but it is all there is to train on")
+    own.notes += _describe_held_out_names(own.train)
 
     if eval:
         own.test += own.validation
@@ -92,6 +91,27 @@ def _divide_files(files: Sequence[DataSource], *, must_train: bool) -> OwnSplit:
         else:
             _divide_rows(source, own, must_train=must_train)
     return own
+
+
+def _describe_held_out_names(train: Sequence[DataSource]) -> list[str]:
+    """Warnings if every file of `train` is named as held-out data, like `dev.csv` and `test.csv`."""
+    names = [name for source in train for name in map(str, _list_local_files(source) or [source.source])]
+    splits = {name: find_whole_name(name) for name in names}
+    if not all(splits.values()):
+        return []
+    first_names = {split: name for name, split in reversed(splits.items())}  # one of each split's shards
+    reason = "no file is named as training data"
+    return [
+        f"warning    {name} is named as {split} data, but is trained on: {reason}"
+        for split, name in first_names.items()
+    ]
+
+
+def _list_local_files(source: DataSource) -> Sequence[Path]:
+    """The files that a local path or glob gives as training data. Any other source has none."""
+    if is_url(source.source) or source.source.startswith(("hf:", "pypi:", "python:")):
+        return ()
+    return open_rows(source, "train").files
 
 
 def describe_part(source: DataSource) -> str:

@@ -167,3 +167,11 @@ def test_a_file_whose_rows_are_all_marked_test_is_trained_only_if_there_is_no_ot
 
     alone = find_own_split([second])
     assert (alone.train, alone.held_out) == ([second], []) and "they are trained" in alone.notes[0]
+
+
+@pytest.mark.parametrize("sources", ["dev.jsonl test.jsonl", "*.jsonl", "."])
+def test_training_on_only_validation_and_test_files_is_warned_of(sources):
+    write("dev.jsonl", id=[1])
+    write("test.jsonl", id=[2])
+    own = find_own_split([DataSource(source=source) for source in sources.split()])
+    assert any("test.jsonl is named as test data, but is trained on" in note for note in own.notes)
