@@ -68,12 +68,15 @@ def find_own_split(sources: Sequence[DataSource], eval: Sequence[str] = ()) -> O
         DataError: A source cannot be read.
     """
     files = [part for source in sources for part in _divide_glob(source)]
+    named = {path.resolve() for location in eval if (path := Path(location).expanduser()).is_file()}
+    files = [part for source in files for part in _leave_out_files(source, named)] or files
     own = _divide_files(files, must_train=False)
     if not own.train:
         own = _divide_files(files, must_train=True)
     own.notes += _describe_held_out_names(own.train)
 
-    if eval:
+    is_own_split = bool(own.held_out) and {source.source for source in own.train} == set(eval)
+    if eval and not is_own_split:  # a file with a split column may be named for both purposes
         own.test += own.validation
         own.validation = [_read_like(sources[0], location) for location in eval]
     if own.validation:
@@ -91,6 +94,16 @@ def _divide_files(files: Sequence[DataSource], *, must_train: bool) -> OwnSplit:
         else:
             _divide_rows(source, own, must_train=must_train)
     return own
+
+
+def _leave_out_files(source: DataSource, held_out: Collection[Path]) -> list[DataSource]:
+    """`source`, or its other files if it has one of `held_out`, as `data/*.csv` has `data/checked.csv`."""
+    files = _list_local_files(source) if held_out else ()
+    others = [file for file in files if file.resolve() not in held_out]
+    has_columns = any(is_partition(part) for file in others for part in file.parts)  # a single file would lack them
+    if len(others) == len(files) or has_columns:
+        return [source]
+    return [source.model_copy(update={"source": str(file)}) for file in others]
 
 
 def _describe_held_out_names(train: Sequence[DataSource]) -> list[str]:

@@ -175,3 +175,17 @@ def test_training_on_only_validation_and_test_files_is_warned_of(sources):
     write("test.jsonl", id=[2])
     own = find_own_split([DataSource(source=source) for source in sources.split()])
     assert any("test.jsonl is named as test data, but is trained on" in note for note in own.notes)
+
+
+@pytest.mark.parametrize("sources", ["checked.jsonl week.jsonl", "*.jsonl", "."])
+def test_a_named_validation_file_is_not_trained_on(sources):
+    write("week.jsonl", id=[1])
+    write("checked.jsonl", id=[2])
+    own = find_own_split([DataSource(source=source) for source in sources.split()], ["./checked.jsonl"])
+    assert [source.source for source in own.train] == ["week.jsonl"]
+
+
+def test_a_file_that_is_named_for_both_purposes_is_divided_by_its_column():
+    source = write("a.jsonl", split=["train", "test"])
+    own = find_own_split([DataSource(source=source)], [source])
+    assert list_numbers(read(train=own.train, eval={"sources": own.held_out}).eval) == [1]
