@@ -495,7 +495,8 @@ def _describe_marked_rows(train: StoredExamples, counts: Sequence[SourceStats]) 
     for name in names:
         column = Column(name, [example.columns.get(name) for example in sample])
         trained = next((text for text in column.texts if read_split(column, text) == "train"), None)
-        if trained is not None and marks_split(column, set(column.texts)):
+        has_training_rows = trained is not None or "" in column.texts  # only the held-out rows may be marked
+        if has_training_rows and marks_split(column, set(column.texts)):
             hint = f"give the source `filter: {to_inline_yaml({name: trained})}`"
             warnings.append(f"rows that the column `{name}` marks as validation or test data are trained on; {hint}")
     return warnings

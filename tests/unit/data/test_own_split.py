@@ -189,3 +189,9 @@ def test_a_file_that_is_named_for_both_purposes_is_divided_by_its_column():
     source = write("a.jsonl", split=["train", "test"])
     own = find_own_split([DataSource(source=source)], [source])
     assert list_numbers(read(train=own.train, eval={"sources": own.held_out}).eval) == [1]
+
+
+def test_the_plan_warns_of_a_split_column_that_only_the_test_rows_have():
+    source = write("a.jsonl", split=[None, None, "test"])
+    (warning,) = read(train=[{"source": source}]).findings["marked"]
+    assert "filter: {split: null}" in warning
