@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 
 from lmray.data.caching.examples import deduplicate, find_duplicates, select_examples
 from lmray.data.fingerprints import collect_fingerprints, decode_fingerprints, find_seen, join_fingerprints
 from lmray.job import TrainJob
 from lmray.store.artifacts.artifact import Artifacts
-from lmray.store.artifacts.fingerprints import read_trained_rows
+from lmray.store.artifacts.fingerprints import read_run_fingerprints, read_trained_rows
 from lmray.store.storage.store import open_store
 from lmray.train.initial_adapter import find_initial_adapter
 from lmray.train.planning.facts import SeenFacts
@@ -24,15 +26,24 @@ def list_parents(job: TrainJob, prepared: PreparedTraining) -> tuple[str, ...]:
 
 
 def list_trained(prepared: PreparedTraining) -> np.ndarray:
-    """The fingerprints of the turns that the run itself trains on, replayed ones included."""
+    """The fingerprints of the turns that the run itself trains on, replayed ones included. Those of a model in another
+    run's folder count too, because the registry knows no parent for it."""
     examples = prepared.examples
     trained = examples.fingerprints
     if prepared.num_duplicates:  # a pruning method leaves out the rows that are in the validation set too
         rows, _ = deduplicate(examples.train)
         trained = collect_fingerprints(select_examples(rows, ~find_duplicates(examples.eval, rows)))
-    if prepared.replay is None:
-        return trained
-    return join_fingerprints([trained, prepared.replay.fingerprints])
+    parts = [trained, decode_fingerprints(_read_source_fingerprints(prepared))]
+    if prepared.replay is not None:
+        parts.append(prepared.replay.fingerprints)
+    return join_fingerprints(parts)
+
+
+def _read_source_fingerprints(prepared: PreparedTraining) -> list[bytes]:
+    """The fingerprints of the run in whose folder `model.source` lies, if there is one."""
+    folder = Path(prepared.model.source).expanduser()
+    content = read_run_fingerprints(folder.resolve()) if folder.is_dir() else None
+    return [] if content is None else [content]
 
 
 def count_seen(job: TrainJob, prepared: PreparedTraining) -> SeenFacts:
@@ -41,7 +52,11 @@ def count_seen(job: TrainJob, prepared: PreparedTraining) -> SeenFacts:
     parents = list_parents(job, prepared)
     inherited = read_trained_rows(Artifacts(open_store(job.storage)), parents)
 
-    is_inherited = find_seen(validation, decode_fingerprints(inherited.contents))
+    of_source = _read_source_fingerprints(prepared)
+    if of_source:
+        parents += (prepared.model.source,)
+
+    is_inherited = find_seen(validation, decode_fingerprints([*inherited.contents, *of_source]))
     is_seen = is_inherited | find_seen(validation, list_trained(prepared))
     return SeenFacts(
         rows=len(validation),

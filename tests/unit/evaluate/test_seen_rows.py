@@ -132,3 +132,14 @@ def test_removal_covers_fingerprints(artifacts, tmp_path):
 
     remove(artifacts, plan_removal(artifacts, [second.ref]))
     assert artifacts.store.list("artifacts") == []
+
+
+@pytest.mark.slow
+def test_a_model_in_a_runs_folder_passes_on_its_rows(make_training, write, artifacts):
+    source = run_in_process(make_training("first", range(10), adapter="full")).run + "/model"
+    held_out = {"sources": [{"source": write(range(7, 12))}]}
+    job = make_training("second", range(20, 30), held_out, model={"source": source, "dtype": "float32"})
+    assert any("3 of 5" in warning and source in warning for warning in make_plan(job).warnings)
+
+    second = run_in_process(job)
+    assert sum(map(len, read_trained_rows(artifacts, [second.artifact]).contents)) == 20 * 8
