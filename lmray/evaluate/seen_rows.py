@@ -18,7 +18,7 @@ from lmray.job.evaluate import UNSEEN_BY
 from lmray.models.loading.adapters import ResolvedAdapter
 from lmray.models.loading.source import ResolvedModel
 from lmray.store.artifacts.artifact import Artifacts
-from lmray.store.artifacts.fingerprints import read_run_fingerprints, read_trained_rows
+from lmray.store.artifacts.fingerprints import has_fingerprints, read_run_fingerprints, read_trained_rows
 from lmray.store.storage.store import open_store
 
 MIN_UNSEEN_ROWS = 30
@@ -31,9 +31,14 @@ def leave_out_seen(job: EvaluateJob, examples: DatasetSplits) -> DatasetSplits:
     few rows remain."""
     if not job.unseen_by:
         return examples
-    trained = read_trained_rows(Artifacts(open_store(job.storage)), job.unseen_by)
-    if trained.unknown:
-        logger.warning(describe_unknown(trained.unknown))
+    artifacts = Artifacts(open_store(job.storage))
+    trained = read_trained_rows(artifacts, job.unseen_by)
+
+    # As an ancestor, an imported model is a base model. As a rival, it may have been trained on these very rows.
+    compared = map(artifacts.find, job.unseen_by)
+    lacking = [version.ref for version in compared if not has_fingerprints(artifacts.store, version)]
+    if unknown := sorted({*trained.unknown, *lacking}):
+        logger.warning(describe_unknown(unknown))
     is_seen = find_seen(examples.eval, decode_fingerprints(trained.contents))
     if not is_seen.any():
         return examples

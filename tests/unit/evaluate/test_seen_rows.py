@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 
 from lmray.api.runner.in_process import run_in_process
+from lmray.data.examples import read_examples
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.prepare import prepare_evaluation
+from lmray.evaluate.seen_rows import leave_out_seen
 from lmray.job import TrainJob
 from lmray.launcher.removal.artifacts import plan_removal, remove
 from lmray.launcher.removal.run_files import list_kept_files
@@ -143,3 +145,10 @@ def test_a_model_in_a_runs_folder_passes_on_its_rows(make_training, write, artif
 
     second = run_in_process(job)
     assert sum(map(len, read_trained_rows(artifacts, [second.artifact]).contents)) == 20 * 8
+
+
+def test_comparison_with_an_imported_version_warns(artifacts, tmp_path, tiny_model, write, caplog):
+    imported = register(artifacts, tmp_path / "imported", None)
+    job = make_evaluation(["base"], write(range(3)), model=str(tiny_model)).changed({"unseen_by": [imported.ref]})
+    assert len(leave_out_seen(job, read_examples(job.data)).eval) == 3
+    assert any(imported.ref in line and "no fingerprints" in line for line in caplog.messages)
