@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lmray.common.logs import get_logger
 from lmray.component_types import TASKS
+from lmray.components.methods.base import get_data_kind
 from lmray.context import Result
 from lmray.errors import OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation
@@ -39,6 +40,8 @@ def can_score_again(job: Job, metric: str) -> bool:
         return job.partitions_data or not is_split  # or else the rows are the sites' own
 
     training = _get_training(job)
+    if training.data.eval and get_data_kind(training.method) in ("pairs", "unpaired"):
+        return False  # an evaluation job reads no preferences
     if any(task.reports(metric) for task in training.evaluate.tasks):
         return True
     return metric == "eval.loss" and training.has_token_loss

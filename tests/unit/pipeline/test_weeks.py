@@ -21,6 +21,7 @@ from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.fingerprints import get_fingerprints_key
 from lmray.store.storage.store import open_store, run_folder
+from lmray.testing.jobs import write_jsonl
 from tests.unit.pipeline.conftest import PROMOTE
 
 pytestmark = pytest.mark.slow
@@ -185,3 +186,31 @@ def test_version_without_fingerprints_is_compared_with_a_warning(tiny_model, tmp
         assert weeks.release()["passed"]
     assert weeks.scored["production"] == weeks.scored["train"]
     assert any(first.ref in line and "fingerprints" in line for line in caplog.messages)
+
+
+def test_preferences_with_seen_rows_are_compared_by_their_stored_scores(tiny_model, tmp_path, make, caplog):
+    """No evaluation job reads pairs, so it cannot score them again without the seen rows."""
+
+    def write_pairs(name, numbers):
+        rows = [{"prompt": f"Ticket {number}", "chosen": "a", "rejected": "b"} for number in numbers]
+        return [{"source": str(write_jsonl(tmp_path / name, rows))}]
+
+    for count in (6, 7):
+        training = {
+            "kind": "train",
+            "model": {"source": str(tiny_model), "dtype": "float32"},
+            "method": "dpo",
+            "data": {
+                "train": write_pairs("pairs.jsonl", range(count)),
+                "eval": {"sources": write_pairs("checked.jsonl", [0, 10, 11, 12])},
+            },
+            "train": {"max_steps": 1},
+            "evaluate": {"tasks": ["f1"], "max_new_tokens": 1, "base": False},
+            "output": {"artifact": "colours"},
+        }
+        job = make({"train": {"job": training, "gate": GATES[:1]}, "promote": PROMOTE})
+        context = LocalContext(run_folder(job), scratch=tmp_path / "scratch")
+        (verdict,) = pipeline(job, context, StepExecutor(run_in_process)).details["steps"]["train"]["gate"]
+
+    assert verdict["passed"] and verdict["bound"] is not None
+    assert any("cannot leave out" in line for line in caplog.messages)
