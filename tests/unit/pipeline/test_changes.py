@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from lmray.job.inputs import list_inputs
 from lmray.pipeline.changes import _compute_former_key
 from lmray.pipeline.resolve import resolve_references, step_job
 from lmray.store.artifacts.artifact import Artifacts
@@ -81,6 +82,13 @@ def test_a_promotion_does_not_follow_a_name_past_its_gate(fake, make, release):
     release("colours", "ungated")
     result = fake(job)
     assert (result.status, result.artifact) == ("already-done", gated)
+
+
+def test_the_name_of_a_judge_on_a_server_is_not_looked_up(fake, make):
+    judge = {"name": "judge", "model": "gpt-4.1", "server": {"url": "http://127.0.0.1:9/v1"}}
+    job = make({"train": {"job": TRAIN}, "evaluate": {"job": {**EVALUATE, "evaluate": {"tasks": [judge]}}}})
+    assert "gpt-4.1" not in [one.source for one in list_inputs(step_job(job, "evaluate"))]
+    assert fake(job).status == "succeeded"
 
 
 def test_an_unreadable_input_fails_the_pipeline_and_repeats_nothing(fake, make, tmp_path):

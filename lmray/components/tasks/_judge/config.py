@@ -87,6 +87,9 @@ class JudgeConfig(Config):
     max_unparsed: Annotated[float, Field(ge=0.0, lt=1.0), OmitFromRunKey()] = 0.2
     """The run fails if more than this fraction of the completions get no verdict, for whatever reason."""
 
+    def is_name_on_server(self, field: str) -> bool:
+        return field == "model" and self.server is not None
+
     @model_validator(mode="after")
     def _check_engine(self):
         if self.server is not None and (self.engine is not None or self.quantization):
