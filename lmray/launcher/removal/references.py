@@ -26,6 +26,7 @@ from lmray.launcher.removal.reader import Stamp, StoreReader, explain_read_error
 from lmray.launcher.state import JobRecord
 from lmray.store.artifacts import leases
 from lmray.store.artifacts.artifact import Artifact, decode_version, name_unquantized
+from lmray.store.artifacts.registrations import decode_registrations, registrations_key
 from lmray.store.artifacts.stages import STAGES, StageLog, list_earlier_versions
 from lmray.store.runs.listing import RUNS_FOLDER, parse_file
 from lmray.store.storage.file_store import FileStore
@@ -315,7 +316,7 @@ class References:
     def _list_held_versions(self, name: str, stage: str) -> list[Artifact]:
         """The current and earlier versions of a stage, latest first. Without a stage, all versions."""
         if not stage:
-            return [version for version in reversed(self.versions.values()) if version.name == name]
+            return [version for version in reversed(self._by_registration) if version.name == name]
 
         stages = StageLog(self._store, name)
         with explain_read_errors(self._store):
@@ -392,7 +393,21 @@ class References:
 
     @cached_property
     def _newest(self) -> dict[str, Artifact]:
-        return {version.name: version for version in self.versions.values()}
+        """The version that each bare name means."""
+        return {version.name: version for version in self._by_registration}
+
+    @cached_property
+    def _by_registration(self) -> list[Artifact]:
+        """All versions, in the order of their last registrations."""
+        keys = {version.name: registrations_key(version.name) for version in self.versions.values()}
+        documents = self._reader.read_listed([key for key in keys.values() if key in self._registry_keys])
+        times = {}
+        for name, key in keys.items():
+            try:
+                times[name] = decode_registrations(self._store, name, documents.get(key))
+            except ArtifactError:
+                raise self._reader.make_damage_error(key) from None
+        return sorted(self.versions.values(), key=lambda version: times[version.name].get(version.id, version.created))
 
     @cached_property
     def _versions_by_pin(self) -> dict[str, list[Artifact]]:

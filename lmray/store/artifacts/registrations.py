@@ -18,7 +18,7 @@ _TIMES = TypeAdapter(dict[str, float])
 
 def read_registrations(store: Store, name: str) -> dict[str, float]:
     """Returns the seconds since the epoch, by version id. Raises ArtifactError if the file is corrupt."""
-    return _decode(store, name, store.get(registrations_key(name)))
+    return decode_registrations(store, name, store.get(registrations_key(name)))
 
 
 def record_registration(store: Store, name: str, version: str) -> None:
@@ -26,7 +26,7 @@ def record_registration(store: Store, name: str, version: str) -> None:
     key = registrations_key(name)
     while True:
         document = store.get(key)
-        times = _decode(store, name, document)
+        times = decode_registrations(store, name, document)
         # The clock of the machine that made the previous registration may be ahead of this machine's clock.
         times[version] = round(max(time.time(), max(times.values(), default=0.0) + 0.001), 3)
         if store.compare_and_swap(key, document, encode_document(times)):
@@ -37,7 +37,8 @@ def registrations_key(name: str) -> str:
     return f"artifacts/{name}/registrations.json"
 
 
-def _decode(store: Store, name: str, document: bytes | None) -> dict[str, float]:
+def decode_registrations(store: Store, name: str, document: bytes | None) -> dict[str, float]:
+    """Like `read_registrations`, for the file's content. `document` is None if there is no file."""
     if document is None:
         return {}
     try:

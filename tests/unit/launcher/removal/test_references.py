@@ -82,6 +82,16 @@ def test_job_keeps_the_version_that_it_reads_until_it_ends(registry):
     assert plan_removal(registry, ["faq"]).versions == (version,)
 
 
+def test_job_keeps_the_version_that_was_registered_last(registry):
+    good = register(registry, "faq", "good")
+    bad = register(registry, "faq", "bad")
+    register(registry, "faq", "good")
+    add_job(registry, "next", {"model": {"source": "artifact:faq"}}, state="lost")
+
+    assert registry.find("faq") == good
+    assert plan_removal(registry, ["faq"]).versions == (bad,)
+
+
 def test_lost_endpoint_and_paused_team_job_keep_their_versions(registry):
     served = register(registry, "served")
     add_job(registry, "chat", {}, kind="serve", state="lost")
