@@ -327,8 +327,7 @@ def find_kept_versions(job: Job, folder: Path | None = None) -> dict[str, str]:
     is the run's folder, if the caller has pulled it."""
     if job.kind not in ("train", "sweep", "federate", "generate", "synthesize"):
         return {}
-    # A resumed run may name another place in these fields, which are compared by content.
-    moving = [one for one in list_inputs(job) if one.can_move and re.fullmatch(r"[^=]+\.source|adapter", one.field)]
+    moving = _list_pinnable(job)
     if not moving:
         return {}
     folder = folder or pull_run_folder(job)
@@ -342,6 +341,18 @@ def find_kept_versions(job: Job, folder: Path | None = None) -> dict[str, str]:
         if identity is not None and identity.source == one.source:
             kept[one.field] = identity.digest
     return kept
+
+
+def _list_pinnable(job: Job) -> list[Input]:
+    """The stages and bare names in the fields where a resumed run may name another place, as it compares the content."""
+    return [one for one in list_inputs(job) if one.can_move and re.fullmatch(r"[^=]+\.source|adapter", one.field)]
+
+
+def pin_current_versions(job: AnyJob) -> AnyJob:
+    """`job` with today's versions in place of its models' stages and bare names. Trials and sites look their models up
+    again and again, and a promotion must not give them another one."""
+    changes = {one.field: one.pin(_hash_input(one, job.storage)) for one in _list_pinnable(job)}
+    return job.changed(changes) if changes else job
 
 
 def _read_planned_versions(folder: Path) -> dict[str, Identity]:

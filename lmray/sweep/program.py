@@ -27,6 +27,7 @@ from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.errors import ArtifactError, LmrayError
 from lmray.job import EvaluateJob, SweepJob
+from lmray.job.inputs import pin_current_versions
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.display import display_polled
 from lmray.store.metrics.progress_state import EtaEstimator, ProgressState
@@ -72,7 +73,7 @@ class SweepEngine(Protocol):
         ...
 
     def fit(self, search: SearchState) -> None:
-        """Runs the trials of `search` until it has none left or is stopped."""
+        """Runs the trials of `search`, as those of `search.job`, until it has none left or is stopped."""
         ...
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
@@ -129,6 +130,7 @@ def run_sweep(
     write_owner_if_new(folder)
     record_sweep_inputs(job, folder)
     write_sweep(job, folder)
+    job = pin_current_versions(job)  # only now, since a resumed sweep finds its versions by the recorded stages
 
     log = logger.info if progress else lambda text: None
     if needs_trials and (reason := explain_no_rungs(job)) is not None:

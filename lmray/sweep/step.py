@@ -84,7 +84,7 @@ def _has_rungs(job: SweepJob, trial: Trial) -> bool:
     """Whether the trial pauses at rungs.
 
     A trial that is pruned after tuning has been chosen already, so it does not pause. A repeat is never stopped either,
-    but it pauses where its original did, because the validation at a rung counts for `load_best_model_at_end`.
+    but it pauses where its original did.
     """
     return job.stops_early and not is_pruned_after_tuning(job, trial)
 

@@ -28,10 +28,10 @@ class SerialEngine:
 
     def fit(self, search):
         while (trial := search.next_trial()) is not None:
-            report = advance_trial(self.sweep, trial.id, 0, self._train)
+            report = advance_trial(search.job, trial.id, 0, self._train)
             while not report["done"]:
                 self.rungs.append(report)
-                report = advance_trial(self.sweep, trial.id, report["step"], self._train)
+                report = advance_trial(search.job, trial.id, report["step"], self._train)
             search.record_report(trial.id, report)
 
     def _train(self, job, place, until):

@@ -213,7 +213,7 @@ class TuneEngine:
     def fit(self, search: SearchState) -> None:
         # Tune constructs the trainable itself, so what all trials share goes into the attributes of a new subclass.
         attributes = {
-            "sweep": self._job,
+            "sweep": search.job,
             "machines": self._machines,
             "program": self._program,
             "default_cpus": self._cpus,

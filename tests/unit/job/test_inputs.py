@@ -23,7 +23,7 @@ from lmray.context import LocalContext, Result
 from lmray.errors import ConfigError, LmrayError
 from lmray.federate.prepare import prepare_federation
 from lmray.federate.program import read_finished_result, run_federation
-from lmray.job import EvaluateJob, FederateJob, GenerateJob, Job, PipelineJob, SweepJob, SynthesizeJob, TrainJob
+from lmray.job import EvaluateJob, FederateJob, GenerateJob, Job, PipelineJob, SweepJob, SynthesizeJob, TrainJob, load
 from lmray.job.inputs import identify_inputs, keep_resolved_versions, list_inputs
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
@@ -330,6 +330,24 @@ def test_other_unfinished_jobs_keep_their_version_too(make_source, tiny_model, k
     source.write(2)
     assert run(job).status == "succeeded"
     assert notices_change(job)
+
+
+@pytest.mark.slow
+def test_a_running_sweep_and_its_best_job_keep_their_version(make_source):
+    source = make_source("stage")
+    source.write(1)
+    space = {"train.learning_rate": {"choice": [0.01, 0.02]}}
+    job = make_job("sweep", **source.changes).changed({"space": space, "search.num_trials": 2})
+    began_with = Artifacts(open_store(job.storage)).find("domain@production").ref
+
+    result = SerialEngine(job, after=lambda place: source.write(2)).run()
+    best = load(run_folder(job) / "best.yaml")
+    assert (result.details["trials"], best.model.source) == (2, f"artifact:{began_with}")
+    assert run(best).metrics["eval.loss"] == result.metrics["eval.loss"]
+    assert notices_change(job)
+
+    source.write(1)
+    assert not notices_change(job)
 
 
 @pytest.mark.slow
