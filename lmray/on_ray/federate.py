@@ -22,6 +22,7 @@ from lmray.federate.partition import partition_dataset
 from lmray.federate.prepare import prepare_federation
 from lmray.federate.program import read_finished_result, run_federation
 from lmray.job import FederateJob, Site
+from lmray.job.inputs import pin_current_versions
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.models.precision import with_measured_flops
 from lmray.on_ray.cluster import connect_ray, read_cluster_resources
@@ -71,7 +72,7 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
         with storage.write_lock(), storage.syncing_up(Retry()):
             if job.partitions_data:
                 partition_dataset(resolved)
-            sites = SiteActors(resolved)
+            sites = SiteActors(pin_current_versions(resolved))
             try:
                 with mark_store(storage) as marker:
                     sites.check_store(marker)

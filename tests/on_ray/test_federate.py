@@ -16,8 +16,11 @@ from lmray.federate.record import read_rounds
 from lmray.job import FederateJob
 from lmray.on_ray import federate as on_ray
 from lmray.on_ray.cluster import read_cluster_resources
+from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_job
+from lmray.testing.tiny import tiny_model_folder
 
 
 @pytest.fixture
@@ -46,6 +49,27 @@ def test_dead_site_is_restarted_in_next_round(ray_cluster, job, monkeypatch, cap
     assert [one.sites["south"].state for one in rounds] == ["counted", "failed", "counted"]
     assert "site `south`: its process died" in capsys.readouterr().err
     assert run(job).status == "already-done"
+
+
+@pytest.mark.slow
+def test_sites_keep_their_base_model_when_its_stage_moves(ray_cluster, job, tmp_path, monkeypatch):
+    artifacts = Artifacts(open_store(job.storage))
+    folders = [tiny_model_folder(tmp_path / f"model-{seed}", seed=seed) for seed in (1, 2)]
+    first, second = (artifacts.register("domain", folder, base={}, kind="model") for folder in folders)
+    artifacts.promote(first.ref, "production")
+    call = on_ray.SiteActors._call
+    sources = set()
+
+    def moves_stage(self, site, method, site_job, *arguments):
+        if method != "check_store":
+            artifacts.promote(second.ref, "production")
+            sources.add(site_job.model.source)
+        return call(self, site, method, site_job, *arguments)
+
+    monkeypatch.setattr(on_ray.SiteActors, "_call", moves_stage)
+    changes = {"job.model.source": "artifact:domain@production", "sites": [dump(job.sites[0])], "rounds": 1}
+    assert run(job.changed(changes | {"protect.tolerance": None})).status == "succeeded"
+    assert sources == {f"artifact:{first.ref}"}
 
 
 def test_site_without_cpu_capacity_is_named(ray_cluster, job):
