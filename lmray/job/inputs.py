@@ -344,7 +344,7 @@ def find_kept_versions(job: Job, folder: Path | None = None) -> dict[str, str]:
 
 
 def _list_pinnable(job: Job) -> list[Input]:
-    """The stages and bare names in the fields where a resumed run may name another place, as it compares the content."""
+    """The stages and bare names in the fields that a resumed run compares by content, and not by their text."""
     return [one for one in list_inputs(job) if one.can_move and re.fullmatch(r"[^=]+\.source|adapter", one.field)]
 
 
