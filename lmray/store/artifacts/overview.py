@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import islice
 
@@ -39,6 +39,8 @@ MAIN_METRICS = (
 """The metrics that can be a version's main score, best first: a task's score, then a method's score, then a loss."""
 MAX_EVALUATIONS = 20
 """How many of an artifact's latest evaluations a list reads. An endpoint may add an evaluation every hour."""
+SEEN_ROWS = "data.seen_rows"
+"""The metric of that name in `lmray.store.metrics.names`, which this package may not import."""
 logger = get_logger(__name__)
 
 
@@ -65,9 +67,15 @@ class ScoreChange:
     new_version: str
     new: MainScore | None
     is_comparable: bool = False
-    """Whether the two scores are known to be of the same metric and the same rows."""
+    """Whether the two scores are known to be of the same metric and the same rows, without `seen_rows`."""
+    seen_rows: Mapping[str, int] = field(default_factory=dict)
+    """By `NAME@VERSION`, how many of its scored rows a version was trained on, if any."""
 
     def __str__(self) -> str:
+        seen = [f"{ref} was trained on {count:,} of its scored rows" for ref, count in self.seen_rows.items()]
+        return "; ".join([self._describe_scores(), *seen])
+
+    def _describe_scores(self) -> str:
         new = f"{self.new or 'no score'} ({self.new_version})"
         if self.old_version is None:
             return f"score: {new}"
@@ -77,6 +85,8 @@ class ScoreChange:
             return change
         if self.is_comparable:
             return f"{change}, on the same rows"
+        if self.seen_rows:
+            return f"{change}; not comparable"
         if self.old.metric != self.new.metric:
             return f"{change}; not comparable: they are different metrics, and may be of different rows"
         if self.old.digest is None or self.new.digest is None:
@@ -96,26 +106,41 @@ def compare_main_scores(store: Store, old: Artifact | None, new: Artifact) -> Sc
     for a corrupt evaluation.
     """
     evaluations = list(islice(Evaluations(store).newest_first(new.name), MAX_EVALUATIONS))
+    seen: dict[tuple[str, MainScore], int] = {}
 
     def list_scores(version: Artifact) -> list[MainScore]:
+        """The version's scores. Those that include seen rows come last."""
         evaluated = [evaluation.scores for evaluation in evaluations if evaluation.version == version.ref]
-        return _list_main_scores([Scores.from_version(version), *evaluated])
+        measurements = [Scores.from_version(version), *evaluated]
+        for scores in measurements:
+            if count := scores.metrics.get(SEEN_ROWS):
+                seen.update({(version.ref, score): int(count) for score in _list_main_scores([scores])})
+        return sorted(_list_main_scores(measurements), key=lambda score: (version.ref, score) in seen)
+
+    def make_change(old_ref: str | None, before: MainScore | None, after: MainScore | None) -> ScoreChange:
+        shown = [(old_ref, before), (new.ref, after)]
+        seen_rows = {ref: count for (ref, score), count in seen.items() if (ref, score) in shown}
+        is_comparable = before is not None and after is not None and _has_same_rows(before, after) and not seen_rows
+        return ScoreChange(old_ref, before, new.ref, after, is_comparable, seen_rows)
 
     new_scores = list_scores(new)
     if old is None or old.id == new.id:
-        return ScoreChange(None, None, new.ref, new_scores[0]) if new_scores else None
+        return make_change(None, None, new_scores[0]) if new_scores else None
 
     old_scores = list_scores(old)
     pairs = [(before, after) for after in new_scores for before in old_scores if before.metric == after.metric]
     for before, after in pairs:
-        if after.digest is not None and before.digest == after.digest:
-            return ScoreChange(old.ref, before, new.ref, after, is_comparable=True)
+        if _has_same_rows(before, after):
+            return make_change(old.ref, before, after)
     if pairs:
-        before, after = pairs[0]
-        return ScoreChange(old.ref, before, new.ref, after)
+        return make_change(old.ref, *pairs[0])
     if not old_scores and not new_scores:
         return None
-    return ScoreChange(old.ref, next(iter(old_scores), None), new.ref, next(iter(new_scores), None))
+    return make_change(old.ref, next(iter(old_scores), None), next(iter(new_scores), None))
+
+
+def _has_same_rows(before: MainScore, after: MainScore) -> bool:
+    return before.metric == after.metric and after.digest is not None and before.digest == after.digest
 
 
 def _list_main_scores(measurements: Sequence[Scores]) -> list[MainScore]:

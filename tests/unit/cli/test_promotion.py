@@ -11,6 +11,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.evaluations import Evaluation, Evaluations
 from lmray.store.artifacts.verdicts import Verdict, list_refusals, record_verdict, verdicts_key
 from lmray.store.audit.log import record
+from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.storage.store import open_store
 from tests.support.owners import add_version
 from tests.unit.cli.test_owners import as_bob, open_terminal, place  # noqa: F401  fixtures
@@ -51,6 +52,19 @@ def test_an_evaluation_of_the_same_rows_is_preferred_to_the_score_of_other_rows(
     message = cli("artifacts", "promote", "faq", "production").err
 
     assert "0.97" in message and "same rows" in message and "0.81" not in message
+
+
+def test_a_score_of_rows_that_its_version_was_trained_on_says_so(cli, tmp_path):
+    store = open_store()
+    old = Artifacts(store).promote(add_scored(store, tmp_path, 0.81, "a").ref, "production")
+    add_scored(store, tmp_path, 0.93, "b")
+    metrics = {"eval.accuracy": 0.97, SEEN_ROWS: 88}
+    Evaluations(store).add(Evaluation(old.ref, "", metrics, "", digests={"eval.accuracy": "b"}))
+
+    result = cli("artifacts", "promote", "faq", "production", "--json")
+
+    assert f"{old.ref} was trained on 88 of its scored rows" in result.err
+    assert not json.loads(result.out)["scores"]["is_comparable"]
 
 
 def test_a_damaged_version_can_be_replaced(cli, tmp_path):
