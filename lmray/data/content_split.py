@@ -8,11 +8,9 @@ from __future__ import annotations
 import numpy as np
 
 from lmray.data.conversations import is_among
-from lmray.data.fingerprints import TurnFingerprints
+from lmray.data.fingerprints import MAX_JOINED, TurnFingerprints
 from lmray.data.group_ids import hash64
 
-MAX_JOINED = 3
-"""An input that more conversations or more group ids share is a stock phrase, such as a greeting, and joins none."""
 NO_ID = 0
 """The group id of a row that has none."""
 

@@ -23,6 +23,8 @@ from lmray.data.conversations import is_among
 
 FINAL_PUNCTUATION = " .!?,;:。、؟،۔।॥።"
 """After NFKC, which turns full-width marks and the ellipsis into those of ASCII."""
+MAX_JOINED = 3
+"""An input that more conversations, group ids or system messages share is a stock phrase, and joins none of them."""
 STORED_TYPE = "<u8"
 NO_FINGERPRINTS = np.zeros(0, dtype=np.uint64)
 
@@ -117,21 +119,29 @@ class FingerprintCollector:
     def finish(self, digests_MB: np.ndarray) -> TurnFingerprints:
         """The fingerprints of all examples, whose `hash_tokenizer_input` is `digests_MB`.
 
-        A system message is usually an instruction, and editing it must not make all rows new. It counts only where it
-        holds what tells the rows apart, such as a document. If nothing but the answer tells the rows apart, as when all
-        ask for a poem, the whole row counts.
+        A system message is usually an instruction, and editing it must not make all rows new. It counts only for an
+        input that occurs under many system messages, as when each holds a document. If nothing but the answer tells the
+        rows apart, as when all ask for a poem, the whole row counts.
         """
         counts_M = np.asarray(self._counts)
-        plain = TurnFingerprints(np.asarray(self._turns, dtype=np.uint64), counts_M)
-        num_inputs = _count_distinct(plain.rows)
-
+        turns_T = np.asarray(self._turns, dtype=np.uint64)
         systems_M = np.asarray(self._systems, dtype=np.uint64)
-        if systems_M.any() and _count_distinct(plain.rows ^ systems_M) > 2 * num_inputs:
-            return TurnFingerprints(plain.turns_T ^ np.repeat(systems_M, counts_M), counts_M)
-        if num_inputs == 1:
+        if _count_distinct(systems_M) > MAX_JOINED:
+            turns_T = _add_telling_system_messages(turns_T, np.repeat(systems_M, counts_M))
+
+        fingerprints = TurnFingerprints(turns_T, counts_M)
+        if _count_distinct(fingerprints.rows) == 1:
             whole_M = np.frombuffer(digests_MB[:, :8].tobytes(), STORED_TYPE).astype(np.uint64)
             return TurnFingerprints(whole_M, np.ones_like(counts_M))
-        return plain
+        return fingerprints
+
+
+def _add_telling_system_messages(turns_T: np.ndarray, systems_T: np.ndarray) -> np.ndarray:
+    """`turns_T`, combined with the system message wherever an input occurs under over `MAX_JOINED` system messages."""
+    combined_T = turns_T ^ systems_T
+    firsts = np.unique(combined_T, return_index=True)[1]
+    inputs, num_systems = np.unique(turns_T[firsts], return_counts=True)
+    return np.where(is_among(turns_T, inputs[num_systems > MAX_JOINED]), combined_T, turns_T)
 
 
 def collect_fingerprints(examples: Iterable[Example]) -> np.ndarray:

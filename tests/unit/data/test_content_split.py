@@ -171,6 +171,14 @@ def test_rows_with_one_question_are_told_apart(split, varies):
     assert find_seen(dataset.train, dataset.fingerprints).all()
 
 
+def test_documents_in_system_messages_keep_their_side_as_one_question_grows_common(split):
+    own = [make_chat(f"Question {n}", "ok", system=f"Document {n}", n=n) for n in range(100)]
+    common = [make_chat("Summarize", "ok", system=f"Document {n}", n=n) for n in range(100, 250)]
+    before = list_cells(split(own + common[:50]).eval)
+    assert before == {number for number in list_cells(split(own + common).eval) if number < 150}
+    assert min(before) < 100 <= max(before)
+
+
 def test_split_by_position_counts_twins_and_earlier_turns(split):
     rows = [make_chat(f"Case {number}", "a") for number in range(20)]
     rows += [make_chat(f"case {number}.", "a", "And then?", "b") for number in range(20)]
