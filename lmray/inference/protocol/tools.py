@@ -113,7 +113,10 @@ class ToolCallFormat(ABC):
 
     def allows_reasoning(self, *, required: bool) -> bool:
         """Whether the grammar lets the model write its reasoning markers before a call."""
-        return not required and self.opening in self._token_ids
+        if required or not self.opening:
+            return False
+        # Without a token that opens a call, any plain text may come before it, and so may markers that are no tokens.
+        return self.opening in self._token_ids or MARKER_TOKENS.isdisjoint(self._token_ids)
 
     def make_call_rule(self, name: str, arguments: str) -> str:
         """Grammar expression for a call of `name`, around the expression for its JSON `arguments`."""

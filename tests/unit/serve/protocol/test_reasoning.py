@@ -63,3 +63,21 @@ def test_tool_call_inside_reasoning_is_not_returned(call, ids, tokenizer, monkey
         "message"
     ]
     assert (message["reasoning_content"], message["content"]) == (CALL, "No.") and "tool_calls" not in message
+
+
+@pytest.mark.parametrize(("opening", "rest"), [("", "<think>\nHm.\n</think>\n\n"), ("<think>\n", "Hm.\n</think>\n\n")])
+def test_a_strict_tool_keeps_reasoning_apart_if_the_markers_are_plain_text(
+    call, ids, tokenizer, monkeypatch, opening, rest
+):
+    assert not {"<think>", "<tool_call>"} & tokenizer.get_added_vocab().keys()
+    template = TEMPLATE + f"{{% if add_generation_prompt %}}{opening}{{% endif %}}"
+    monkeypatch.setattr(tokenizer, "chat_template", template)
+    strict = TOOL | {"function": TOOL["function"] | {"strict": True}}
+    body = {"model": "tiny", "messages": [{"role": "user", "content": "?"}], "tools": [strict]}
+
+    backend = FakeBackend(ids(rest + CALL))
+    response = call(backend, "POST", "/v1/chat/completions", json=body, settings={"separate_reasoning": True})
+    message = response.json()["choices"][0]["message"]
+    assert not message["content"]
+    assert message["reasoning_content"] == "Hm."
+    assert len(message["tool_calls"]) == 1
