@@ -41,7 +41,8 @@ class ModelCall:
     system_message: str | None = None
     """The system message that all training and validation rows share. It may be confidential."""
     input_columns: tuple[str, ...] = ()
-    """The columns of a table that make the user's turn. Of several, each gives a line `NAME: TEXT`."""
+    """The columns of a table that make the user's turn. Of several, each gives a line `NAME: TEXT`, unless there is
+    an `input_separator`."""
     row_parts: tuple[RowPart, ...] = ()
     """What else the rows bring, and so a request must send: a system message of their own, for example."""
     labels: tuple[str, ...] = ()
@@ -51,6 +52,8 @@ class ModelCall:
     """The most supervised tokens in a row. It is never the limit of a request."""
     has_episodes: bool = False
     """Whether its prompts came from episodes with tools, which are rendered as requests are, and not as rows."""
+    input_separator: str | None = None
+    """The text between the `input_columns`, if they are joined without their names, as in the Alpaca format."""
 
     def save(self, folder: Path) -> None:
         write_json(folder / CALL_FILE, asdict(self))
@@ -111,7 +114,9 @@ class ModelCall:
 
     def _make_placeholder(self) -> str:
         text = "<INPUT>"
-        if len(self.input_columns) > 1:
+        if self.input_separator is not None:
+            text = self.input_separator.join(f"<{column.upper()}>" for column in self.input_columns)
+        elif len(self.input_columns) > 1:
             text = "\n".join(f"{column}: <{column.upper()}>" for column in self.input_columns)
         if "choices" in self.row_parts:
             text += "\nA. <CHOICE>\nB. <CHOICE>"
@@ -134,7 +139,8 @@ class ModelCall:
                 changes.append("it has another system message")
 
         # The name of a single column is not in the prompt.
-        if self.input_columns != old.input_columns and max(len(self.input_columns), len(old.input_columns)) > 1:
+        has_other_layout = (self.input_columns, self.input_separator) != (old.input_columns, old.input_separator)
+        if has_other_layout and max(len(self.input_columns), len(old.input_columns)) > 1:
             changes.append(f"its input is {self._describe_input()}, not {old._describe_input()}")
         if parts := [part for part in self.row_parts if part not in old.row_parts]:
             changes.append(f"its requests bring their own {_list_names(parts)}")
@@ -147,6 +153,8 @@ class ModelCall:
         return changes
 
     def _describe_input(self) -> str:
+        if self.input_separator is not None:
+            return f"{' and '.join(map(repr, self.input_columns))} joined by {self.input_separator!r}"
         if len(self.input_columns) > 1:
             return f"a line each for {', '.join(map(repr, self.input_columns))}"
         return "one text"

@@ -81,7 +81,9 @@ def _read_call(registry: Artifacts, version: Artifact, *, like: Artifact) -> Mod
         return call
 
     other = ModelCall.from_artifact(registry, like) or ModelCall()
-    call = ModelCall(input_columns=other.input_columns, row_parts=other.row_parts)
+    call = ModelCall(
+        input_columns=other.input_columns, input_separator=other.input_separator, row_parts=other.row_parts
+    )
     question = _read_question(registry, version)
     if question is not None:
         labels = tuple(map(format_choice, question.choices))

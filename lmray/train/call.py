@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
 from lmray.components.tasks._labels import LabelTask
-from lmray.data.base import Example
-from lmray.data.caching.examples import deduplicate
+from lmray.data.base import DataRow, Example, Mapping
+from lmray.data.caching.examples import StoredExamples, deduplicate
+from lmray.data.cells import read_optional_cell
 from lmray.data.chat.template import SYSTEM, TOOLS
+from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
+from lmray.data.mappings.preference import Preference
 from lmray.data.question import PosedQuestion, format_choice
 from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.tokenize import encode_prompt
@@ -93,9 +96,13 @@ def _add_conversations(call: ModelCall, job: TrainJob, prepared: PreparedTrainin
     examples = prepared.examples
     rows, _ = deduplicate(examples.train)
     mappings = [source.mapping for source in job.data.train]
-    layouts = {mapping.input_columns if isinstance(mapping, Columns | Decision) else () for mapping in mappings}
+    if isinstance(rows, StoredExamples):  # these also know the mappings that were detected
+        mappings = rows.store.decoder.list_mappings(rows.indices)
+    layouts = {_get_layout(mapping) for mapping in mappings}
     if len(layouts) == 1:
-        call = replace(call, input_columns=layouts.pop())
+        columns, separator = layouts.pop()
+        if separator is None or _has_appended_column(rows, columns[-1], separator):
+            call = replace(call, input_columns=columns, input_separator=separator)
     if call.route == DECISION_ROUTE:
         return call
 
@@ -121,6 +128,27 @@ def _add_conversations(call: ModelCall, job: TrainJob, prepared: PreparedTrainin
     if is_undecided and has_labels_or_json(sample_evenly(rows, SAMPLE_SIZE)):
         return replace(call, decoding="greedy")
     return call
+
+
+def _get_layout(mapping: Mapping | None) -> tuple[tuple[str, ...], str | None]:
+    """The `input_columns` and the `input_separator` of the turns that `mapping` makes."""
+    if isinstance(mapping, Columns | Decision):
+        return mapping.input_columns, None
+    if isinstance(mapping, Alpaca) and mapping.input is not None:
+        return (mapping.instruction, mapping.input), mapping.separator
+    if isinstance(mapping, Preference) and mapping.input is not None:
+        return (mapping.prompt, mapping.input), "\n"
+    return (), None
+
+
+def _has_appended_column(rows: Sequence[Example], column: str, separator: str) -> bool:
+    """Whether the optional `column` ends a user's turn in a sample of `rows`. Many datasets lack it."""
+    for row in sample_evenly(rows, SAMPLE_SIZE):
+        text = read_optional_cell(DataRow(row.where, dict(row.columns)), column)
+        turns = [turn["content"] for turn in row.messages if turn["role"] == "user"]
+        if text and any(turn.endswith(separator + text) for turn in turns):
+            return True
+    return False
 
 
 def _scores_answers(job: TrainJob) -> bool:

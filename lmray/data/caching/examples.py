@@ -78,6 +78,11 @@ class RowDecoder:
         row = DataRow(where, value, self._class_names.get(_get_file(where), {}))
         return set_loss_mask(make(row), assistant_only_loss=self._assistant_only_loss[source])
 
+    def list_mappings(self, indices: np.ndarray) -> list[RowMapping]:
+        """The mapping, named or detected, of each source that has a row at `indices`."""
+        sources = np.unique(np.searchsorted(self._source_starts, indices, side="right") - 1)
+        return [self._mappings[source] for source in sources.tolist()]
+
 
 def _get_file(where: str) -> str:
     return where.rpartition(":")[0]

@@ -114,6 +114,26 @@ def test_the_rows_and_the_tasks_decide_the_call(workspace):
     assert call.max_row_tokens > 400
 
 
+@pytest.mark.parametrize(
+    ("mapping", "columns", "layout"),
+    [
+        (None, ("instruction", "input", "output"), "<INSTRUCTION>\n<INPUT>"),
+        (None, ("instruction", "unused", "output"), "<INPUT>"),
+        (
+            {"name": "alpaca", "input": "body", "separator": " - "},
+            ("instruction", "body", "output"),
+            "<INSTRUCTION> - <BODY>",
+        ),
+        ({"name": "preference", "input": "body", "use": "chosen"}, ("prompt", "body", "chosen"), "<PROMPT>\n<BODY>"),
+    ],
+)
+def test_the_published_turn_has_the_layout_of_the_trained_turn(workspace, mapping, columns, layout):
+    first, second, answer = columns
+    rows = [row | {first: "Classify it.", second: row["text"], answer: row["team"], "rejected": "no"} for row in ROWS]
+    call = workspace.describe("joined", rows=rows, mapping=mapping)
+    assert call.make_request("joined")["messages"] == [{"role": "user", "content": layout}]
+
+
 def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
     call = workspace.read_call("app")
     assert ModelCall.from_folder(find_model("artifact:app", storage=workspace.store).folder) == call

@@ -269,8 +269,9 @@ def test_a_promotion_says_how_the_call_changes(endpoint):
 
     assert promote() == ""
     assert promote(ModelCall(input_columns=("a", "b"))) == ""
+    assert "joined by" in promote(ModelCall(input_columns=("a", "b"), input_separator="\n"))
     warning = promote(replace(EXACT, labels=("hr", "law")))
-    assert all(fact in warning for fact in ("greedy", "system message", "'a', 'b'")) and "Secret" not in warning
+    assert all(fact in warning for fact in ("greedy", "system message", "'a' and 'b'")) and "Secret" not in warning
     assert promote(replace(EXACT, labels=("law", "hr"), max_row_tokens=99, input_columns=("text",))) == ""
     warning = promote(QUESTION)
     assert all(fact in warning for fact in (DECISION_ROUTE, "'it'", "'law'"))
