@@ -14,10 +14,15 @@ from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.hosted.endpoint import LiveEndpoint, ServedModel
 from lmray.evaluate.served_answers import AnswerComparison, compare_answers
 from lmray.models.call import ModelCall
+from lmray.models.chat import DECISION_FILE
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.storage.store import open_store
 
 STORE_HINT = "if the endpoint has another store, name it with `--store`, or its cluster with `--address`"
+DATE_NOTE = (
+    "The chat template prints the date, which may change answers: the endpoint's prompts have today's, "
+    "and the report's had that of the scoring."
+)
 logger = get_logger(__name__)
 
 
@@ -67,6 +72,8 @@ def check_endpoint(
         raise
 
     notes = [*_explain_differences(comparison, call), *_list_caveats(comparison, run, version)]
+    if comparison.calls[comparison.judged_call].differences and _prints_date(registry, version):
+        notes.append(DATE_NOTE)
     for other, count in endpoint.other_versions.items():
         notes.append(f"Version {other}, such as a canary, answered {count} requests, which were sent again.")
     if failures := endpoint.retried_failures:
@@ -124,6 +131,14 @@ def _explain_differences(comparison: AnswerComparison, call: ModelCall | None) -
     if as_scored.differences:
         causes = "see the engine, dtype, quantization, filters and `strict` tools"
         yield f"{len(as_scored.differences)} answers differ even when called as scored: {causes}."
+
+
+def _prints_date(registry: Artifacts, version: Artifact) -> bool:
+    """Whether the prompts of `version` change by the day. Those of a decision model have a fixed date."""
+    if DECISION_FILE in version.files:
+        return False
+    templates = [registry.read_file(version, name) for name in version.files if name.endswith(".jinja")]
+    return any(template is not None and b"strftime_now" in template for template in templates)
 
 
 def _list_caveats(comparison: AnswerComparison, run: ScoredRun, version: Artifact) -> Iterator[str]:

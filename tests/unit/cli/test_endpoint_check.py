@@ -6,6 +6,7 @@ import hashlib
 import json
 import shutil
 from contextlib import chdir, contextmanager
+from datetime import datetime
 from pathlib import Path
 from typing import cast
 
@@ -120,6 +121,33 @@ def test_an_app_gets_the_reports_answers_unless_the_defaults_are_off(cli, check,
     assert control.code == 1
     assert "rows.jsonl:1" in control.out
     assert "http.defaults" in control.out
+    assert "prints the date" not in control.out
+
+
+@pytest.mark.slow
+def test_a_template_that_prints_the_date_is_named_if_answers_differ(cli, check, tiny_model, monkeypatch):
+    class Clock(datetime):
+        today_is = datetime(2026, 3, 4)
+
+        @classmethod
+        def now(cls, tz=None):
+            return cls.today_is
+
+    monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", Clock)
+    template = shutil.copytree(tiny_model, Path("dated").absolute()) / "chat_template.jinja"
+    # The tiny model attends little to the start of a prompt, so the date opens its own turn.
+    date = "{{ strftime_now('%d %b') }}"
+    turn = f"{{% if message.role == 'assistant' %}}{date}{{% endif %}}{{{{ message.content }}}}<|im_end|>"
+    template.write_text(
+        f"{{% for message in messages %}}{turn}{{% endfor %}}{{% if add_generation_prompt %}}{date}{{% endif %}}"
+    )
+    write_job(template.parent)
+    train()
+
+    with serve() as url:
+        assert not any("date" in note for note in check(url)["notes"])
+        Clock.today_is = datetime(2026, 11, 29)
+        assert "prints the date" in cli("endpoints", "check", url).out
 
 
 def test_only_the_scored_rows_are_sent_wherever_they_are(check, version):
