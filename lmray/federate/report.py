@@ -86,7 +86,7 @@ def _render_body(
         yield page.render_heading("Metrics")
         yield page.render_table([[name, number_cell(f"{value:,.4g}")] for name, value in sorted(metrics.items())])
     if result is not None:
-        yield from render_call_section(folder / ADAPTER_FOLDER, result.artifact)
+        yield from render_call_section(folder / ADAPTER_FOLDER, result.artifact, result.metrics)
         yield page.render_paragraph("Nothing of the sites' rows is recorded, so apps send any system message.", "quiet")
     names = [site.name for site in job.sites]
     yield page.render_heading("Sites")

@@ -77,7 +77,8 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial], summary: 
     yield page.render_paragraph(totals, "quiet")
     yield from render_summary(summary)
     if best is not None:
-        yield from render_call_section(folder / "trials" / best.id, job.job.output and job.job.output.artifact)
+        artifact = job.job.output and job.job.output.artifact
+        yield from render_call_section(folder / "trials" / best.id, artifact, best.metrics)
     yield from _render_heat_map(job, trials, marks)
     yield _render_legend(trials)
     yield from _render_objectives(folder, job, trials, marks)

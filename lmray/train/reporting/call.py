@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from lmray.data.question import PosedQuestion
 from lmray.models.call import CHAT_ROUTE, DECISION_ROUTE, TEXT_ROUTE, ModelCall
 from lmray.store.metrics.page import render_heading, render_paragraph, render_preformatted
 
+LIKELIHOOD_NOTE = (
+    "This request does not repeat the multiple_choice scores, which compare the likelihoods of the choices. "
+    "A generated answer need not be a choice, and may be right far less often; the task exact_match scores that."
+)
 
-def render_call_section(folder: Path, artifact: str | None) -> Iterator[str]:
-    """Nothing unless `folder` records a call. `artifact` is the model's name or version, if it is registered."""
+
+def render_call_section(folder: Path, artifact: str | None, metrics: Collection[str] = ()) -> Iterator[str]:
+    """Nothing unless `folder` records a call. `artifact` is the model's name or version, if it is registered, and
+    `metrics` are the names of its reported metrics."""
     call = ModelCall.from_folder(folder)
     if call is None:
         return
@@ -27,9 +33,11 @@ def render_call_section(folder: Path, artifact: str | None) -> Iterator[str]:
     if call.route == DECISION_ROUTE:
         notes.append(f"At {CHAT_ROUTE}, the input as a user's message gets the label.")
     elif call.decoding == "greedy":
-        notes.append("Scores are greedy, and an endpoint decodes a request without a temperature greedily too.")
+        notes.append("Scored answers are greedy, and so is an endpoint's answer to a request without a temperature.")
     elif call.route in (CHAT_ROUTE, TEXT_ROUTE):
-        notes.append("Scores are greedy. An endpoint samples a request without a temperature, so its answers differ.")
+        notes.append("Scored answers are greedy. An endpoint samples a request without a temperature, so they differ.")
+    if "eval.multiple_choice" in metrics:
+        notes.append(LIKELIHOOD_NOTE)
     if call.system_message is not None:
         notes.append("An endpoint supplies this system message to a request that has none.")
     yield render_paragraph(" ".join(notes), "quiet")

@@ -72,7 +72,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *render_base_vs_tuned(run.metrics, run.deltas),
         *render_confusions(dict(reversed([*run.completions.items()]))),  # `tuned` first
         *render_judge_section(folder),
-        *render_call_section(folder, run.result and run.result.artifact),
+        *render_call_section(folder, run.result and run.result.artifact, run.metrics),
         render_heading("Training curves"),
         render_cards(_list_training_figures(run)),
         *_score_curves_section(run),

@@ -89,9 +89,16 @@ def test_a_run_records_and_reports_its_call(workspace, run):
 
     report = (run / "report.html").read_text()
     assert json.dumps(call.make_request("app"), indent=2) in html.unescape(report) and "<team>" not in report
+    assert "does not repeat" not in report
 
     written = [path.relative_to(run).as_posix() for path in run.rglob("*") if path.is_file()]
     assert list_foreign_files(written) == [], "a removal of the run must take the system message with it"
+
+
+def test_a_report_does_not_promise_to_repeat_a_likelihood(workspace):
+    rows = [row | {"choices": ["net", "hr"]} for row in ROWS]
+    result = workspace.train("choice", rows=rows, evaluate={"tasks": ["multiple_choice"], "base": False})
+    assert "does not repeat the multiple_choice scores" in Path(result.run, "report.html").read_text()
 
 
 def test_the_rows_and_the_tasks_decide_the_call(workspace):
