@@ -1,7 +1,7 @@
 """The trial records on disk, from which a sweep resumes.
 
 In the sweep's run folder, `trials/ID/` is the run folder of a training. It also holds `trial.json` (values, target
-step, elapsed time, rung metric) and one of `result.json` (finished), `stopped.json` (stopped early by the
+step, elapsed time, rung metric, decoding) and one of `result.json` (finished), `stopped.json` (stopped early by the
 scheduler) or `error.json` (failed).
 """
 
@@ -19,10 +19,10 @@ from lmray.context import Result
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.files import write_json
+from lmray.train.record import TRIAL_FILE
 
 TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
 FailureCause = Literal["oom", "diverged", "failed"]
-TRIAL_FILE = "trial.json"
 STOPPED_FILE = "stopped.json"
 ERROR_FILE = "error.json"
 RESULT_FILE = "result.json"
@@ -87,16 +87,26 @@ class Trial:
         return self.state == "unfinished" or (self.state == "failed" and not self.is_final)
 
 
-def open_trial(folder: Path, values: Mapping[str, Any], *, until: int | None = None, metric: str | None = None) -> None:
+def open_trial(
+    folder: Path,
+    values: Mapping[str, Any],
+    *,
+    until: int | None = None,
+    metric: str | None = None,
+    decoding: str | None = None,
+) -> None:
     """Marks the trial in `folder` as started or resumed.
 
     Args:
         until: The step to train to, or None for the end of training.
         metric: The metric that `Trial.losses` holds from now on. None keeps the stored metric.
+        decoding: The decoding that the trial's model records. None keeps the stored one, if there is any.
     """
     stored = _read_optional_json(folder / TRIAL_FILE) or {}
     if metric is not None:
         stored["metric"] = metric
+    if decoding is not None:
+        stored["decoding"] = decoding
     write_json(folder / TRIAL_FILE, {**stored, "values": dict(values), "until": until})
     for name in (STOPPED_FILE, ERROR_FILE):
         (folder / name).unlink(missing_ok=True)

@@ -37,6 +37,7 @@ from lmray.sweep.shared_training import is_same_training
 from lmray.sweep.step import TuneReport, is_awaiting_promotion
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import list_finalists
+from lmray.train.call import find_task_decoding
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
 """Returns a new trial's values, given all trials so far. None if nothing can be proposed until another trial ends."""
@@ -109,7 +110,8 @@ class SearchState:
             storage = self._trials.get_storage(trial.id)
             with storage.syncing_up(Retry(), weights=False):
                 if trial.is_open:
-                    open_trial(storage.folder, trial.values)
+                    # The trial's job lacks the tasks that no objective needs, but they say how the winner is decoded.
+                    open_trial(storage.folder, trial.values, decoding=find_task_decoding(self.job.job))
                 storage.clear_stop()
         if is_baseline(self.job, trial):
             self._exempt.add(trial.id)

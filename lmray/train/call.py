@@ -22,7 +22,7 @@ from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.task_choice import SAMPLE_SIZE, has_labels_or_json
 from lmray.job import TrainJob
-from lmray.models.call import DECISION_ROUTE, EMBED_ROUTE, RERANK_ROUTE, TEXT_ROUTE, ModelCall, RowPart
+from lmray.models.call import DECISION_ROUTE, EMBED_ROUTE, RERANK_ROUTE, TEXT_ROUTE, Decoding, ModelCall, RowPart
 from lmray.models.saved import copy_call_files
 from lmray.train.planning.prepare import PreparedTraining
 
@@ -39,6 +39,16 @@ def describe_job_call(job: TrainJob) -> ModelCall:
     is_exact = any(scorer.has_exact_answers for scorer in (*job.evaluate.tasks, *rewards))
     has_episodes = rollouts is not None and rollouts.episodes is not None
     return ModelCall(decoding="greedy" if is_exact else "sampling", has_episodes=has_episodes)
+
+
+def find_task_decoding(job: TrainJob) -> Decoding | None:
+    """The decoding that follows from the job's tasks and rewards. None if they leave it to the training answers: a
+    pipeline may score in a later step, and `f1` scores labels as well as free text."""
+    if describe_job_call(job).decoding == "greedy":
+        return "greedy"
+    if all(task.name == "f1" for task in job.evaluate.tasks if task.generates):
+        return None
+    return "sampling"
 
 
 def describe_call(job: TrainJob, prepared: PreparedTraining, *, has_steps: bool = True) -> ModelCall | None:
@@ -122,10 +132,7 @@ def _add_conversations(call: ModelCall, job: TrainJob, prepared: PreparedTrainin
         if isinstance(task, LabelTask):
             return replace(call, labels=task.labels or tuple(sorted(set(chain(*examples.label_counts)))))
 
-    # A sweep's trial may have only the loss, and a pipeline may score in a later step. And `f1` scores labels as
-    # well as free text. Then the answers tell.
-    is_undecided = all(task.name == "f1" for task in job.evaluate.tasks if task.generates)
-    if is_undecided and has_labels_or_json(sample_evenly(rows, SAMPLE_SIZE)):
+    if find_task_decoding(job) is None and has_labels_or_json(sample_evenly(rows, SAMPLE_SIZE)):
         return replace(call, decoding="greedy")
     return call
 

@@ -32,6 +32,7 @@ from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
 from lmray.job import TrainJob
 from lmray.job.inputs import keep_resolved_versions, record_run_inputs
+from lmray.models.call import DECISION_ROUTE
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
 from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
@@ -76,7 +77,7 @@ from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.planning.statistics import compute_statistics
 from lmray.train.pooling import PoolingBatchSource
 from lmray.train.probe import BestProbeCallback, save_probe
-from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT, VALIDATION
+from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT, VALIDATION, read_sweep_decoding
 from lmray.train.recovery import Recovery, prepare_recovery
 from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
@@ -286,6 +287,8 @@ def _save_call(trainer: Trainer) -> None:
     ctx = trainer.ctx
     call = describe_call(trainer.job, trainer.prepared, has_steps=trainer.state.step > 0)
     if call is not None:
+        if call.route != DECISION_ROUTE and (decoding := read_sweep_decoding(ctx.folder)):
+            call = replace(call, decoding=decoding)
         save = partial(save_call, call, trainer.job, trainer.prepared, ctx.folder)
         ctx.retry(f"saving the result of {ctx.folder}", save, hint=get_resume_hint(ctx))
 

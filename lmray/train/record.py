@@ -16,6 +16,7 @@ from lmray.store.storage.files import write_atomic
 
 if TYPE_CHECKING:
     from lmray.evaluate.completions import CompletionRecord
+    from lmray.models.call import Decoding
     from lmray.train.planning.plan import TrainPlan
 
 RESULT = "result.json"
@@ -33,6 +34,8 @@ EXAMPLE_LOSSES = "losses.json"
 EXAMPLE_METRICS = "example_metrics.json"
 """The same for the other validation metrics; see `lmray.train.example_values`."""
 ROUNDS = "rounds"
+TRIAL_FILE = "trial.json"
+"""What a sweep notes in the folder of its trial; see `lmray.sweep.record`."""
 
 
 @dataclass(frozen=True)
@@ -121,6 +124,11 @@ def append_step_line(path: Path, line: Mapping[str, Any]) -> None:
     """Appends `line` to the log at `path`, dropping an earlier attempt's lines for the same or later steps."""
     earlier = [entry for entry in read_events(path) if entry["step"] < line["step"]]
     write_atomic(path, "".join(json.dumps(entry) + "\n" for entry in [*earlier, line]))
+
+
+def read_sweep_decoding(folder: Path) -> Decoding | None:
+    """The decoding of the sweep's own job, if the run in `folder` is a trial and that job's tasks decide it."""
+    return (_read_optional_json(folder / TRIAL_FILE) or {}).get("decoding")
 
 
 def _read_optional_json(path: Path) -> Any:

@@ -18,7 +18,7 @@ from lmray.evaluate.completions import read_completions
 from lmray.evaluate.prepare import prepare_evaluation
 from lmray.generate.plan import output_folder, plan_generation
 from lmray.generate.worker import GenerateWorker
-from lmray.job import decode_job
+from lmray.job import SweepJob, decode_job
 from lmray.models.call import TEXT_ROUTE, ModelCall
 from lmray.models.importing.add import import_artifact
 from lmray.models.importing.folder import ImportRequest
@@ -34,6 +34,7 @@ from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_json
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.call import describe_call
 from lmray.train.planning.prepare import prepare_training
+from tests.support.sweeps import SerialEngine
 
 pytestmark = pytest.mark.integration
 SYSTEM = "Name the <team>"
@@ -139,6 +140,19 @@ def test_the_published_turn_has_the_layout_of_the_trained_turn(workspace, mappin
     rows = [row | {first: "Classify it.", second: row["text"], answer: row["team"], "rejected": "no"} for row in ROWS]
     call = workspace.describe("joined", rows=rows, mapping=mapping)
     assert call.make_request("joined")["messages"] == [{"role": "user", "content": layout}]
+
+
+@pytest.mark.parametrize(("task", "decoding"), [("exact_match", "greedy"), ("rouge", "sampling")])
+def test_the_winner_of_a_sweep_by_loss_has_the_decoding_of_the_sweeps_job(workspace, task, decoding):
+    # By themselves, the answers suggest the other decoding.
+    sums = [row | {"team": str(number)} for number, row in enumerate(ROWS)]
+    job = workspace.make_job(decoding, rows=sums if decoding == "greedy" else ROWS, evaluate__tasks=[task])
+    fields = {"name": decoding, "storage": job.storage, "job": job, "objectives": {"eval.loss": "min"}}
+    space = {"train.learning_rate": {"choice": [0.01]}}
+    result = SerialEngine(SweepJob.model_validate(fields | {"space": space, "scheduler": "none"})).run()
+
+    assert f"eval.{task}" not in result.metrics
+    assert workspace.read_call(decoding).decoding == decoding
 
 
 def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
