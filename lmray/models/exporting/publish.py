@@ -13,6 +13,7 @@ from huggingface_hub.errors import RepositoryNotFoundError
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
+from lmray.models.chat import DECISION_FILE
 from lmray.models.exporting.card import ModelCard
 from lmray.models.exporting.export import FIDELITY_FILE, check_export_options, export
 from lmray.models.exporting.fidelity import Sequences
@@ -88,6 +89,10 @@ def publish(
         )
         if fidelity is not None:
             logger.info(f"{gguf_type} against the original: {fidelity}")
+        if (folder / DECISION_FILE).is_file():
+            logger.info(
+                f"note: the push includes {DECISION_FILE}, with the instructions and choices that the model needs"
+            )
         card = ModelCard(artifacts, artifact, location.repo, format, folder)
         _remove_local_paths(folder, card.base.id)
         (folder / "README.md").write_text(card.render(), encoding="utf-8")

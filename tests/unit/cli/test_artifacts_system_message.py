@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from lmray.data.question import PosedQuestion
 from lmray.models.call import ModelCall
 from lmray.models.exporting.export import FORMATS
 from lmray.models.exporting.modelfile import render_modelfile
@@ -27,7 +28,7 @@ def hub(monkeypatch, tmp_path):
 
 @pytest.fixture
 def register(tiny_model, tmp_path):
-    def register(template: str = CHATML, call: ModelCall = CALL) -> None:
+    def register(template: str = CHATML, call: ModelCall | PosedQuestion = CALL) -> None:
         folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
         (folder / "chat_template.jinja").write_text(template, encoding="utf-8")
         call.save(folder)
@@ -74,6 +75,14 @@ def test_push_only_warns_of_a_message_that_the_base_models_template_has(cli, hub
     result = cli(*PUSH)
     assert result.code == 0 and "chat_template.jinja" in result.err
     assert "call.json" in hub.repos["someone/tuned"].files
+
+
+def test_push_says_that_it_includes_the_instructions_of_a_decision_model(cli, hub, register):
+    register(call=PosedQuestion(SECRET, ("hr", "it"), ("A", "B"), f"{SECRET}\n\n"))
+    result = cli(*PUSH)
+    assert SECRET.encode() in hub.repos["someone/tuned"].files["decision.json"]
+    assert "decision.json" in result.err
+    assert SECRET not in result.err
 
 
 def test_flag_needs_a_push(cli, tmp_path):
