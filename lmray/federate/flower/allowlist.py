@@ -129,7 +129,7 @@ _DATA: Rule = {
     "replay": {
         "source": SOURCE,
         "mapping": _MAPPING,
-        "image_folder": REFUSED,
+        **_each(REFUSED, "image_folder filter"),
         **_each(TEXT, "encoding sheet"),
         **_each(PLAIN, "fraction weight assistant_only_loss header_row image_files max_rows"),
     },
