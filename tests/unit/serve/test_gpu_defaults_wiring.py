@@ -21,8 +21,8 @@ def test_open_fields_stay_open_in_a_stored_job_whose_id_does_not_change():
     job = make_job("unread", model=None, models=models)
     stored = ServeJob.model_validate(dump(job.changed({"name": job.name})))
     assert "priority" not in dump(job)
-    assert len(list_open_fields(stored.engine)) == 4
-    assert list_open_fields(stored.models[0].engine) == ["max_batch_size", "max_adapters", "max_lora_rank"]
+    assert len(list_open_fields(stored.engine)) == 5
+    assert list_open_fields(stored.models[0].engine) == ["max_batch_size", "max_adapters", "max_lora_rank", "max_loras"]
 
     earlier = job.changed({"engine": dump(job.engine), "models.0.engine": dump(job.models[0].engine)})
     assert not list_open_fields(earlier.engine)
