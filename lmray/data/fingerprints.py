@@ -167,7 +167,8 @@ def find_seen(examples: Sequence[Example], trained: np.ndarray) -> np.ndarray:
         forms.append(row)
         forms.append(row ^ hash_system_message(example))
         forms.append(int.from_bytes(hash_tokenizer_input(example)[:8], "little"))
-    return is_among(np.asarray(forms, dtype=np.uint64), trained).reshape(len(examples), -1).any(axis=1)
+    is_known = is_among(np.asarray(forms, dtype=np.uint64), trained)
+    return np.asarray(is_known.reshape(len(examples), -1).any(axis=1))
 
 
 def join_fingerprints(parts: Iterable[np.ndarray]) -> np.ndarray:

@@ -64,7 +64,8 @@ async function trialsTab(name, signal) {
   const body = h("div.stack"), errors = h("div");
   async function promote(id, { artifact }) {
     if (!confirm(`Put trial ${id} in production as ${artifact}? Endpoints that serve it switch to it.`)) return;
-    const { artifact: version, scores, warnings = [] } = await post(`${address}/trials/${id}/promote`, undefined, signal);
+    const promotion = await post(`${address}/trials/${id}/promote`, undefined, signal);
+    const { artifact: version, scores, warnings = [] } = promotion;
     fill(errors, h("div.notice.good", h("strong", `Trial ${id} is in production`), " as ", h("code", version)),
       ...(scores ? [h("div.notice", scores.text)] : []),
       ...warnings.map((warning) => h("div.notice.warn", warning)));
