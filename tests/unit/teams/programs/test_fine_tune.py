@@ -78,12 +78,12 @@ def test_events_results_and_checkpoint_are_those_of_the_run(endpoint, finished):
     assert any(event.message.startswith("lengths: ") for event in events), "a finding of the check"
     assert str(get_run(endpoint, "").parents[1]) not in str(events)
     losses = curve(endpoint, finished.id)
-    assert losses == [step["train.loss"] for step in logged] and len(losses) == finished.lmray["total_steps"] == 9
+    assert losses == [step["train.loss"] for step in logged] and len(losses) == finished.lmray["total_steps"] == 10
     assert losses[-1] < losses[0] and finished.trained_tokens == sum(step["train.tokens"] for step in logged)
     rows = [*csv.DictReader(io.StringIO(client.files.content(finished.result_files[0]).text))]
     assert [float(row["train_loss"]) for row in rows] == losses
     (checkpoint,) = client.fine_tuning.jobs.checkpoints.list(finished.id)
-    assert (checkpoint.fine_tuned_model_checkpoint, checkpoint.step_number) == (finished.fine_tuned_model, 9)
+    assert (checkpoint.fine_tuned_model_checkpoint, checkpoint.step_number) == (finished.fine_tuned_model, 10)
     assert checkpoint.metrics.full_valid_loss == logged[-1]["eval.loss"]
     assert client.fine_tuning.jobs.checkpoints.list(finished.id, after=checkpoint.id).data == []
 
