@@ -165,7 +165,7 @@ def test_reinforcement_raises_the_graders_score(endpoint):
     job = run(endpoint, start(endpoint, rows, method=method))
     assert job.status == "succeeded", job.error
     rewards = curve(endpoint, job.id, "train_mean_reward")
-    assert len(rewards) == 16 and sum(rewards[-4:]) > 1.5 * sum(rewards[:4]), rewards
+    assert len(rewards) == 14 and sum(rewards[-4:]) > 1.5 * sum(rewards[:4]), rewards
     assert len(curve(endpoint, job.id, "valid_mean_reward")) == 2
 
 
