@@ -283,9 +283,12 @@ def find_group(sources: Sequence[DataSource], read: Collection[str]) -> tuple[st
     """
     candidates = [list_columns(take_sample(open_rows(source, "train").rows)) for source in sources]
     names = [one.name for columns in candidates for one in columns if one.name not in read and may_be_group(one)]
+    if not names:
+        return None, []
+
     counts = {name: Counter[str]() for name in names}
     num_rows = 0
-    for source in sources if names else ():
+    for source in sources:
         first = source.model_copy(update={"max_rows": source.max_rows or MAX_GROUP_ROWS})
         for row in open_rows(first, "train").rows:
             num_rows += 1
