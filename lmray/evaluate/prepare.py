@@ -40,6 +40,7 @@ from lmray.evaluate.evaluator import (
 )
 from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
 from lmray.evaluate.recheck import resolve_versions
+from lmray.evaluate.references import keep_references
 from lmray.evaluate.retention import check_retention, tokenize_retention
 from lmray.evaluate.retrieval import check_queries
 from lmray.evaluate.seen_rows import count_seen, leave_out_seen
@@ -105,10 +106,12 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         others = [task for task in job.evaluate.tasks if task.needs not in ("episodes", "own_loss", "model")]
         examples = read_examples(
             job.data,
-            require_completion=episode_task is None or bool(others),
+            preferences=job.reads_preferences,
+            require_completion=job.data_kind != "prompts" and (episode_task is None or bool(others)),
             takes_images=base.find_image_processor(trust_remote_code=job.model.trust_remote_code),
         )
         _warn_of_unread(job, examples, base)
+        examples = keep_references(job.data_kind, job.evaluate.tasks, examples)
         examples = leave_out_seen(job, examples)
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {}

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, field_validator, model_serializer, model_validator
 
+from lmray.components.methods.base import DataKind
 from lmray.components.tasks._judge.config import ChatServer
 from lmray.config import Config, HoldsPath, Name, OmitDefaultFromRunKey
 from lmray.data.spec import DataSpec
@@ -78,6 +79,9 @@ class EvaluateJob(Job):
     unseen_by: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
     """Versions, like `faq@production`, whose training rows are left out for all targets. The job fails if fewer than 30
     rows and fewer than half remain. A gate sets this to compare with production."""
+    data_kind: Annotated[DataKind, OmitDefaultFromRunKey()] = "answers"
+    """Reads and splits the rows as a training does: `pairs` like DPO, `unpaired` like KTO, and `prompts` like GRPO. The
+    chosen or desirable completion is the reference. A gate sets this after such a training."""
 
     @property
     def engine(self) -> EngineConfig | None:
@@ -89,6 +93,10 @@ class EvaluateJob(Job):
     def local_targets(self) -> tuple[Target, ...]:
         """The targets that no chat server runs."""
         return tuple(target for target in self.targets if target.server is None)
+
+    @property
+    def reads_preferences(self) -> bool:
+        return self.data_kind in ("pairs", "unpaired")
 
     @field_validator("tolerances")
     @classmethod
@@ -155,4 +163,6 @@ class EvaluateJob(Job):
     def _check_data(self):
         if self.data is None and (self.evaluate.needs_data or any(target.num_fewshot for target in self.targets)):
             raise ValueError("its tasks need data, but it has no `data`; hint: add `data: {train: ..., eval: ...}`")
+        if self.data_kind != "answers" and (self.data is None or self.evaluate.is_pooling):
+            raise ValueError("`data_kind` is for the `data` of a language model; hint: remove `data_kind`")
         return self

@@ -43,6 +43,10 @@ PRODUCTION_STAGE = "production"
 BASE_MODEL = "the base model"
 NO_SCORE = "has no such score of these rows, and no evaluation job can measure it"
 NO_SCORE_HINT = "gate on a task of an `evaluate` step, or remove the gate for one run"
+SEEN_IN_TRAINING_SCORE = (
+    "cannot be compared: a version was trained on some of the validation rows, "
+    "and no evaluation job can measure this score without them"
+)
 OTHER_TOKENS = (
     "has this score over other tokens or rows, as a loss is with another tokenizer or chat template; "
     "hint: gate on a score of the answers, such as `eval.f1` of the task `f1`, or remove the gate for one run"
@@ -99,9 +103,16 @@ def evaluate_gates(
         stored |= _select_fair(job, read_registered_scores(store, production), candidate.digests)
 
     of_rows = {name for name in wanted if is_score(name) and is_of_validation_rows(job, name)}
-    _warn_of_seen_rows(job, production, candidate, of_rows, measurable)
-    if _must_leave_out_seen(job, production, of_rows) and SEEN_ROWS in metrics:
-        stored = {name: value for name, value in stored.items() if name not in of_rows & measurable}
+    unfair: set[str] = set()
+    if _must_leave_out_seen(job, production, of_rows):
+        if SEEN_ROWS in metrics or SEEN_ROWS in production.metrics:
+            unfair = (of_rows - measurable) & stored.keys()
+        if SEEN_ROWS in metrics:
+            unfair |= of_rows & measurable
+    elif of_rows:
+        found = f"{production.ref} in production has no fingerprints of its training rows"
+        logger.warning(f"{found}, so the gate may score it on rows that it has seen, which would favor it")
+    stored = {name: value for name, value in stored.items() if name not in unfair}
 
     comparison = _Comparison(candidate, stored)
     if isinstance(job, EvaluateJob):
@@ -123,6 +134,10 @@ def evaluate_gates(
             verdict = replace(verdict, problem=f"{comparison.problem}; hint: {seen_hint}")
         elif gate.production in measurable:
             verdict = replace(verdict, problem=comparison.problem)
+        elif gate.production in unfair:
+            verdict = replace(
+                verdict, problem=f"{SEEN_IN_TRAINING_SCORE}; hint: gate on a task's score; or {seen_hint}"
+            )
         elif is_score(gate.production):
             verdict = replace(verdict, problem=f"{NO_SCORE}; hint: {NO_SCORE_HINT}")
         verdicts.append(verdict)
@@ -134,18 +149,6 @@ def _must_leave_out_seen(job: Job, production: Artifact, metrics: set[str]) -> b
     if not any(is_of_validation_rows(job, name) for name in metrics):
         return False
     return has_fingerprints(open_store(job.storage), production)
-
-
-def _warn_of_seen_rows(
-    job: Job, production: Artifact, candidate: Scores, of_rows: set[str], measurable: set[str]
-) -> None:
-    """Warns of the comparisons among `of_rows` from which the rows that a version has seen cannot be left out."""
-    if of_rows and not has_fingerprints(open_store(job.storage), production):
-        found = f"{production.ref} in production has no fingerprints of its training rows"
-        logger.warning(f"{found}, so the gate may score it on rows that it has seen, which would favor it")
-    elif of_rows - measurable and (SEEN_ROWS in candidate.metrics or SEEN_ROWS in production.metrics):
-        found = f"only training measures {', '.join(sorted(of_rows - measurable))}"
-        logger.warning(f"{found}, so the gate cannot leave out the validation rows that a version was trained on")
 
 
 def suggest_unseen_rows(pipeline: PipelineJob, step: str) -> str:

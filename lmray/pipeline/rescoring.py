@@ -40,8 +40,6 @@ def can_score_again(job: Job, metric: str) -> bool:
         return job.partitions_data or not is_split  # or else the rows are the sites' own
 
     training = _get_training(job)
-    if training.data.eval and get_data_kind(training.method) in ("pairs", "unpaired"):
-        return False  # an evaluation job reads no preferences
     if any(task.reports(metric) for task in training.evaluate.tasks):
         return True
     return metric == "eval.loss" and training.has_token_loss
@@ -69,6 +67,9 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
         target = Target(label="tuned", model=ARTIFACT_PREFIX + candidate)
 
     tasks = training.evaluate.tasks
+    data_kind = get_data_kind(training.method) if training.data.eval else "answers"
+    if data_kind != "answers":  # the training has left out the tasks for which no row has a reference
+        tasks = tuple(task for task in tasks if any(map(task.reports, version.metrics)))
     has_token_loss = training.has_token_loss or isinstance(job, FederateJob)
     if training.data.eval and has_token_loss and not any(task.reports("eval.loss") for task in tasks):
         tasks = (*tasks, TASKS.load("loss")())
@@ -87,6 +88,7 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
         targets=(Target(label="base"), target),
         evaluate=args,
         resources=training.resources.model_copy(update=one_worker),
+        data_kind=data_kind,
     )
 
 

@@ -49,5 +49,9 @@ def _count_scored_rows(job: EvaluateJob) -> int | None:
             data = data.model_copy(update={"train": data.eval.sources})
     if any(find_references(dump(data))):
         return job.evaluate.max_examples
-    count = len(read_examples(data, takes_images=True).eval)
+    require_completion = job.data_kind != "prompts"
+    rows = read_examples(
+        data, preferences=job.reads_preferences, require_completion=require_completion, takes_images=True
+    )
+    count = len(rows.eval)
     return min(count, job.evaluate.max_examples or count)

@@ -365,12 +365,7 @@ class Method(ComponentConfig):
 
     def has_reference(self, example: Example) -> bool:
         """Whether a validation example has a good answer, with which tasks may compare the model's answer."""
-        kind = get_data_kind(self)
-        if kind == "unpaired":
-            return example.label is not False
-        if kind == "prompts":
-            return example.accepted is not None or not example.has_empty_completion
-        return True
+        return has_good_answer(get_data_kind(self), example)
 
     def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
         """Returns the method's settings that are part of the formula of the validation metric `metric`.
@@ -440,3 +435,12 @@ def list_validation_metrics(method: Method) -> tuple[str, ...]:
 def get_data_kind(method: Method) -> DataKind:
     """The kind of data that `method` trains on, under its current name even if a plug-in gives a former one."""
     return _OLD_DATA_KINDS.get(method.data_kind, method.data_kind)
+
+
+def has_good_answer(kind: DataKind, example: Example) -> bool:
+    """Whether the completion of an example of this `kind` is one that a model should give."""
+    if kind == "unpaired":
+        return example.label is not False
+    if kind == "prompts":
+        return example.accepted is not None or not example.has_empty_completion
+    return True

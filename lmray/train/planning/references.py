@@ -6,9 +6,8 @@ from collections.abc import Iterator, Sequence
 
 from lmray.components.methods.base import get_data_kind
 from lmray.components.tasks.base import Task
-from lmray.components.tasks.judge import Judge
-from lmray.config.plugins import get_plugin
 from lmray.data.base import Example
+from lmray.evaluate.references import describe_reference, needs_references
 from lmray.job import TrainJob
 
 
@@ -42,7 +41,7 @@ def drop_unscorable_tasks(job: TrainJob, *, has_references: bool) -> TrainJob:
 
 
 def find_reference_warnings(job: TrainJob, *, has_references: bool) -> Iterator[str]:
-    missing = "a desirable completion" if get_data_kind(job.method) == "unpaired" else "a reference answer"
+    missing = describe_reference(get_data_kind(job.method))
     for task in list_unscorable_tasks(job, has_references=has_references):
         if task.needs == "loss" and job.quantize:  # `add_quantized_loss` adds it to any such job
             continue
@@ -50,11 +49,4 @@ def find_reference_warnings(job: TrainJob, *, has_references: bool) -> Iterator[
 
 
 def _needs_references(job: TrainJob, task: Task) -> bool:
-    if task.needs not in ("answers", "choices"):
-        return task.needs == "loss"
-
-    # A judge, or a plug-in that reads other columns, copes with a missing answer, but would trust a bad one.
-    has_bad_answers = get_data_kind(job.method) != "prompts"
-    if isinstance(task, Judge):
-        return task.against == "reference" or (task.show_reference and has_bad_answers)
-    return has_bad_answers or not get_plugin(type(task))
+    return needs_references(get_data_kind(job.method), task)

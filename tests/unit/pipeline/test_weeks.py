@@ -6,6 +6,7 @@ import logging
 import random
 import re
 import shlex
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -188,29 +189,67 @@ def test_version_without_fingerprints_is_compared_with_a_warning(tiny_model, tmp
     assert any(first.ref in line and "fingerprints" in line for line in caplog.messages)
 
 
-def test_preferences_with_seen_rows_are_compared_by_their_stored_scores(tiny_model, tmp_path, make, caplog):
-    """No evaluation job reads pairs, so it cannot score them again without the seen rows."""
+KINDS = {
+    "pairs": ("dpo", lambda number: {"chosen": "a", "rejected": "b"}),
+    "unpaired": ("kto", lambda number: {"completion": "ab"[number % 2], "label": number % 2 == 0}),
+    "prompts": (
+        {"name": "grpo", "rewards": [{"name": "regex", "pattern": "a"}], "num_generations": 2, "max_completion_length": 2},
+        lambda number: {"completion": "" if number % 2 else "a"},
+    ),
+}
 
-    def write_pairs(name, numbers):
-        rows = [{"prompt": f"Ticket {number}", "chosen": "a", "rejected": "b"} for number in numbers]
-        return [{"source": str(write_jsonl(tmp_path / name, rows))}]
 
-    for count in (6, 7):
-        training = {
-            "kind": "train",
-            "model": {"source": str(tiny_model), "dtype": "float32"},
-            "method": "dpo",
-            "data": {
-                "train": write_pairs("pairs.jsonl", range(count)),
-                "eval": {"sources": write_pairs("checked.jsonl", [0, 10, 11, 12])},
-            },
-            "train": {"max_steps": 1},
-            "evaluate": {"tasks": ["f1"], "max_new_tokens": 1, "base": False},
-            "output": {"artifact": "colours"},
-        }
-        job = make({"train": {"job": training, "gate": GATES[:1]}, "promote": PROMOTE})
-        context = LocalContext(run_folder(job), scratch=tmp_path / "scratch")
-        (verdict,) = pipeline(job, context, StepExecutor(run_in_process)).details["steps"]["train"]["gate"]
+def release_kind(kind, model, folder, make, *, trained, checked, gate):
+    """Runs a pipeline that trains with a method for `kind`. Returns the verdict, and the tickets of each evaluation."""
+    method, make_answer = KINDS[kind]
 
-    assert verdict["passed"] and verdict["bound"] is not None
-    assert any("cannot leave out" in line for line in caplog.messages)
+    def write(name, numbers):
+        rows = [{"prompt": f"Ticket {number}", **make_answer(number)} for number in numbers]
+        return [{"source": str(write_jsonl(folder / name, rows))}]
+
+    scored = {}
+
+    def run_job(job, **options):
+        result = run_in_process(job, **options)
+        if job.kind == "evaluate":
+            lines = completions_path(Path(result.run), job.targets[-1].label).read_text().splitlines()
+            scored[job.name.rpartition(".")[2]] = set(map(read_number, lines))
+        return result
+
+    training = {
+        "kind": "train",
+        "model": {"source": str(model), "dtype": "float32"},
+        "method": method,
+        "data": {"train": write("rows.jsonl", trained), "eval": {"sources": write("checked.jsonl", checked)}},
+        "train": {"max_steps": 1, "seed": len(trained)},
+        "evaluate": {"tasks": ["f1"], "max_new_tokens": 1, "base": False},
+        "output": {"artifact": "colours"},
+    }
+    job = make({"train": {"job": training, "gate": [gate]}, "promote": PROMOTE})
+    context = LocalContext(run_folder(job), scratch=folder / "scratch")
+    (verdict,) = pipeline(job, context, StepExecutor(run_job)).details["steps"]["train"]["gate"]
+    return verdict, scored
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_task_after_any_method_is_compared_on_unseen_rows(kind, tiny_model, tmp_path, make):
+    """In the second week, the validation set has a row of production's training and a new row."""
+    release = partial(release_kind, kind, tiny_model, tmp_path, make, gate=GATES[0])
+    release(trained=range(8), checked=range(20, 26))
+    verdict, scored = release(trained=range(1, 11), checked=[0, *range(20, 28)])
+
+    assert verdict["passed"], verdict
+    assert verdict["bound"] is not None
+    with_reference = set(range(20, 28, 1 if kind == "pairs" else 2))
+    assert scored == {"production": with_reference, "candidate": with_reference}
+
+
+@pytest.mark.parametrize("seen", [[], [0]])
+def test_a_score_of_training_is_compared_only_if_no_row_was_seen(seen, tiny_model, tmp_path, make):
+    gate = "eval.preference_loss <= production.eval.preference_loss + 100"
+    release = partial(release_kind, "pairs", tiny_model, tmp_path, make, checked=[*seen, 20, 21, 22], gate=gate)
+    release(trained=range(6))
+    verdict, _ = release(trained=range(1, 8))
+
+    assert verdict["passed"] == (not seen)
+    assert ("steps.train.gate=[]" in (verdict.get("problem") or "")) == bool(seen)
