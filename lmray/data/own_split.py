@@ -29,6 +29,8 @@ from lmray.data.spec import DataSource
 from lmray.data.spellings import quote_labels
 from lmray.errors import DataError
 
+TABLE_TYPES = (".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".xlsx")
+"""Files of rows. Among documents, `test.md` is one more document."""
 MAX_SPLIT_VALUES = 100
 """A column with more values holds something else than splits."""
 MIN_GROUPS = 10
@@ -170,12 +172,18 @@ def inspect_held_out(source: DataSource, train: Sequence[GuessedSource], *, is_n
 
 
 def _divide_glob(source: DataSource) -> list[DataSource]:
-    """A glob that matches files of several splits, as narrower globs or files. Any other source stays as it is."""
+    """A glob or a folder of tables that would train on files of several splits, as narrower globs or files. Any other
+    source stays as it is."""
     location = source.source
     if is_url(location) and "*" in location and not location.startswith(("http://", "https://")):
         names = list(download(location).urls.values())
     elif re.search(r"[*?\[]", location) and not is_url(location) and not location.startswith(("hf:", "pypi:")):
         names = list(map(str, find_files(location, source.mapping)))
+    elif not is_url(location) and Path(location).expanduser().is_dir():
+        # The folder's reader leaves out `test.csv` only beside a file that is named `train`.
+        names = list(map(str, _list_local_files(source)))
+        if not all(get_file_type(name) in TABLE_TYPES for name in names):
+            return [source]
     else:
         return [source]
 

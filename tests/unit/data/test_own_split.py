@@ -125,6 +125,18 @@ def test_a_glob_is_divided_and_a_written_job_is_warned():
     assert "test-0.jsonl" in file_warning and "filter: {split: train}" in column_warning
 
 
+def test_a_folder_without_a_file_named_train_keeps_its_test_file_apart():
+    Path("data").mkdir()
+    for name in ("data/tickets.jsonl", "data/test.jsonl"):
+        write(name, note=["x"])
+    own = find_own_split([DataSource(source="data")])
+    assert [Path(one.source).name for one in own.train] == ["tickets.jsonl"]
+    assert [Path(one.source).name for one in own.held_out] == ["test.jsonl"]
+
+    Path("data/tickets.jsonl").rename("data/train.jsonl")
+    assert [one.source for one in find_own_split([DataSource(source="data")]).train] == ["data"]
+
+
 def test_a_group_column_needs_enough_groups_that_repeat():
     columns = {"id": range(40), "doc_id": [n // 2 for n in range(40)], "session_id": [n // 20 for n in range(40)]}
     source = DataSource(source=write("a.jsonl", **{name: list(values) for name, values in columns.items()}))
