@@ -93,6 +93,8 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         sources = [_read_as_trained(source, targets) for source in args.data]
     held_out: dict[str, Any] = {"split": args.split, "by": args.by} if args.split is not None else {"sources": sources}
     held_out |= {"by_prompt": True} if args.by_prompt else {}
+    if args.split is not None and args.by is None and not args.by_prompt:
+        held_out["by"] = _find_group_column(targets, args.data)
     if args.split is not None and _was_split(targets, "by_content", "by content"):
         held_out["by_content"] = True
     if args.stratify or (args.split is not None and _was_split(targets, "stratify", "by label")):
@@ -161,6 +163,20 @@ def _was_split(targets: Sequence[str], setting: str, manner: str) -> bool:
         found = f"{', '.join(others)} had no split {manner}, and may have been trained on some of these rows"
         logger.warning(f"{found}; compare the targets on a test file")
     return True
+
+
+def _find_group_column(targets: Sequence[str], sources: Sequence[str]) -> str | None:
+    """The column whose groups the targets' training kept together, if there is only one, and `sources` have it."""
+    origins = [origin for target in sorted(set(targets) - {BASE}) for origin in list_origins(target)]
+    columns = {origin["by"] for origin in origins if origin.get("by")}
+    if len(columns) != 1:
+        return None
+
+    (column,) = columns
+    if not all(has_field(read_head(source)[1][0].value, column) for source in sources):
+        return None
+    logger.info(f"--split: by the groups of column `{column}`, as in training")
+    return column
 
 
 def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:

@@ -345,6 +345,7 @@ def _collect_details(
         "datasets": trainer.prepared.examples.findings.get("commits"),
         "mappings": [dump(source.mapping) for source in job.data.train if source.mapping is not None],
         "stratify": job.data.eval is not None and job.data.eval.stratify,
+        "by": job.data.eval and job.data.eval.by,
         "by_content": job.data.eval is not None and job.data.eval.by_content,
         # A detected format has no mapping, and whoever prompts the model must know these two facts about it.
         "plain_text": not trainer.prepared.examples.has_chats,

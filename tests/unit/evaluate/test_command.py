@@ -248,3 +248,15 @@ def test_a_split_goes_by_label_if_that_of_the_training_did(adapter, monkeypatch)
 
     build(command("earlier", "router", split=0.2))
     assert "earlier" in warnings[0]
+
+
+def test_a_split_keeps_the_groups_of_the_training_together(adapter, tmp_path):
+    Artifacts(open_store()).register("chat", adapter, base={"source": "m"}, origin={"by": "thread"})
+    grouped = tmp_path / "grouped.csv"
+    grouped.write_text("prompt,completion,thread,topic\nq,a,1,x\n")
+    plain = tmp_path / "plain.csv"
+    plain.write_text("prompt,completion\nq,a\n")
+
+    assert build(command("chat", data=[str(grouped)], split=0.2)).data.eval.by == "thread"
+    assert build(command("chat", data=[str(grouped)], split=0.2, by="topic")).data.eval.by == "topic"
+    assert build(command("chat", data=[str(plain)], split=0.2)).data.eval.by is None

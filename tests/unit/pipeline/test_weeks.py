@@ -193,7 +193,12 @@ KINDS = {
     "pairs": ("dpo", lambda number: {"chosen": "a", "rejected": "b"}),
     "unpaired": ("kto", lambda number: {"completion": "ab"[number % 2], "label": number % 2 == 0}),
     "prompts": (
-        {"name": "grpo", "rewards": [{"name": "regex", "pattern": "a"}], "num_generations": 2, "max_completion_length": 2},
+        {
+            "name": "grpo",
+            "rewards": [{"name": "regex", "pattern": "a"}],
+            "num_generations": 2,
+            "max_completion_length": 2,
+        },
         lambda number: {"completion": "" if number % 2 else "a"},
     ),
 }
