@@ -76,6 +76,7 @@ def find_own_split(sources: Sequence[DataSource], eval: Sequence[str] = ()) -> O
     if not own.train:
         own = _divide_files(files, must_train=True)
     own.notes += _describe_held_out_names(own.train)
+    own.notes += _describe_divided_folders(sources, files)
 
     is_own_split = bool(own.held_out) and {source.source for source in own.train} == set(eval)
     if eval and not is_own_split:  # a file with a split column may be named for both purposes
@@ -172,18 +173,15 @@ def inspect_held_out(source: DataSource, train: Sequence[GuessedSource], *, is_n
 
 
 def _divide_glob(source: DataSource) -> list[DataSource]:
-    """A glob or a folder of tables that would train on files of several splits, as narrower globs or files. Any other
-    source stays as it is."""
+    """A glob that matches files of several splits, as narrower globs or files. So is a folder that would train on its
+    `test.csv`. Any other source stays as it is."""
     location = source.source
     if is_url(location) and "*" in location and not location.startswith(("http://", "https://")):
         names = list(download(location).urls.values())
     elif re.search(r"[*?\[]", location) and not is_url(location) and not location.startswith(("hf:", "pypi:")):
         names = list(map(str, find_files(location, source.mapping)))
-    elif not is_url(location) and Path(location).expanduser().is_dir():
-        # The folder's reader leaves out `test.csv` only beside a file that is named `train`.
+    elif _would_train_test_file(source):
         names = list(map(str, _list_local_files(source)))
-        if not all(get_file_type(name) in TABLE_TYPES for name in names):
-            return [source]
     else:
         return [source]
 
@@ -202,6 +200,25 @@ def _divide_glob(source: DataSource) -> list[DataSource]:
         is_narrower = is_one_split and len(matches) > 1 and _count_matches(pattern) == len(matches)
         patterns[pattern if is_narrower else name] = None
     return [source.model_copy(update={"source": pattern}) for pattern in patterns]
+
+
+def _would_train_test_file(source: DataSource) -> bool:
+    """Whether `source` is a folder of tables whose training files include `test.csv` or `validation.csv`. Its reader
+    leaves those out only beside a file that is named `train`. `dev.csv` or `evaluation.csv` may be a topic."""
+    if is_url(source.source) or not Path(source.source).expanduser().is_dir():
+        return False
+    files = _list_local_files(source)
+    if not all(get_file_type(file) in TABLE_TYPES for file in files):
+        return False
+    return any(file.name.partition(".")[0].lower() in ("test", "validation") for file in files)
+
+
+def _describe_divided_folders(sources: Sequence[DataSource], files: Sequence[DataSource]) -> list[str]:
+    """A warning for each folder among `sources` that has been replaced by some of its `files`."""
+    kept = {file.source for file in files}
+    folders = [one.source for one in sources if one.source not in kept and Path(one.source).expanduser().is_dir()]
+    hint = "to train on the whole folder, move the held-out file out of it and name that file with `--eval`"
+    return [f"warning    {folder}: the job names its files, and reads none that is added; {hint}" for folder in folders]
 
 
 def _count_matches(pattern: str) -> int:

@@ -132,7 +132,12 @@ def test_a_folder_without_a_file_named_train_keeps_its_test_file_apart():
     own = find_own_split([DataSource(source="data")])
     assert [Path(one.source).name for one in own.train] == ["tickets.jsonl"]
     assert [Path(one.source).name for one in own.held_out] == ["test.jsonl"]
+    assert any("--eval" in note for note in own.notes)
 
+    Path("data/test.jsonl").rename("data/evaluation.jsonl")  # it may be a topic
+    assert [one.source for one in find_own_split([DataSource(source="data")]).train] == ["data"]
+
+    Path("data/evaluation.jsonl").rename("data/test.jsonl")
     Path("data/tickets.jsonl").rename("data/train.jsonl")
     assert [one.source for one in find_own_split([DataSource(source="data")]).train] == ["data"]
 
