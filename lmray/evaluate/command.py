@@ -166,17 +166,23 @@ def _was_split(targets: Sequence[str], setting: str, manner: str) -> bool:
 
 
 def _find_group_column(targets: Sequence[str], sources: Sequence[str]) -> str | None:
-    """The column whose groups the targets' training kept together, if there is only one, and `sources` have it."""
-    origins = [origin for target in sorted(set(targets) - {BASE}) for origin in list_origins(target)]
-    columns = {origin["by"] for origin in origins if origin.get("by")}
-    if len(columns) != 1:
+    """The column whose groups the targets' training kept together, if there is only one, and `sources` have it. Warns
+    if a target was split in another way."""
+    trained = sorted(set(targets) - {BASE})
+    columns = [next((one["by"] for one in list_origins(target) if one.get("by")), None) for target in trained]
+    known = sorted(set(filter(None, columns)))
+    if not known:
         return None
 
-    (column,) = columns
-    if not all(has_field(read_head(source)[1][0].value, column) for source in sources):
-        return None
-    logger.info(f"--split: by the groups of column `{column}`, as in training")
-    return column
+    column = known[0]
+    heads = (read_head(source)[1] for source in sources)
+    is_usable = len(known) == 1 and all(any(has_field(row.value, column) for row in head) for head in heads)
+    if is_usable:
+        logger.info(f"--split: by the groups of column `{column}`, as in training")
+    if not is_usable or None in columns:
+        found = f"the split cannot be that of every target's training, of which one went by column `{column}`"
+        logger.warning(f"{found}, so a target may have been trained on some rows; compare the targets on a test file")
+    return column if is_usable else None
 
 
 def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:

@@ -250,7 +250,9 @@ def test_a_split_goes_by_label_if_that_of_the_training_did(adapter, monkeypatch)
     assert "earlier" in warnings[0]
 
 
-def test_a_split_keeps_the_groups_of_the_training_together(adapter, tmp_path):
+def test_a_split_keeps_the_groups_of_the_training_together(adapter, tmp_path, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("lmray.evaluate.command.logger.warning", warnings.append)
     Artifacts(open_store()).register("chat", adapter, base={"source": "m"}, origin={"by": "thread"})
     grouped = tmp_path / "grouped.csv"
     grouped.write_text("prompt,completion,thread,topic\nq,a,1,x\n")
@@ -259,4 +261,7 @@ def test_a_split_keeps_the_groups_of_the_training_together(adapter, tmp_path):
 
     assert build(command("chat", data=[str(grouped)], split=0.2)).data.eval.by == "thread"
     assert build(command("chat", data=[str(grouped)], split=0.2, by="topic")).data.eval.by == "topic"
+    assert not warnings
+
     assert build(command("chat", data=[str(plain)], split=0.2)).data.eval.by is None
+    assert "`thread`" in warnings[0]
