@@ -40,7 +40,7 @@ from lmray.evaluate.evaluator import (
 )
 from lmray.evaluate.lengths import Lengths, find_limit_warning, measure_lengths
 from lmray.evaluate.recheck import resolve_versions
-from lmray.evaluate.references import keep_references
+from lmray.evaluate.references import keep_references, select_few_shot_pool
 from lmray.evaluate.retention import check_retention, tokenize_retention
 from lmray.evaluate.retrieval import check_queries
 from lmray.evaluate.seen_rows import count_seen, leave_out_seen
@@ -154,7 +154,10 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     check_retention(job.evaluate.tasks, tokenizer, trained, stop_token_ids=read_stop_token_ids(base.folder))
     held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
     seen_rows = count_seen(job, examples.eval, models, found)
-    prepared = PreparedEvaluation(base, models, tokenizer, held_out, examples.train, tokenizers, seen_rows)
+    few_shot_pool = examples.train
+    if any(target.num_fewshot for target in job.targets):
+        few_shot_pool = select_few_shot_pool(job.data_kind, few_shot_pool)
+    prepared = PreparedEvaluation(base, models, tokenizer, held_out, few_shot_pool, tokenizers, seen_rows)
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared

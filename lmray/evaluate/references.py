@@ -12,6 +12,7 @@ from lmray.components.methods.base import DataKind, has_good_answer
 from lmray.components.tasks.base import Task
 from lmray.components.tasks.judge import Judge
 from lmray.config.plugins import get_plugin
+from lmray.data.base import Example
 from lmray.data.caching.examples import select_examples
 from lmray.data.examples import DatasetSplits
 from lmray.errors import DataError
@@ -33,6 +34,13 @@ def needs_references(kind: DataKind, task: Task) -> bool:
 
 def describe_reference(kind: DataKind) -> str:
     return "a desirable completion" if kind == "unpaired" else "a reference answer"
+
+
+def select_few_shot_pool(kind: DataKind, examples: Sequence[Example]) -> Sequence[Example]:
+    """The training `examples` that a prompt may show as good ones."""
+    if kind in ("answers", "pairs"):
+        return examples
+    return select_examples(examples, np.fromiter((has_good_answer(kind, example) for example in examples), bool))
 
 
 def keep_references(kind: DataKind, tasks: Sequence[Task], examples: DatasetSplits) -> DatasetSplits:
