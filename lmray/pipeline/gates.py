@@ -43,10 +43,6 @@ PRODUCTION_STAGE = "production"
 BASE_MODEL = "the base model"
 NO_SCORE = "has no such score of these rows, and no evaluation job can measure it"
 NO_SCORE_HINT = "gate on a task of an `evaluate` step, or remove the gate for one run"
-SEEN_IN_TRAINING_SCORE = (
-    "cannot be compared: a version was trained on some of the validation rows, "
-    "and no evaluation job can measure this score without them"
-)
 OTHER_TOKENS = (
     "has this score over other tokens or rows, as a loss is with another tokenizer or chat template; "
     "hint: gate on a score of the answers, such as `eval.f1` of the task `f1`, or remove the gate for one run"
@@ -135,9 +131,7 @@ def evaluate_gates(
         elif gate.production in measurable:
             verdict = replace(verdict, problem=comparison.problem)
         elif gate.production in unfair:
-            verdict = replace(
-                verdict, problem=f"{SEEN_IN_TRAINING_SCORE}; hint: gate on a task's score; or {seen_hint}"
-            )
+            verdict = replace(verdict, problem=_describe_unfair(metrics, production, seen_hint))
         elif is_score(gate.production):
             verdict = replace(verdict, problem=f"{NO_SCORE}; hint: {NO_SCORE_HINT}")
         verdicts.append(verdict)
@@ -149,6 +143,15 @@ def _must_leave_out_seen(job: Job, production: Artifact, metrics: set[str]) -> b
     if not any(is_of_validation_rows(job, name) for name in metrics):
         return False
     return has_fingerprints(open_store(job.storage), production)
+
+
+def _describe_unfair(metrics: Mapping[str, float], production: Artifact, seen_hint: str) -> str:
+    """Why a score that only training measures is not compared, although the validation rows are the same."""
+    counts = f"{metrics.get(SEEN_ROWS, 0):,.0f} of the validation rows, and {production.ref} on"
+    found = f"the new version was trained on {counts} {production.metrics.get(SEEN_ROWS, 0):,.0f}"
+    reason = "no evaluation job can measure this score without those rows"
+    hint = f"remove their twins from the training data, so that later versions have seen none; then {seen_hint}"
+    return f"cannot be compared: {found}, and {reason}; hint: {hint}"
 
 
 def suggest_unseen_rows(pipeline: PipelineJob, step: str) -> str:

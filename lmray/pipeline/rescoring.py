@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lmray.common.logs import get_logger
 from lmray.component_types import TASKS
-from lmray.components.methods.base import get_data_kind
+from lmray.components.methods.base import Method, get_data_kind
 from lmray.context import Result
 from lmray.errors import OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation
@@ -40,6 +40,9 @@ def can_score_again(job: Job, metric: str) -> bool:
         return job.partitions_data or not is_split  # or else the rows are the sites' own
 
     training = _get_training(job)
+    has_own_references = type(training.method).has_reference is not Method.has_reference
+    if has_own_references and get_data_kind(training.method) != "answers":
+        return False  # an evaluation job does not know which answers a plug-in's method takes for good ones
     if any(task.reports(metric) for task in training.evaluate.tasks):
         return True
     return metric == "eval.loss" and training.has_token_loss
