@@ -38,7 +38,7 @@ def describe_reference(kind: DataKind) -> str:
 
 def select_few_shot_pool(kind: DataKind, examples: Sequence[Example]) -> Sequence[Example]:
     """The training `examples` that a prompt may show as good ones."""
-    if kind in ("answers", "pairs"):
+    if kind == "answers":
         return examples
     return select_examples(examples, np.fromiter((has_good_answer(kind, example) for example in examples), bool))
 
@@ -47,7 +47,7 @@ def keep_references(kind: DataKind, tasks: Sequence[Task], examples: DatasetSpli
     """`examples` without the validation rows that lack a good answer, if a task needs one. Raises DataError if no row
     has one."""
     names = [task.name for task in tasks if needs_references(kind, task)]
-    if kind in ("answers", "pairs") or not names or not examples.eval:
+    if kind == "answers" or not names or not examples.eval:
         return examples
 
     is_kept = np.fromiter((has_good_answer(kind, example) for example in examples.eval), bool)

@@ -439,7 +439,7 @@ def get_data_kind(method: Method) -> DataKind:
 
 def has_good_answer(kind: DataKind, example: Example) -> bool:
     """Whether the completion of an example of this `kind` is one that a model should give."""
-    if kind == "unpaired":
+    if kind in ("pairs", "unpaired"):  # both kinds are read alike, so either may hold labeled rows
         return example.label is not False
     if kind == "prompts":
         return example.accepted is not None or not example.has_empty_completion

@@ -9,7 +9,7 @@ from lmray.job import EvaluateJob
 from lmray.testing.jobs import write_jsonl
 
 
-def prepare(model, folder, *, validation_labels):
+def prepare(model, folder, *, validation_labels, kind="unpaired"):
     def write(name, labels):
         rows = [{"prompt": f"{name} {n}", "completion": str(label), "label": label} for n, label in enumerate(labels)]
         return [{"source": str(write_jsonl(folder / f"{name}.jsonl", rows))}]
@@ -19,15 +19,16 @@ def prepare(model, folder, *, validation_labels):
         "name": "labeled",
         "model": {"source": str(model)},
         "data": {"train": write("a", [False, True, False]), "eval": {"sources": write("b", validation_labels)}},
-        "data_kind": "unpaired",
+        "data_kind": kind,
         "targets": [{"label": "base", "num_fewshot": 1}],
         "evaluate": {"tasks": ["f1"], "max_new_tokens": 1},
     }
     return prepare_evaluation(decode(EvaluateJob, Document("job", tree)))
 
 
-def test_only_desirable_rows_are_scored_and_shown(tiny_model, tmp_path):
-    prepared = prepare(tiny_model, tmp_path, validation_labels=[True, False, True])
+@pytest.mark.parametrize("kind", ["unpaired", "pairs"])
+def test_only_desirable_rows_are_scored_and_shown(kind, tiny_model, tmp_path):
+    prepared = prepare(tiny_model, tmp_path, validation_labels=[True, False, True], kind=kind)
     assert [example.completion for example in prepared.held_out.examples] == ["True", "True"]
     assert [example.completion for example in prepared.few_shot_pool] == ["True"]
 
