@@ -66,7 +66,7 @@ def _describe_change(name: str, change: float, delta: Mapping[str, float] | None
         direction = "better" if (change > 0) == (better == "max") else "worse"
     verdict = f"The tuned model scores {direction} than the base model"
 
-    if delta is None:
+    if delta is None or delta["low"] == delta["high"]:
         if change == 0:
             return "The tuned model scores the same as the base model."
         return f"{verdict}. The change has no confidence interval, so it may be chance."

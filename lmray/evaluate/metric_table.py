@@ -8,6 +8,8 @@ from typing import Any
 
 def format_delta(delta: Mapping[str, float]) -> str:
     """Format as `+0.25 [+0.1, +0.4]`; `delta` holds the fields of `lmray.evaluate.confidence.MetricDelta`."""
+    if delta["low"] == delta["high"]:  # it would claim a certainty; earlier releases stored such intervals
+        return f"{delta['delta']:+.3g}"
     return f"{delta['delta']:+.3g} [{delta['low']:+.3g}, {delta['high']:+.3g}]"
 
 

@@ -24,7 +24,7 @@ from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer
 from lmray.evaluate.comparison import write_comparison
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
-from lmray.evaluate.confidence import deltas_json, reference_label
+from lmray.evaluate.confidence import reference_label, summarize_uncertainty
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.engine import EngineRunner
 from lmray.evaluate.evaluator import (
@@ -84,10 +84,11 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     `comparison.html` and finally `result.json` to the run folder. An earlier evaluation with a review is archived.
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
-    that others are compared with), `deltas` (differences with intervals, by label and metric), `judge` (a judge's
-    summary), `score_digests` (by label and metric), `servers` (the usage of chat servers, by label), the number of
-    held-out `rows`, the `seen_rows` among them (by label) and, with `tolerances`, `worse` (regressions, which fail the
-    run). Unless `prepared` is given, raises the errors of `prepare_evaluation`.
+    that others are compared with), `deltas` (differences with intervals, by label and metric), `intervals` (of each
+    target's own scores, likewise), `judge` (a judge's summary), `score_digests` (by label and metric), `servers` (the
+    usage of chat servers, by label), the number of held-out `rows`, the `seen_rows` among them (by label) and, with
+    `tolerances`, `worse` (regressions, which fail the run). Unless `prepared` is given, raises the errors of
+    `prepare_evaluation`.
     """
     started = time.time()
     torch.set_num_threads(ctx.threads)
@@ -116,7 +117,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         "rows": len(prepared.held_out.examples),
         "seen_rows": dict(prepared.seen_rows),
         "reference": reference_label([*results]),
-        "deltas": deltas_json({label: target.task_scores for label, target in results.items()}),
+        **summarize_uncertainty({label: target.task_scores for label, target in results.items()}),
         "score_digests": _hash_results(pinned, prepared, results),
     }
     if servers := {label: target.usage for label, target in results.items() if target.usage}:

@@ -245,6 +245,8 @@ class _Pipeline:
         details: dict[str, Any] = {"steps": {name: record.to_json() for name, record in steps.items()}}
         if failures := [f"{name}: {text}" for name, record in steps.items() for text in record.failures]:
             details["failed"] = failures
+        if intervals := {name: found for name, record in steps.items() if (found := _read_intervals(record))}:
+            details["intervals"] = intervals
         if status == SUCCEEDED and not self._has_run_step:
             status = "already-done"
         result = Result(status, str(self._ctx.folder), artifact, metrics, seconds, details)
@@ -252,6 +254,24 @@ class _Pipeline:
         write_json(self._ctx.folder / RESULT, result.to_json())
         self._executor.log(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/report.html")
         return result
+
+
+def _read_intervals(record: StepRecord) -> Mapping[str, Any]:
+    """The intervals of a step's scores, by metric. Empty if its run is not on this machine, or has other scores now."""
+    if "run" not in record.gives:
+        return {}
+    try:
+        result = json.loads(Path(record.gives["run"], RESULT).read_bytes())
+    except (OSError, ValueError):  # the summary then shows the scores without intervals
+        return {}
+
+    details = result.get("details", {})
+    for label, intervals in details.get("intervals", {}).items():
+        scores = details["targets"][label] if "targets" in details else result["metrics"]
+        is_own = label == "tuned" or "targets" in details
+        if is_own and intervals and all(scores.get(name) == record.metrics.get(name) for name in intervals):
+            return intervals
+    return {}
 
 
 def _was_interrupted(folder: Path) -> bool:

@@ -18,6 +18,8 @@ from lmray.sweep.uncertainty import JudgedTrial, find_runner_up, get_margin, get
 
 MIN_TRIALS_FOR_BIAS = 8
 MIN_EXAMPLES_PER_TRIAL = 10
+WARNING = "Warning: "
+"""Begins a note that the run's summary repeats."""
 
 
 def describe_answer(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
@@ -105,7 +107,7 @@ def list_caveats(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     lines.append(f"The 95 % intervals cover {best.num_examples} validation examples, {seeds}, and the selection.")
     if len(trials) >= MIN_TRIALS_FOR_BIAS and best.num_examples < MIN_EXAMPLES_PER_TRIAL * len(trials):
         found = f"the best of {len(trials)} trials on {best.num_examples} examples"
-        lines.append(f"Warning: as {found}, the winner's score is optimistic; evaluate it on other data.")
+        lines.append(f"{WARNING}as {found}, the winner's score is optimistic; evaluate it on other data.")
     return lines
 
 
@@ -116,7 +118,7 @@ def _describe_quantized_scores(trials: Sequence[Trial]) -> list[str]:
         if trial.scored_on is not None and trial.scored_on != UNQUANTIZED:
             ids_by_base.setdefault(trial.scored_on, []).append(trial.id)
     return [
-        f"Warning: these trials were scored on {base}, but are served unquantized by default: {', '.join(ids)}."
+        f"{WARNING}these trials were scored on {base}, but are served unquantized by default: {', '.join(ids)}."
         for base, ids in ids_by_base.items()
     ]
 

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -36,6 +37,7 @@ from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_json
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import open_store
+from lmray.sweep.answer import WARNING
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.curve.analysis import read_curve
 from lmray.sweep.curve.report import write_curve
@@ -50,9 +52,10 @@ from lmray.sweep.phases import describe_sizes, list_untried_sizes
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials
 from lmray.sweep.rungs import explain_no_rungs
 from lmray.sweep.search import Propose, SearchState, StopReason
+from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.tune_then_prune import TuneThenPrune
-from lmray.sweep.uncertainty import compare_trials
+from lmray.sweep.uncertainty import compare_trials, estimate_own_interval
 from lmray.sweep.weights import VerifyTrial, WeightRemover, describe_drift, find_weights, has_weights, verify_trial
 
 logger = get_logger(__name__)
@@ -282,8 +285,12 @@ def _finalize(
         logger.warning(f"the weights of trial {best.id} were removed; `lmray run {folder}/best.yaml` trains it again")
 
     metrics, details = _summarize_result(job, trials, best)
+    scored = best
     if artifact is not None and weights is not None:  # the registered weights may come from a second training
         metrics = {name: weights.metrics[name] for name in metrics}
+        scored = weights
+    if is_complete and scored is not None:
+        details |= _describe_answer(job, folder, trials, scored, metrics)
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:  # this file marks the sweep as finished, so it comes last
         write_json(folder / RESULT_FILE, result.to_json())
@@ -316,6 +323,22 @@ def _summarize_result(
         baseline_metrics = {name: baseline.metrics[name] for name in names if name in baseline.metrics}
         details["baseline"] = {"trial": baseline.id, "metrics": baseline_metrics}
     return metrics, redact_urls(details)
+
+
+def _describe_answer(
+    job: SweepJob, folder: Path, trials: Sequence[Trial], scored: Trial, metrics: Mapping[str, float]
+) -> dict[str, Any]:
+    """The details that a finished sweep's summary shows. `scored` is the run that has the result's `metrics`."""
+    summary = summarize_sweep(job, trials)
+    intervals = {}
+    for name in metrics:
+        if name.startswith("eval.") and (interval := estimate_own_interval(folder, scored, name)):
+            intervals[name] = asdict(interval)
+
+    details: dict[str, Any] = {"conclusion": summary.sentence, "intervals": {"tuned": intervals}}
+    if warnings := [note.removeprefix(WARNING) for note in summary.notes if note.startswith(WARNING)]:
+        details["warnings"] = warnings
+    return details
 
 
 def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float) -> Result:

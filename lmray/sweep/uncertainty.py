@@ -18,7 +18,13 @@ from statistics import fmean, variance
 import numpy as np
 from scipy.stats import t as student_t
 
-from lmray.evaluate.confidence import CONFIDENCE_LEVEL, NUM_RESAMPLES
+from lmray.evaluate.confidence import (
+    CONFIDENCE_LEVEL,
+    NUM_RESAMPLES,
+    ScoreInterval,
+    estimate_interval,
+    widen_difference,
+)
 from lmray.evaluate.scores import SCORES_FILE, read_scores
 from lmray.job import SweepJob
 from lmray.sweep.baseline import find_baseline
@@ -71,13 +77,19 @@ def can_pair(trial: Resampled, other: Resampled) -> bool:
 
 
 def compute_interval(
-    trial: Resampled, other: Resampled, *, num_trials: int, repeated: Sequence[Sequence[float]] = ()
+    trial: Resampled,
+    other: Resampled,
+    *,
+    num_trials: int,
+    repeated: Sequence[Sequence[float]] = (),
+    metric: str = "eval.loss",
 ) -> tuple[float, float] | None:
     """The confidence interval of the score of `trial` minus the score of `other`. None unless `can_pair` holds.
 
     Args:
         num_trials: The number of trials among which one of the two was selected. More trials widen the interval.
         repeated: The scores of each trial that ran with several seeds. The variance between seeds is pooled over them.
+        metric: What was scored. Unlike a loss, a score needs room for the rows that the sample has missed.
     """
     if not can_pair(trial, other):
         return None
@@ -90,7 +102,7 @@ def compute_interval(
     delta = fmean(trial.seeds) - fmean(other.seeds)
     freedom = total**2 / sum(part**2 / degrees for part, degrees in parts) if total else 1.0  # Welch-Satterthwaite
     half = math.sqrt(total) * float(student_t.isf((1 - CONFIDENCE_LEVEL) / 2 / max(1, num_trials - 1), freedom))
-    return delta - half, delta + half
+    return widen_difference(metric, delta, (delta - half, delta + half), trial.draws - other.draws, count)
 
 
 def _pool_variance(repeated: Sequence[Sequence[float]]) -> tuple[float, int]:
@@ -128,7 +140,7 @@ def compare_trials(
     compared = add_verdicts(job, compared, resampled)
     winner = next((trial for trial in compared if trial.id == winner_id), None)
     winner = winner or pick_best(job, compared)
-    return _add_score_interval(job, folder, _add_intervals(compared, resampled, winner), winner)
+    return _add_score_interval(job, folder, _add_intervals(compared, resampled, winner, metric), winner)
 
 
 def add_verdicts(job: SweepJob, trials: Sequence[Trial], resampled: Mapping[str, Resampled]) -> list[Trial]:
@@ -162,11 +174,13 @@ def add_verdicts(job: SweepJob, trials: Sequence[Trial], resampled: Mapping[str,
     return [judge(trial) if trial.id in positions else trial for trial in trials]
 
 
-def _add_intervals(trials: Sequence[Trial], resampled: Mapping[str, Resampled], best: Trial | None) -> list[Trial]:
+def _add_intervals(
+    trials: Sequence[Trial], resampled: Mapping[str, Resampled], best: Trial | None, metric: str
+) -> list[Trial]:
     if best is None or (reference := resampled.get(best.id)) is None:
         return list(trials)
     repeated = [trial.seed_scores for trial in trials if trial.seed_scores]
-    compare = partial(compute_interval, other=reference, num_trials=len(trials), repeated=repeated)
+    compare = partial(compute_interval, other=reference, num_trials=len(trials), repeated=repeated, metric=metric)
     intervals = {name: (0.0, 0.0) if name == best.id else compare(own) for name, own in resampled.items()}
     return [replace(trial, interval=intervals.get(trial.id), num_examples=reference.num_examples) for trial in trials]
 
@@ -183,7 +197,10 @@ def _add_score_interval(job: SweepJob, folder: Path, trials: list[Trial], winner
 
     own = _resample(folder / "trials" / baseline.id, score, baseline.metrics[score])
     other = _resample(folder / "trials" / winner.id, score, winner.metrics[score])
-    if own is None or other is None or (interval := compute_interval(own, other, num_trials=len(trials))) is None:
+    if own is None or other is None:
+        return trials
+    interval = compute_interval(own, other, num_trials=len(trials), metric=score)
+    if interval is None:
         return trials
     return [replace(trial, score_intervals={score: interval}) if trial is baseline else trial for trial in trials]
 
@@ -192,6 +209,15 @@ def get_winner_interval(job: SweepJob, other: Trial, metric: str) -> tuple[float
     """The interval of the winner's `metric` minus the `metric` of `other`, if `compare_trials` has computed it."""
     interval = other.interval if metric == job.quality_metric else other.score_intervals.get(metric)
     return None if interval is None else (-interval[1], -interval[0])
+
+
+def estimate_own_interval(folder: Path, trial: Trial, metric: str) -> ScoreInterval | None:
+    """The interval of one trial's `metric`, which leaves out seeds and selection. None without per-example scores."""
+    value = trial.metrics[metric]
+    resampled = _resample(folder / "trials" / trial.id, metric, value)
+    if resampled is None:
+        return None
+    return estimate_interval(metric, value, resampled.draws, resampled.num_examples)
 
 
 def find_runner_up(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from statistics import median_high
@@ -18,7 +18,7 @@ from lmray.data.chat.template import SYSTEM
 from lmray.data.fingerprints import encode_fingerprints
 from lmray.errors import ArtifactError
 from lmray.evaluate.completions import completions_path, save_completions
-from lmray.evaluate.confidence import deltas_json
+from lmray.evaluate.confidence import deltas_json, estimate_interval_from_sums, summarize_uncertainty
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.evaluate.score_digests import hash_loss, hash_scores
@@ -34,6 +34,7 @@ from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.names import SEEN_ROWS, rename_scores
 from lmray.store.storage.files import MANIFEST, folder_digests, write_atomic, write_json
 from lmray.store.storage.store import open_store
+from lmray.train.example_values import read_example_values
 from lmray.train.final_evaluation import (
     check_stop,
     evaluate_as_served,
@@ -239,6 +240,8 @@ def _save_result(
         metrics["run.cost"] = round(cost, 6)
 
     details = _collect_details(trainer, evaluations, peaks)
+    if trainer.ctx.has_report:
+        _add_validation_intervals(details, folder, metrics)
     details["origin"]["score_digests"] = _hash_scores(trainer, metrics, evaluations)
     if drops_quantization(job) and trained.load_quantized is None:
         details["has_quantized_scores"] = True
@@ -355,8 +358,26 @@ def _collect_details(
         origin["quantization"] = job.model.quantization
     details["origin"] = {name: value for name, value in origin.items() if value}
     details["peak_memory_bytes_by_worker"] = list(peaks)
-    details["deltas"] = deltas_json({label: evaluation.task_scores for label, evaluation in evaluations.items()})
+
+    scores = {label: evaluation.task_scores for label, evaluation in evaluations.items()}
+    if trainer.ctx.has_report:
+        details |= summarize_uncertainty(scores)
+        if trainer.plan.warnings:
+            details["plan_warnings"] = redact_urls(list(trainer.plan.warnings))
+    else:  # nobody reads the summary of a trial or a site, so neither pays for a bootstrap of its own scores
+        details["deltas"] = deltas_json(scores)
     return details
+
+
+def _add_validation_intervals(details: dict[str, Any], folder: Path, metrics: Mapping[str, float]) -> None:
+    """Adds the intervals of the scores that the method measures and no task does, such as preference accuracy."""
+    intervals = details["intervals"].setdefault("tuned", {})
+    for name, value in metrics.items():
+        if not name.startswith("eval.") or name in intervals:
+            continue
+        values_N2 = read_example_values(folder, name)
+        if values_N2 is not None and (interval := estimate_interval_from_sums(name, value, values_N2)):
+            intervals[name] = asdict(interval)
 
 
 def _count_model_bytes(folder: Path) -> int:

@@ -19,7 +19,7 @@ from lmray.job import SweepJob
 from lmray.job.sweep import FRACTION_KEY, SEED_KEY
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json
-from lmray.sweep.curve.forecast import FLAT_FRACTION, CurveFit, Interval, fit_curve
+from lmray.sweep.curve.forecast import FLAT_FRACTION, CurveFit, Interval, fit_curve, widen_curve
 from lmray.sweep.record import Trial
 from lmray.train.example_values import read_example_values
 
@@ -70,6 +70,7 @@ def read_curve(job: SweepJob, folder: Path, trials: Sequence[Trial]) -> Learning
     resampled, num_examples = _resample_runs(job, folders, metric)
     resampled_RKS = resampled.reshape(-1, *values_KS.shape)
     fit = fit_curve(sizes_KS.mean(axis=0), values_KS, resampled_RKS, mode=mode)
+    fit = widen_curve(fit, metric, resampled_RKS, num_examples)
     return LearningCurve(job, grid, sizes_KS.mean(axis=0).tolist(), num_examples, fit)
 
 

@@ -9,12 +9,12 @@ Shapes: R bootstrap resamples, K seeds, S = 4 sizes, G = 3 gains between them.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
 
-from lmray.evaluate.confidence import CONFIDENCE_LEVEL
+from lmray.evaluate.confidence import CONFIDENCE_LEVEL, estimate_interval, widen_difference
 
 Verdict = Literal["improving", "accelerating", "flat", "not monotone", "noisy"]
 DECAY_RANGE = (0.25, 1.0)
@@ -78,6 +78,21 @@ def fit_curve(sizes_S: np.ndarray, values_KS: np.ndarray, resampled_RKS: np.ndar
     changes = tuple(map(Interval.from_samples, np.diff(values_S), np.diff(samples_RS).T))
     forecast = Interval.from_samples(sign * float(gain), sign * next_R) if verdict == "improving" else None
     return CurveFit(points, changes, verdict, forecast)
+
+
+def widen_curve(fit: CurveFit, metric: str, resampled_RKS: np.ndarray, num_examples: int) -> CurveFit:
+    """Gives the intervals of a score room for the rows that the validation set has missed, which no resample has."""
+    draws_RS = resampled_RKS.mean(axis=1)
+    points = []
+    for point, draws_R in zip(fit.points, draws_RS.T, strict=True):
+        own = estimate_interval(metric, point.value, draws_R, num_examples) or point
+        points.append(Interval(point.value, min(point.low, own.low), max(point.high, own.high)))
+
+    changes = []
+    for change, differences_R in zip(fit.changes, np.diff(draws_RS).T, strict=True):
+        low, high = widen_difference(metric, change.value, (change.low, change.high), differences_R, num_examples)
+        changes.append(Interval(change.value, low, high))
+    return replace(fit, points=tuple(points), changes=tuple(changes))
 
 
 def extrapolate_gain(gains_G: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

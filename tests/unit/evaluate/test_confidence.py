@@ -14,8 +14,14 @@ from lmray.components.tasks.exact_match import ExactMatch
 from lmray.components.tasks.loss import Loss
 from lmray.components.tasks.macro_f1 import MacroF1
 from lmray.data.base import Example
-from lmray.evaluate.confidence import compute_deltas, reference_label
+from lmray.evaluate.confidence import (
+    compute_deltas,
+    estimate_interval_from_sums,
+    reference_label,
+    summarize_uncertainty,
+)
 
+Z_SQUARED = 1.959963984540054**2
 EXPECTED = [
     "the red house stands there",
     "a blue car drives by",
@@ -85,12 +91,47 @@ def share_equal(expected, answers) -> float:
 def test_intervals_match_a_naive_bootstrap(task, name, metric, seed):
     targets = {label: evidence(task, answers) for label, answers in ANSWERS.items()}
     found = compute_deltas(targets, num_resamples=200, seed=seed)["tuned"][name]
-    assert (found.delta, found.low, found.high) == pytest.approx(naive(metric, num_resamples=200, seed=seed), abs=1e-12)
+    delta, low, high = naive(metric, num_resamples=200, seed=seed)
+    missed = Z_SQUARED / (len(EXPECTED) + Z_SQUARED)
+    swing = 1.0 if metric is share_equal else abs(delta)
+    low = min(low, delta * (1 - missed) - swing * missed)
+    high = max(high, delta * (1 - missed) + swing * missed)
+    assert (found.delta, found.low, found.high) == pytest.approx((delta, low, high), abs=1e-12)
 
 
-def test_constant_improvement_has_a_zero_width_interval():
-    found = compute_deltas({"base": matches(0, 0, 0, 0), "tuned": matches(1, 1, 1, 1)})["tuned"]["eval.exact_match"]
-    assert (found.delta, found.low, found.high, found.num_examples) == (1.0, 1.0, 1.0, 4)
+@pytest.mark.parametrize(
+    ("base", "tuned", "expected"),
+    [(0, 1, (0.6777, 1.0)), (1, 0, (-1.0, -0.6777)), (1, 1, (-0.1611, 0.1611)), (0, 0, (-0.1611, 0.1611))],
+)
+def test_rows_that_all_agree_get_tangos_score_interval(base, tuned, expected):
+    targets = {"base": matches(*[base] * 20), "tuned": matches(*[tuned] * 20)}
+    found = compute_deltas(targets, num_resamples=20)["tuned"]["eval.exact_match"]
+    assert (found.low, found.high) == pytest.approx(expected, abs=1e-4)
+
+
+def test_one_miss_does_not_raise_the_lower_bound():
+    def find_low(*tuned):
+        targets = {"base": matches(*[0] * 20), "tuned": matches(*tuned)}
+        return compute_deltas(targets, num_resamples=100)["tuned"]["eval.exact_match"].low
+
+    assert find_low(0, *[1] * 19) < find_low(0.99, *[1] * 19) < find_low(*[1] * 20)
+
+
+@pytest.mark.parametrize(
+    ("scores", "expected"),
+    [([1] * 20, (0.8389, 1.0)), ([1] * 18 + [0] * 2, (0.699, 0.9721)), ([0.99] * 20, (0.8305, 0.9916))],
+)
+def test_a_lone_target_has_its_own_interval(scores, expected):
+    """The first two are Wilson's, as `scipy.stats.binomtest` gives them."""
+    found = summarize_uncertainty({"tuned": matches(*scores)})["intervals"]["tuned"]["eval.exact_match"]
+    assert (found["low"], found["high"], found["num_examples"]) == pytest.approx((*expected, 20), abs=1e-4)
+
+
+def test_values_of_another_step_give_no_interval():
+    values_N2 = np.array([(1.0, 1)] * 20)
+    assert estimate_interval_from_sums("eval.preference_accuracy", 0.9, values_N2) is None
+    found = estimate_interval_from_sums("eval.preference_accuracy", 1.0, values_N2)
+    assert found is not None and found.low == pytest.approx(0.8389, abs=1e-4)
 
 
 def test_two_disagreeing_examples_span_both_signs():
@@ -105,7 +146,7 @@ def test_pairing_removes_variance_between_examples():
     found = compute_deltas({"base": matches(*hard), "tuned": matches(*[one + 0.1 for one in hard])})["tuned"][
         "eval.exact_match"
     ]
-    assert (found.low, found.high) == (pytest.approx(0.1), pytest.approx(0.1))
+    assert (found.low, found.high) == (pytest.approx(0.06777, abs=1e-4), pytest.approx(0.1))
 
 
 def test_losses_are_token_weighted_in_every_resample():

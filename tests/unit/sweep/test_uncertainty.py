@@ -170,3 +170,11 @@ def test_simulated_sweeps_rarely_prefer_a_trial_beyond_the_margin():
         rates = simulate(metric, "beyond", num_examples=200, num_trials=8, num_sweeps=60)
         assert rates["cheaper and too bad"] <= 0.05 < rates["too bad by overlap"], metric
     assert simulate("eval.loss", "equal", num_examples=1000, num_trials=4, num_sweeps=10)["cheaper"] >= 0.5
+
+
+def test_trials_that_differ_alike_on_every_row_get_an_interval_with_a_width():
+    right = Resampled(np.ones(50), 20, (1.0,))
+    wrong = Resampled(np.zeros(50), 20, (0.0,))
+    assert compute_interval(right, wrong, num_trials=2, metric="eval.accuracy") == pytest.approx((0.678, 1), abs=1e-3)
+    tie = compute_interval(right, right, num_trials=2, metric="eval.accuracy")
+    assert tie == pytest.approx((-0.161, 0.161), abs=1e-3)

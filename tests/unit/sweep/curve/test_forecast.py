@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from lmray.sweep.curve.forecast import extrapolate_gain, fit_curve
+from lmray.sweep.curve.forecast import extrapolate_gain, fit_curve, widen_curve
 
 SIZES = np.array([25.0, 50.0, 100.0, 200.0])
 NUM_CURVES, NUM_RESAMPLES = 300, 400
@@ -136,3 +136,11 @@ def test_seeds_add_a_t_interval_with_pooled_variance():
     point = fit_values(values, noise=0.0).points[-1]
     assert point.value == pytest.approx(1.05)
     assert (point.high - point.low) / 2 == pytest.approx(stats.t.ppf(0.975, 4) * (variance / 2) ** 0.5, rel=0.05)
+
+
+def test_a_perfect_score_on_twenty_rows_is_not_certain():
+    values_KS = np.array([[0.0, 1.0, 1.0, 1.0]])
+    resampled_RKS = np.tile(values_KS, (50, 1, 1))
+    fit = widen_curve(fit_curve(SIZES, values_KS, resampled_RKS, mode="max"), "eval.accuracy", resampled_RKS, 20)
+    assert fit.points[-1].low == pytest.approx(0.839, abs=1e-3)
+    assert [change.low for change in fit.changes] == pytest.approx([0.678, -0.161, -0.161], abs=1e-3)
