@@ -30,6 +30,7 @@ from lmray.cli import (
     submit,
     ui,
 )
+from lmray.cli.help import CommandGroup, RootGroup
 from lmray.cli.remote import Paths, add_address, add_address_to_group, add_runtime_env_to_group
 from lmray.cli.targets import add_target_to_group
 from lmray.errors import ConfigError, did_you_mean
@@ -40,7 +41,8 @@ ARTIFACT_PATHS = {
     "export": Paths(on_cluster=("job",), exported="target"),
 }
 app = typer.Typer(
-    help="Fine-tune, tune hyperparameters, evaluate and serve LLMs on Ray, through one job API.",
+    cls=RootGroup,
+    help="Fine-tune, sweep, evaluate and serve LLMs, here or on a Ray cluster.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,  # halves the time to the first line of help
@@ -88,6 +90,8 @@ app.command("gc")(gc.gc)
 app.command("doctor")(doctor.doctor)
 add_runtime_env_to_group(app, without=[ui.ui])  # the console only reads its cluster
 add_target_to_group(app)
+for group in app.registered_groups:
+    group.cls = CommandGroup
 
 
 @app.command()
