@@ -6,7 +6,17 @@ from typing import Annotated
 
 import typer
 
-from lmray.cli.output import AsJson, Overrides, Yes, can_ask, clean_stdout, emit, format_table, print_stderr
+from lmray.cli.output import (
+    AsJson,
+    Overrides,
+    Yes,
+    can_ask,
+    clean_stdout,
+    emit,
+    format_table,
+    has_terminal_output,
+    print_stderr,
+)
 from lmray.cli.owners import confirm_archiving
 from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, run_to_completion
 
@@ -47,7 +57,8 @@ def curve(
             confirm_archiving([sweep.name], sweep.storage, restart=True)
         result = run_to_completion(sweep, restart=restart)
     if (found := result.details.get("curve")) is None:
-        print_stderr("the same command resumes")
+        if as_json or not has_terminal_output():  # the summary says so too
+            print_stderr("the same command resumes")
         print_result_and_exit(result, as_json=as_json)
     lines = [format_table(*tabulate_curve(found)), "", found["summary"], "", *found["notes"], ""]
     emit(result.to_json(), "\n".join([*lines, f"report    {result.run}/report.html"]), as_json=as_json)

@@ -22,7 +22,7 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="The `name` of the end
 
 @app.command("list")
 def list_(address: Address = None, as_json: AsJson = False) -> None:
-    """List the cluster's endpoints, with their addresses and models."""
+    """List the cluster's endpoints, with their addresses and the models that clients can name, adapters first."""
     from lmray.on_ray.serve.remote import list_endpoints
 
     endpoints = list_endpoints(address)
@@ -33,7 +33,7 @@ def list_(address: Address = None, as_json: AsJson = False) -> None:
             one.url or "-",
             one.driver or "-",
             one.lmray_version or "-",
-            ", ".join(one.models) or "-",
+            ", ".join(dict.fromkeys([*one.adapters, *one.models])) or "-",
         )
         for one in endpoints
     ]

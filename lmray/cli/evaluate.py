@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import CLIENT, AsJson, TrustRemoteCode, clean_stdout, emit, format_yaml, print_stderr
+from lmray.cli.output import (
+    CLIENT,
+    AsJson,
+    TrustRemoteCode,
+    clean_stdout,
+    emit,
+    format_yaml,
+    has_terminal_output,
+    print_stderr,
+)
 from lmray.errors import ArtifactError, ConfigError, did_you_mean
 
 if TYPE_CHECKING:
@@ -91,8 +100,7 @@ def evaluate(
 
 def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
     """With --address: the job is made here on the head, which sees the store, and then waits in the queue."""
-    from lmray.cli.run import print_result_and_exit
-    from lmray.cli.submit import print_logs, print_submitted
+    from lmray.cli.submit import follow_and_exit, print_submitted
     from lmray.config.paths import is_relative
     from lmray.evaluate.command import EvaluateCommand, make_job
     from lmray.on_ray.jobs.submission import submit
@@ -110,8 +118,7 @@ def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
 
     run = submit(job, upload=was_sent)
     print_submitted(run, None)
-    print_logs(run)
-    print_result_and_exit(run.result(), as_json=as_json)
+    follow_and_exit(run, None, as_json=as_json)
 
 
 def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:
@@ -120,7 +127,7 @@ def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:
 
     with clean_stdout(as_json):
         result = run_to_completion(make_job(EvaluateCommand(*arguments)))
-    if result.status == "succeeded":
+    if result.status == "succeeded" and (as_json or not has_terminal_output()):  # the summary names it
         print_stderr(f"comparison: {result.run}/comparison.html")
     print_result_and_exit(result, as_json=as_json)
 

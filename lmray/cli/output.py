@@ -51,6 +51,8 @@ class Client:
     declined: str = ""
     """What the user is told after a no to that question."""
     has_terminal: bool = False
+    has_terminal_output: bool = False
+    """Whether the client's stdout is a terminal. That of a command in a pipe is not, although it can ask."""
 
 
 CLIENT = ContextVar[Client | None]("lmray_command_client", default=None)
@@ -96,6 +98,14 @@ def can_ask() -> bool:
         return client.has_terminal
     has_terminal = all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
     return has_terminal and not _is_in_background()
+
+
+def has_terminal_output() -> bool:
+    """Whether a person reads stdout, here or at the client, and no script."""
+    client = CLIENT.get()
+    if client is not None:
+        return client.has_terminal_output
+    return sys.stdout is not None and sys.stdout.isatty()
 
 
 def _is_in_background() -> bool:

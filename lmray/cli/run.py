@@ -5,7 +5,10 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import shutil
 import sys
+from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
@@ -13,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 import typer
 
 from lmray.cli.output import (
+    CLIENT,
     AsJson,
     Overrides,
     Yes,
@@ -22,16 +26,19 @@ from lmray.cli.output import (
     emit,
     exit_on_error,
     format_table,
+    has_terminal_output,
     print_stderr,
 )
 from lmray.cli.owners import confirm_restart
 from lmray.cli.retraining import describe_finished_federation, explain_new_labels, make_run_command, suggest_retraining
 from lmray.cli.targets import note_local_work
 from lmray.evaluate.hosted.usage import describe_usage
+from lmray.store.storage.target import needs_local_option
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from lmray.cli.summary import StoreAccess
     from lmray.context import Result
     from lmray.job import Job
     from lmray.launcher.command_line import CommandLine
@@ -46,6 +53,11 @@ RestartOption = Annotated[
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by Ray in the entrypoint of a submission."""
 EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
+MAX_SUMMARY_WIDTH = 100
+MAX_KEPT_WARNINGS = 50
+"""How many of a run's warnings its result gets. A long run may warn at every step."""
+COLORS = {"succeeded": "green", "already-done": "green", "failed": "red", "regressed": "red", "warning": "yellow"}
+"""By the first word of a summary's line."""
 
 
 def run(
@@ -100,7 +112,24 @@ def run_job_file(
             print_stderr(f"error: {error}")
         if getattr(job, "superlink", None) is not None and result.status == "already-done":
             print_stderr(f"note: {describe_finished_federation(job, command)}")
-    print_result_and_exit(result, as_json=as_json)
+    print_result_and_exit(result, as_json=as_json, access=_find_store_access(job.storage))
+
+
+def _find_store_access(storage: str | None) -> StoreAccess:
+    """How the user's next command reaches the store of a job that has run in this process."""
+    from lmray.cli.summary import StoreAccess
+
+    options = ["--store", storage] if storage else []
+    if _is_in_job_log():  # Ray does not tell a job the address that it was submitted to
+        return StoreAccess(options, comment="on a laptop, add --address")
+    if not storage and needs_local_option():
+        options.append("--local")
+    return StoreAccess(options)
+
+
+def _is_in_job_log() -> bool:
+    """Whether stdout goes to the log of a submitted job. A command with `--address` sends its stdout to the client."""
+    return JOB_VARIABLE in os.environ and CLIENT.get() is None
 
 
 def _can_supervise() -> bool:
@@ -223,18 +252,56 @@ def _exit_like_driver(exit_info: ExitInfo, tracker: JobTracker, *, as_json: bool
 
 
 def run_to_completion(job: Job, *, reload_job: Callable[[], Job] | None = None, restart: bool = False) -> Result:
-    """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result."""
+    """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result. The result has the warnings of the run."""
     from lmray.api.runner.run import run as launch
 
     options: dict[str, Any] = {"restart": True} if restart else {}
     try:
-        return launch(job, reload_job=reload_job, download=False, **options)
+        with _collect_warnings() as warnings:
+            result = launch(job, reload_job=reload_job, download=False, **options)
     except KeyboardInterrupt:
         return make_stopped_result(job)
     except RuntimeError as error:
         if isinstance(error.__context__, KeyboardInterrupt):  # Ray's startup failed while handling Ctrl-C
             return make_stopped_result(job)
         raise
+    return _add_warnings(result, warnings)
+
+
+@contextmanager
+def _collect_warnings() -> Iterator[list[str]]:
+    """Yields a list that gets the warnings which are logged within the block, each once."""
+    from lmray.launcher.tracker import observing_messages
+
+    warnings: list[str] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        if record.levelno == logging.WARNING and len(warnings) < MAX_KEPT_WARNINGS:
+            message = logging.Formatter().format(record)
+            if message not in warnings:
+                warnings.append(message)
+        return True
+
+    with observing_messages(collect):
+        yield warnings
+
+
+def _add_warnings(result: Result, logged: Sequence[str]) -> Result:
+    """Adds the `logged` warnings to the result's own, also in the job's record, from which a client reads them."""
+    from lmray.common.redaction import redact
+    from lmray.launcher.state import Returned
+    from lmray.launcher.tracker import get_reporter
+
+    own = result.details.get("warnings", [])
+    known = [*own, *result.details.get("plan_warnings", ())]
+    # A worker's warning may be logged with its rank or trial before it.
+    added = [redact(text) for text in logged if not any(warning in text for warning in known)]
+    if not added or not result.run:  # an endpoint has no run, and its warnings of past weeks are no result
+        return result
+
+    result = replace(result, details={**result.details, "warnings": [*own, *added]})
+    get_reporter()(Returned(result.to_json()))
+    return result
 
 
 def make_stopped_result(job: Job) -> Result:
@@ -249,12 +316,46 @@ def make_stopped_result(job: Job) -> Result:
     return result
 
 
-def print_result_and_exit(result: Result, *, as_json: bool) -> NoReturn:
-    emit(result.to_json(), "\n".join(format_result(result)), as_json=as_json)
+def print_result_and_exit(
+    result: Result, *, as_json: bool, access: StoreAccess | None = None, is_followed: bool = False
+) -> NoReturn:
+    """Prints the summary for a person, and JSON or every metric for a script. A job's log may be read by both.
+
+    Args:
+        access: How the next command reaches the run's store. Without it, the summary suggests no command.
+        is_followed: Whether the job's log has been streamed to stderr, which then ends with the summary in any case.
+    """
+    if not as_json and has_terminal_output():
+        print_summary(result, access)
+    elif not as_json and _is_in_job_log():
+        from lmray.cli.summary import format_summary
+
+        summary = format_summary(result, access, width=MAX_SUMMARY_WIDTH)
+        # A script that looks for a line, such as the artifact's, must not find it twice.
+        others = [line for line in format_result(result) if not line or line not in summary]
+        print("\n".join([*others, "", *summary]), flush=True)
+    else:
+        emit(result.to_json(), "\n".join(format_result(result)), as_json=as_json)
+        if is_followed:
+            print_summary(result, access, to_stderr=True)
     raise typer.Exit(EXIT_CODES[result.status])
 
 
+def print_summary(result: Result, access: StoreAccess | None, *, to_stderr: bool = False) -> None:
+    from lmray.cli.summary import format_summary
+
+    width = min(shutil.get_terminal_size((MAX_SUMMARY_WIDTH, 24)).columns, MAX_SUMMARY_WIDTH)
+    lines = [""]
+    for line in format_summary(result, access, width=max(width, 40)):
+        word = line.partition(" ")[0]
+        if word in COLORS and not os.environ.get("NO_COLOR"):
+            line = typer.style(word, fg=COLORS[word], bold=True) + line.removeprefix(word)
+        lines.append(line)
+    typer.echo("\n".join(lines), err=to_stderr)  # it removes the colors outside a terminal
+
+
 def format_result(result: Result) -> list[str]:
+    """Every fact and metric of `result`, without units. Scripts read these lines, so they must stay."""
     from lmray.common.units import human_seconds
 
     lines = [f"{result.status} in {human_seconds(result.seconds)}"]

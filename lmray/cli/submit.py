@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import json
+import os
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
 from lmray.cli.output import Address, AsJson, Overrides, Yes, can_ask, emit, print_stderr
 from lmray.cli.owners import confirm_restart_on_cluster
 from lmray.cli.retraining import make_submit_command
-from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit
+from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit, print_summary
+from lmray.errors import ConfigError
 from lmray.launcher.command_line import submit_as
+from lmray.store.storage.target import Need, find_target, format_local_option, get_named_cluster
 
 if TYPE_CHECKING:
+    from lmray.cli.summary import StoreAccess
+    from lmray.context import Result
     from lmray.on_ray.jobs.submission import Run
+
+RESULT_START = '{"status": "'
+"""How the line begins on which a submitted job prints its result."""
 
 
 def submit(
@@ -60,21 +69,94 @@ def submit(
     print_submitted(run, address)
     warn_of_other_version(run.client)
     if follow:
-        print_logs(run)
-    if wait or follow:
-        print_result_and_exit(run.result(), as_json=as_json)
-    else:
-        emit({"id": run.id, "status": run.status()}, run.id, as_json=as_json)
+        follow_and_exit(run, find_cluster_access(address, job.storage), as_json=as_json)
+    if wait:
+        print_result_and_exit(run.result(), as_json=as_json, access=find_cluster_access(address, job.storage))
+    emit({"id": run.id, "status": run.status()}, run.id, as_json=as_json)
 
 
 def print_submitted(run: Run, address: str | None) -> None:
-    option = "" if address is None else f" --address {address}"
-    shows = f"`lmray jobs logs {run.id} --follow{option}` shows it"
-    print_stderr(f"job {run.id}: {shows}, `lmray jobs stop {run.id}{option}` stops it")
+    option = ""
+    if address is None:
+        option = format_local_option() if get_named_cluster(os.environ) is None else ""
+    elif not _is_default_cluster(address, "jobs"):
+        option = f" --address {address}"
+    print_stderr(f"job {run.id}: submitted")
+    print_stderr(f"  to follow it: lmray jobs logs {run.id} --follow{option}")
+    print_stderr(f"  to stop it:   lmray jobs stop {run.id}{option}")
 
 
-def print_logs(run: Run) -> None:
-    """Streams a submitted job's logs to stderr until it ends."""
+def _is_default_cluster(address: str, need: Need, store: str | None = None) -> bool:
+    """Whether a command without `--address` goes to `address` too, because `lmray connect` has saved it."""
+    try:
+        return find_target(need, store=store).address == address
+    except ConfigError:  # the saved cluster's file is damaged
+        return False
+
+
+def find_cluster_access(address: str | None, storage: str | None) -> StoreAccess:
+    """How the user's next command reaches the store of a job that was submitted to `address`."""
+    from lmray.cli.summary import StoreAccess
+
+    options = ["--store", storage] if storage else []
+    address = address or get_named_cluster(os.environ)  # a command on a store does not read Ray's variables
+    if address is None:  # this machine's Ray
+        return StoreAccess(options or format_local_option().split())
+    if not _is_default_cluster(address, "store", storage):
+        options += ["--address", address]
+    return StoreAccess(options, is_remote=True)
+
+
+def follow_and_exit(run: Run, access: StoreAccess | None, *, as_json: bool) -> NoReturn:
+    """Streams a submitted job's log to stderr, and prints its result. Raises RemoteError if the job has failed."""
+    printed = _stream_log(run)
+    if printed is not None and printed.status == "failed" and printed.run:  # by a gate or a regression, with scores
+        print_summary(printed, access, to_stderr=True)
+    print_result_and_exit(run.result(), as_json=as_json, access=access, is_followed=True)
+
+
+def print_logs(run: Run, access: StoreAccess | None = None) -> None:
+    """Streams a submitted job's logs to stderr until it ends. A terminal gets the summary in place of the JSON."""
+    if not sys.stderr.isatty():
+        for chunk in run.follow():
+            _write_log(chunk)
+        return
+
+    printed = _stream_log(run)
+    if printed is not None and (printed.run or printed.status != "failed"):  # the log has shown an error already
+        print_summary(printed, access, to_stderr=True)
+
+
+def _stream_log(run: Run) -> Result | None:
+    """Streams the job's log to stderr without the line of its result. Returns that result, if the job printed one."""
+    result = None
+    pending = ""
     for chunk in run.follow():
-        sys.stderr.write(chunk)
-        sys.stderr.flush()
+        *lines, pending = (pending + chunk).split("\n")  # a chunk may end in the middle of a line
+        for line in lines:
+            parsed = _parse_result(line)
+            if parsed is None:
+                _write_log(f"{line}\n")
+            else:
+                result = parsed
+    _write_log(pending)
+    return result
+
+
+def _write_log(text: str) -> None:
+    sys.stderr.write(text)
+    sys.stderr.flush()
+
+
+def _parse_result(line: str) -> Result | None:
+    """The result that `lmray run --json` has printed on `line`; None for any other line."""
+    from lmray.context import Result
+
+    if not line.startswith(RESULT_START):
+        return None
+    try:
+        fields = json.loads(line)
+        fields.pop("error", None)  # it is on the lines before, as text
+        return Result(**fields)
+    except (ValueError, TypeError):  # the job's own code may print JSON too
+        return None

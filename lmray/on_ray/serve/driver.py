@@ -3,6 +3,8 @@ SIGUSR1 and `lmray endpoints update`."""
 
 from __future__ import annotations
 
+import os
+import shlex
 import signal
 import tempfile
 import time
@@ -30,6 +32,7 @@ from lmray.on_ray.serve.capacity import resolve_gpus
 from lmray.on_ray.serve.mailbox import DriverCommand, receive_commands
 from lmray.on_ray.serve.preflight import Plans, start_preflight
 from lmray.store.metrics.polling import polling
+from lmray.store.storage.target import is_in_job
 
 if TYPE_CHECKING:
     from lmray.on_ray.serve.endpoint import Service
@@ -99,7 +102,9 @@ def _serve_until_stopped(
                 raise
             return {}
         try:
-            logger.info("%s: serving at %s; Ctrl-C stops it", job.name, service.url)
+            # Nobody sits at the terminal of a submitted job.
+            stopper = f"`lmray endpoints stop {shlex.quote(job.name)}`" if is_in_job(os.environ) else "Ctrl-C"
+            logger.info("%s: serving at %s; %s stops it", job.name, service.url, stopper)
             while (order := orders.queue.get()) and not orders.stoppers:
                 if not isinstance(order, DriverCommand):
                     _update(service, reload_job, None)

@@ -1,0 +1,236 @@
+"""How a run ends: the summary for a person, every line for a script, and both in a job's log."""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import typer
+
+from lmray.cli.run import JOB_VARIABLE, format_result, print_result_and_exit, run_to_completion
+from lmray.cli.submit import find_cluster_access, follow_and_exit, print_logs, print_submitted
+from lmray.cli.summary import StoreAccess, format_summary
+from lmray.context import Result
+from lmray.errors import RemoteError
+from lmray.launcher.tracker import reporting_to
+from lmray.on_ray.serve_state import AdapterStatus, DeploymentStatus, EndpointStatus
+from lmray.store.storage.target import SavedCluster
+
+ADDRESS = "http://head:8265"
+PERFECT = {"eval.accuracy": {"low": 0.8389, "high": 1.0, "num_examples": 20}}
+GAIN = {"eval.accuracy": {"delta": 1.0, "low": 0.6777, "high": 1.0, "num_examples": 20}}
+TRAINED = Result(
+    "succeeded",
+    "/store/runs/big",
+    "router@498a643e605c",
+    {
+        "eval.loss": 0.01,
+        "eval.perplexity": 1.01,
+        "eval.accuracy": 1.0,
+        "base.accuracy": 0.0,
+        "train.steps": 23,
+        "train.peak_memory_bytes": 1609695232,
+        "run.seconds": 112.0,
+    },
+    112.0,
+    {"deltas": {"tuned": GAIN}, "intervals": {"tuned": PERFECT}, "warnings": ["sampled answers may run on"]},
+)
+
+
+def summarize(result: Result) -> str:
+    lines = format_summary(result, StoreAccess(), width=100)
+    assert len(lines) <= 20
+    assert max(map(len, lines)) <= 100
+    return "\n".join(" ".join(line.split()) for line in lines)
+
+
+def make_terminal(monkeypatch, *streams) -> None:
+    monkeypatch.setenv("NO_COLOR", "1")
+    for stream in streams:
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+
+
+def make_run(result: Result, *, chunk_size: int = 7):
+    """A submitted job whose log arrives in chunks that ignore the ends of lines."""
+    log = f'step 23/23\n{{"status": "of a plug-in"}}\n{json.dumps(result.to_json())}\n'
+    chunks = [log[start : start + chunk_size] for start in range(0, len(log), chunk_size)]
+    return SimpleNamespace(id="big-1", follow=lambda: iter(chunks), result=lambda: result)
+
+
+@pytest.fixture
+def saved_cluster(monkeypatch):
+    monkeypatch.setattr("lmray.store.storage.target.read_saved_cluster", lambda: SavedCluster(ADDRESS))
+    for name in ("LMRAY_STORE", "RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
+        monkeypatch.delenv(name, raising=False)
+
+
+def test_a_training_ends_with_its_score_warnings_report_and_pinned_promotion():
+    text = summarize(TRAINED)
+    assert text.index("accuracy 0 1 [0.839, 1] +1 [+0.678, +1]") < text.index("\nloss")
+    assert "20 held-out rows" in text
+    assert "1.5 GiB" in text
+    assert "1 min 52 s" in text
+    assert "sampled answers may run on" in text
+    assert "/store/runs/big/report.html" in text
+    assert text.endswith("lmray artifacts promote router@498a643e605c production")
+
+
+def test_a_stored_interval_of_no_width_is_not_shown():
+    old = {"deltas": {"tuned": {"eval.accuracy": {"delta": 1.0, "low": 1.0, "high": 1.0, "num_examples": 20}}}}
+    assert "accuracy 0 1 +1\n" in summarize(replace(TRAINED, status="already-done", details=old))
+
+
+def test_many_long_warnings_are_cut_and_counted():
+    warnings = [f"problem {number} " + "word " * 30 for number in range(9)]
+    text = summarize(replace(TRAINED, details={"warnings": warnings}))
+    assert "problem 2" in text
+    assert "6 more" in text
+
+
+def test_an_evaluation_of_many_targets_has_a_row_for_each_and_its_regressions():
+    targets = {f"version-{number}": {"eval.loss": 1.0, "eval.accuracy": 1.0} for number in range(5)}
+    details = {"targets": targets, "reference": "version-0", "deltas": {"version-4": GAIN}}
+    details |= {"intervals": {"version-4": PERFECT}, "worse": ["eval.f1 fell"], "seen_rows": {"version-1": 7}}
+    text = summarize(Result("failed", "/store/runs/e", details=details))
+    assert "version-4 1 [0.839, 1] +1 [+0.678, +1]" in text
+    assert "eval.f1 fell" in text
+    assert "version-1 was trained on 7" in text
+    assert text.endswith("/store/runs/e/comparison.html")
+
+
+def test_a_sweep_ends_with_baseline_winner_and_values():
+    details = {"trials": 4, "best": "002", "values": {"adapter.r": 8}, "intervals": {"tuned": PERFECT}}
+    details["baseline"] = {"trial": "001", "metrics": {"eval.accuracy": 0.4, "model.bytes": 2**30}}
+    text = summarize(replace(TRAINED, metrics={"eval.accuracy": 1.0, "model.bytes": 2**29}, details=details))
+    assert "accuracy 0.4 1 [0.839, 1]" in text
+    assert "1.0 GiB 512.0 MiB" in text
+    assert "adapter.r=8" in text
+
+
+def test_a_pipeline_whose_gate_refuses_suggests_no_promotion():
+    step = {"state": "failed", "seconds": 70.0, "metrics": TRAINED.metrics, "gate": [{"passed": False}]}
+    details = {"steps": {"train": step}, "intervals": {"train": PERFECT}, "failed": ["train: does not pass"]}
+    text = summarize(replace(TRAINED, status="failed", details=details))
+    assert "train failed 1 min 10 s accuracy 1 [0.839, 1]\n" in text
+    assert "does not pass" in text
+    assert "promote" not in text
+
+
+@pytest.mark.parametrize(
+    ("result", "shown", "absent"),
+    [
+        (Result("succeeded", "/r", None, {"generate.rows": 12000}, 1, {"answers": "/o"}), "12,000 rows", "report"),
+        (
+            Result("succeeded", "/r", None, {"synthesize.rows": 3}, 1, {"dropped": {"too long": 2}}),
+            "2 too long",
+            "next",
+        ),
+        (Result("succeeded", "/r", None, {"federate.bytes": 2**21}, 1, {"round": 2, "rounds": 3}), "2.0 MiB", "next"),
+        (Result("succeeded", "/r", details={"trials": 4, "curve": {"summary": "It is flat."}}), "is flat", "next"),
+        (Result("stopped", "/r", details={"trials": 0}), "resumes", "report"),
+        (Result("stopped", "", seconds=9, details={"url": "http://127.0.0.1:8000"}), "stopped", "resumes"),
+    ],
+    ids=["generate", "synthesize", "federate", "curve", "stopped sweep", "endpoint"],
+)
+def test_other_kinds_name_only_what_they_have(result, shown, absent):
+    assert shown in summarize(result)
+    assert absent not in summarize(result)
+
+
+def test_a_pipe_gets_every_line_a_terminal_the_summary_and_a_jobs_log_both(capsys, monkeypatch):
+    def read_output() -> list[str]:
+        with suppress(typer.Exit):
+            print_result_and_exit(TRAINED, as_json=False, access=StoreAccess())
+        return capsys.readouterr().out.splitlines()
+
+    piped = read_output()
+    assert piped == "\n".join(format_result(TRAINED)).splitlines()
+
+    monkeypatch.setenv(JOB_VARIABLE, "{}")
+    logged = read_output()
+    assert all(logged.count(line) == 1 for line in piped if line)
+
+    monkeypatch.setenv("COLUMNS", "100")
+    make_terminal(monkeypatch, sys.stdout)
+    shown = read_output()
+    assert "1609695232" not in "".join(shown)
+    assert logged[-len(shown) :] == shown
+
+
+@pytest.mark.parametrize("has_terminal", [False, True])
+def test_follow_shows_the_summary_once_and_no_json(capsys, monkeypatch, has_terminal):
+    if has_terminal:
+        make_terminal(monkeypatch, sys.stdout, sys.stderr)
+    with pytest.raises(typer.Exit):
+        follow_and_exit(make_run(TRAINED), StoreAccess(["--address", ADDRESS], is_remote=True), as_json=False)
+
+    out, err = capsys.readouterr()
+    assert err.startswith('step 23/23\n{"status": "of a plug-in"}\n')
+    assert '"metrics"' not in err
+    assert (out + err).count(f"promote router@498a643e605c production --address {ADDRESS}") == 1
+    assert f"lmray report big --out report.html --address {ADDRESS}" in out + err
+    assert ("1609695232" in out) is not has_terminal
+
+
+def test_follow_shows_the_scores_of_a_run_that_failed_by_them(capsys):
+    def fail():
+        raise RemoteError("job", "regressed")
+
+    run = make_run(replace(TRAINED, status="failed"))
+    run.result = fail
+    with pytest.raises(RemoteError):
+        follow_and_exit(run, None, as_json=False)
+    assert "[0.839, 1]" in capsys.readouterr().err
+
+
+def test_a_followed_log_keeps_its_json_only_for_a_script(capsys, monkeypatch):
+    print_logs(make_run(TRAINED))
+    assert json.loads(capsys.readouterr().err.splitlines()[-1]) == TRAINED.to_json()
+
+    make_terminal(monkeypatch, sys.stderr)
+    print_logs(make_run(TRAINED))
+    shown = capsys.readouterr().err
+    assert '"metrics"' not in shown
+    assert "[0.839, 1]" in shown
+
+
+def test_logged_warnings_reach_the_result_and_the_jobs_record_once(monkeypatch):
+    def launch(job, **options):
+        for text in ("tracker failed", "tracker failed", "rank 0: sampled answers may run on"):
+            logging.getLogger("lmray.test").warning(text)
+        return TRAINED
+
+    monkeypatch.setitem(sys.modules, "lmray.api.runner.run", SimpleNamespace(run=launch))
+    events = []
+    with reporting_to(events.append):
+        result = run_to_completion(SimpleNamespace())
+    assert result.details["warnings"] == ["sampled answers may run on", "tracker failed"]
+    assert events[-1].outcome == result.to_json()
+
+
+@pytest.mark.parametrize(
+    ("address", "storage", "options"),
+    [
+        (ADDRESS, None, []),
+        ("http://other:8265", None, ["--address", "http://other:8265"]),
+        (ADDRESS, "/shared", ["--store", "/shared", "--address", ADDRESS]),
+        (None, None, ["--local"]),
+    ],
+)
+def test_hints_name_the_cluster_unless_it_is_the_saved_one(saved_cluster, capsys, address, storage, options):
+    assert find_cluster_access(address, storage).options == options
+    if storage is None:
+        print_submitted(make_run(TRAINED), address)
+        assert capsys.readouterr().err.endswith(" ".join(["lmray jobs stop big-1", *options]) + "\n")
+
+
+def test_the_list_of_endpoints_has_the_names_that_clients_call(cli, monkeypatch):
+    models = {"org/base": DeploymentStatus("healthy")}
+    endpoint = EndpointStatus("api", "running", None, None, None, models, adapters={"router": AdapterStatus("498a")})
+    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.remote", SimpleNamespace(list_endpoints=lambda _: [endpoint]))
+    assert cli("endpoints", "list").out.endswith("router, org/base\n")
