@@ -105,7 +105,10 @@ def _bootstrap(
                     continue
                 metric = f"eval.{name}"
                 own = resampled[label][name]
-                interval = estimate_interval(metric, value, np.array([*own.values()]), count)
+                num_scored = count
+                if metric in JUDGED_RATES:  # a row whose verdict cannot be parsed has no score
+                    num_scored = sum(name in example.scores for example in scores[label])
+                interval = estimate_interval(metric, value, np.array([*own.values()]), num_scored)
                 if interval is not None:
                     intervals[label][metric] = interval
 
