@@ -174,9 +174,9 @@ def _tabulate_scores(
 
 
 def _explain_intervals(intervals: Sequence[Mapping[str, float]]) -> list[str]:
-    if not intervals:
+    counts = {interval.get("num_examples") for interval in intervals if interval["low"] != interval["high"]}
+    if not counts:
         return []
-    counts = {interval.get("num_examples") for interval in intervals}
     count = counts.pop()
     if counts or count is None:  # tasks may score different rows
         return ["in brackets: 95 % confidence intervals"]
@@ -198,12 +198,14 @@ def _tabulate_sweep(result: Result, width: int) -> list[str]:
     role = "best so far" if result.status == "stopped" else "winner"
     intervals = details.get("intervals", {}).get("tuned", {})
     head = ["", f"{role} ({details['best']})"]
-    rows = [[_label(name), _format_score(name, result.metrics, intervals)] for name in result.metrics]
+    headline = choose_headline_metric(result.metrics)
+    names = sorted(result.metrics, key=lambda name: name != headline)
+    rows = [[_label(name), _format_score(name, result.metrics, intervals)] for name in names]
 
     baseline = details.get("baseline")
     if baseline is not None and baseline["trial"] != details["best"]:
         head.insert(1, f"baseline ({baseline['trial']})")
-        for name, row in zip(result.metrics, rows, strict=True):
+        for name, row in zip(names, rows, strict=True):
             row.insert(1, _format_score(name, baseline["metrics"], {}))
 
     lines = _append_notes(format_table(head, rows), _explain_intervals([*intervals.values()]))

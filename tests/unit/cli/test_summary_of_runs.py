@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 def count_intervals(result: Result, metric: str) -> int:
     """How many values of `metric` the summary shows with an interval that holds the value and has a width."""
     text = "\n".join(format_summary(result, StoreAccess(), width=100))
-    found = re.findall(rf"\b{metric} +(?:[\d.]+ +)?([\d.]+) \[([\d.]+), ([\d.]+)\]", text)
+    found = re.findall(rf"\b{metric} +(?:[-\d.]+ +)?([\d.]+) \[([\d.]+), ([\d.]+)\]", text)
     return sum(float(low) <= float(value) <= float(high) and low != high for value, low, high in found)
 
 
@@ -34,7 +34,7 @@ def training(tiny_model, tiny_data, tmp_path) -> Any:
 
 
 def test_a_methods_own_score(tiny_model, tmp_path):
-    rows = [{"prompt": f"say {number}", "chosen": f"red {number}", "rejected": "no"} for number in range(24)]
+    rows = [{"prompt": f"say {n}", "chosen": f"red {n}", "rejected": "no", "topic": f"t{n % 4}"} for n in range(16)]
     pairs = write_jsonl(tmp_path / "pairs.jsonl", rows)
     job = tiny_job(tiny_model, pairs, tmp_path / "store", method="dpo", train__max_steps=2)
     assert count_intervals(run_here(job, tmp_path / "scratch"), "preference_accuracy") == 1
