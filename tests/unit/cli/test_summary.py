@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 import typer
@@ -55,7 +56,7 @@ def make_terminal(monkeypatch, *streams) -> None:
         monkeypatch.setattr(stream, "isatty", lambda: True)
 
 
-def make_run(result: Result, *, chunk_size: int = 7):
+def make_run(result: Result, *, chunk_size: int = 7) -> Any:
     """A submitted job whose log arrives in chunks that ignore the ends of lines."""
     log = f'step 23/23\n{{"status": "of a plug-in"}}\n{json.dumps(result.to_json())}\n'
     chunks = [log[start : start + chunk_size] for start in range(0, len(log), chunk_size)]
@@ -208,7 +209,7 @@ def test_logged_warnings_reach_the_result_and_the_jobs_record_once(monkeypatch):
     monkeypatch.setitem(sys.modules, "lmray.api.runner.run", SimpleNamespace(run=launch))
     events = []
     with reporting_to(events.append):
-        result = run_to_completion(SimpleNamespace())
+        result = run_to_completion(cast("Any", None))
     assert result.details["warnings"] == ["sampled answers may run on", "tracker failed"]
     assert events[-1].outcome == result.to_json()
 
