@@ -95,6 +95,10 @@ class UnsharedStoreError(ConfigError):
     """A worker cannot see the store that the job's driver uses."""
 
 
+class RunConflictError(ConfigError):
+    """A stored run has the job's name, and the job cannot resume it. A restart, or another name, would do."""
+
+
 class DataError(LmrayError):
     """Training or evaluation data that is missing, malformed or empty."""
 
@@ -115,6 +119,10 @@ class CapacityError(LmrayError):
     """A requested resource (GPUs, workers, a port) is not available."""
 
     exit_code = 2
+
+
+class RunInUseError(CapacityError):
+    """Another process is writing to the run's folder."""
 
 
 class AdapterCacheFullError(CapacityError):

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from lmray.cli.output import CLIENT
 from lmray.common.redaction import REDACTED, redact_urls
-from lmray.errors import ConfigError, DataError, LmrayError
+from lmray.errors import DataError, LmrayError, RunConflictError
 from lmray.launcher.command_line import COMMAND_KEY, COMMAND_VARIABLE, CommandLine
 from lmray.store.storage.target import needs_local_option
 
@@ -83,15 +83,13 @@ def _name_program() -> list[str]:
 @contextmanager
 def suggest_retraining(job: Job, command: CommandLine | None) -> Iterator[None]:
     """Adds the command to an error of the block that a new run, or more choices, would avoid."""
-    from lmray.store.runs.archive import is_run_conflict
-
     try:
         yield
-    except ConfigError as error:
-        if job.kind not in RETRAINED_KINDS or not is_run_conflict(error) or len(error.problems) > 1:
+    except RunConflictError as error:
+        if job.kind not in RETRAINED_KINDS:
             raise
         hint = f"{error.hint}\n  {_describe_commands(job, command, {})}"
-        raise ConfigError(error.where, error.found, allowed=error.allowed, hint=hint) from None
+        raise RunConflictError(error.where, error.found, allowed=error.allowed, hint=hint) from None
     except DataError as error:
         raise explain_new_labels(job, command, str(error)) or error from None
 

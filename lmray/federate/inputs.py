@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from lmray.common.logs import get_logger
-from lmray.errors import ConfigError
+from lmray.errors import RunConflictError
 from lmray.federate.jobs import get_partition_file, make_site_job
 from lmray.federate.partition import make_partitions
 from lmray.job import FederateJob
@@ -32,7 +32,7 @@ def check_same_inputs(job: FederateJob, folder: Path) -> None:
     elif gone := [one.source for one in inputs if one.is_gone]:
         logger.warning("%s: `%s` is gone, so its inputs are not compared", what, gone[0])
     elif job.superlink is None and (change := _find_change_by_plans(job, folder)):
-        raise ConfigError(what, f"already exists with different {change}", hint=RESTART_HINT)
+        raise RunConflictError(what, f"already exists with different {change}", hint=RESTART_HINT)
 
 
 def _find_change_by_plans(job: FederateJob, folder: Path) -> str | None:

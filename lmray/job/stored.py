@@ -11,7 +11,7 @@ import yaml
 
 from lmray.config import Document, decode, dump_for_run_key
 from lmray.config.plugins import DIGEST_KEY, find_plugins
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, RunConflictError
 from lmray.job.base import Job
 from lmray.store.runs.archive import RESTART_HINT
 
@@ -33,7 +33,7 @@ def load_stored_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
         found = "is corrupt: not a valid job"
     except ConfigError as error:  # a search space names plug-ins without their digest
         found = error.found if "plug-in" in error.found else "is corrupt: not a valid job"
-    raise ConfigError(str(path), found, hint=RESTART_HINT)
+    raise RunConflictError(str(path), found, hint=RESTART_HINT)
 
 
 def _find_missing_plugins(tree: Any) -> Iterator[str]:
@@ -58,7 +58,7 @@ def check_same(what: str, stored: Job | None, job: Job, *, ignore: Collection[st
     """Raises ConfigError at `what` if `job` would compute something else than `stored`; the dotted keys in `ignore` may
     differ."""
     if stored is not None and (changed := list_differences(stored, job, ignore=ignore)):
-        raise ConfigError(what, f"already exists with a different {', '.join(changed)}", hint=RESTART_HINT)
+        raise RunConflictError(what, f"already exists with a different {', '.join(changed)}", hint=RESTART_HINT)
 
 
 def list_differences(stored: Job, job: Job, *, ignore: Collection[str]) -> list[str]:

@@ -12,7 +12,7 @@ from lmray.common.logs import get_logger
 from lmray.components.methods.base import get_data_kind
 from lmray.config import dump
 from lmray.data.mappings.decision import UNKNOWN_LABEL
-from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError
+from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError, RunConflictError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.inputs import (
     Input,
@@ -94,7 +94,7 @@ def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
         raise _make_data_error(sweep, describe_rows(_read_formats(run), formats) or [describe_edit(formats)])
     if changed:
         found = f"already exists with a different {', '.join(changed)}, so new trials would not compare with its own"
-        raise ConfigError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
+        raise RunConflictError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
 
 def list_sweep_inputs(sweep: SweepJob) -> list[Input]:
@@ -150,7 +150,7 @@ def check_same_references(sweep: SweepJob, folder: Path, trials: Sequence[Trial]
         if len(scored) < len(prepared.examples.eval):
             found = f"an earlier release scored trial {trial.id} against undesirable or empty answers too"
             found += ", so new trials would not compare with it"
-            raise ConfigError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
+            raise RunConflictError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
 
 def explain_other_sources(stored: SweepJob, sweep: SweepJob, folder: Path, others: Sequence[str]) -> ConfigError:
@@ -174,9 +174,9 @@ def _read_formats(run: Path) -> Sequence[str]:
     return read_json(run / PLAN, hint=RESTART_HINT)["data"].get("formats", ())
 
 
-def _make_data_error(sweep: SweepJob, changes: Sequence[str]) -> ConfigError:
+def _make_data_error(sweep: SweepJob, changes: Sequence[str]) -> RunConflictError:
     found = f"already exists with different data: {join_some(changes)}"
-    return ConfigError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
+    return RunConflictError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
 
 class InputGuard:
@@ -213,4 +213,4 @@ class InputGuard:
         what = find_difference(first, described)
         if what is not None:
             found = f"trials {first_id} and {trial.id} differ in {what}, so they are not comparable"
-            raise ConfigError(f"sweep `{self._sweep.name}`", found, hint=RESTART_HINT)
+            raise RunConflictError(f"sweep `{self._sweep.name}`", found, hint=RESTART_HINT)

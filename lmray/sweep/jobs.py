@@ -12,7 +12,7 @@ from lmray.components.methods._pruning import DEFAULT_CALIBRATION_ROWS
 from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
 from lmray.data.mappings.decision import UNKNOWN_LABEL
-from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.errors import ArtifactError, ConfigError, DataError, RunConflictError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import CALIBRATION_KEY, check_space, counts_calibration_tokens, value_of
 from lmray.job.stored import check_same, list_differences, load_stored_job
@@ -64,7 +64,8 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
         _check_sources(stored, sweep, folder, ignore)
     check_same(f"sweep `{sweep.name}`", stored, sweep, ignore=ignore)
     if stored is not None and counts_calibration_tokens(stored.job) and not counts_calibration_tokens(sweep.job):
-        raise ConfigError(f"sweep `{sweep.name}`", f"already exists without `job.{CALIBRATION_KEY}`", hint=RESTART_HINT)
+        found = f"already exists without `job.{CALIBRATION_KEY}`"
+        raise RunConflictError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
     trials = ()
     if stored is not None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
-from lmray.errors import ConfigError
+from lmray.errors import ConfigError, RunConflictError
 from lmray.job import SweepJob
 from lmray.job.sweep import SEED_KEY
 from lmray.store.runs.archive import RESTART_HINT
@@ -279,8 +279,10 @@ def _check_objectives(job: SweepJob, trial: Trial) -> None:
     missing = [name for name in job.objectives if name not in trial.metrics and name not in timed]
     if missing:
         allowed = ", ".join(name for name in trial.metrics if name.startswith(("eval.", "model.")))
-        hint = "another metric trains nothing again" if job.is_learning_curve else f"change them; {RESTART_HINT}"
-        raise ConfigError("objectives", f"trial {trial.id} finished without `{missing[0]}`", allowed=allowed, hint=hint)
+        found = f"trial {trial.id} finished without `{missing[0]}`"
+        if job.is_learning_curve:
+            raise ConfigError("objectives", found, allowed=allowed, hint="another metric trains nothing again")
+        raise RunConflictError("objectives", found, allowed=allowed, hint=f"change them; {RESTART_HINT}")
 
 
 def _describe_ending(job: SweepJob, trial: Trial) -> str:

@@ -18,7 +18,7 @@ from gguf.quants import quantize
 from lmray.errors import ArtifactError
 from lmray.models.architectures import get_architecture
 from lmray.models.gguf_layout import make_name_map, reorder_rows
-from lmray.models.loading.adapter_folder import BaseLayout, check_adapter_folder, describe_base
+from lmray.models.loading.adapter_folder import BaseLayout, NeedsMergeError, check_adapter_folder, describe_base
 from lmray.models.lora_format import PREFIX, get_scale
 
 if TYPE_CHECKING:
@@ -69,9 +69,8 @@ def convert_adapter(folder: Path, model: HFModel | GgufBase) -> dict[str, torch.
 def _convert_factors(folder: Path, base: GgufBase) -> dict[str, np.ndarray]:
     try:
         adapter = check_adapter_folder(folder, base.layout)
-    except ArtifactError as error:
-        hint = _MERGE_HINT if "merge" in (error.hint or "") else error.hint
-        raise ArtifactError(error.where, error.found, allowed=error.allowed, hint=hint) from None
+    except NeedsMergeError as error:
+        raise ArtifactError(error.where, error.found, allowed=error.allowed, hint=_MERGE_HINT) from None
     where = str(folder)
     if adapter.config["target_parameters"]:
         raise ArtifactError(where, "has `target_parameters`, which llama.cpp cannot apply", hint=_MERGE_HINT)

@@ -45,6 +45,12 @@ _TRAINING_ONLY = {
     "init_lora_weights", "lora_dropout", "peft_version", "bias",
 }  # fmt: skip
 MERGE_HINT = "merge the adapter into the model instead"
+
+
+class NeedsMergeError(ArtifactError):
+    """An adapter that is more than LoRA factors of linear layers, so it works only when merged into its model."""
+
+
 _CHANGES_BASE = ("pissa", "olora", "corda", "loftq", "lora_ga")
 """LoRA initializations that also modify the base weights, so that the adapter alone is incomplete."""
 _NUMPY_DTYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": "<u2"}
@@ -224,7 +230,7 @@ def _read_config(path: Path, defaults: Mapping[str, Any]) -> dict[str, Any]:
         raise ArtifactError(str(path), f"cannot be read: {error}", hint="an adapter folder must contain it") from None
     if not isinstance(fields, dict) or fields.get("peft_type") != "LORA":
         peft_type = fields.get("peft_type") if isinstance(fields, dict) else fields
-        raise ArtifactError(str(path), f"`peft_type` is {peft_type!r}", allowed="LORA", hint=MERGE_HINT)
+        raise NeedsMergeError(str(path), f"`peft_type` is {peft_type!r}", allowed="LORA", hint=MERGE_HINT)
     _check_settings(path, fields, defaults)
     return {key: value for key, value in {**defaults, **fields}.items() if key in _USED}
 
@@ -232,16 +238,16 @@ def _read_config(path: Path, defaults: Mapping[str, Any]) -> dict[str, Any]:
 def _check_settings(path: Path, fields: dict[str, Any], defaults: Mapping[str, Any]) -> None:
     if fields.get("trainable_token_indices"):
         hint = "serve it with `merged: true`, or use `artifact:NAME` as the model"
-        raise ArtifactError(str(path), "trains its own tokens, which multi-LoRA serving does not support", hint=hint)
+        raise NeedsMergeError(str(path), "trains its own tokens, which multi-LoRA serving does not support", hint=hint)
     for key, value in fields.items():
         if key not in _USED and key not in _TRAINING_ONLY and value and value != defaults.get(key):
-            raise ArtifactError(str(path), f"uses `{key}`, which this engine does not support", hint=MERGE_HINT)
+            raise NeedsMergeError(str(path), f"uses `{key}`, which this engine does not support", hint=MERGE_HINT)
     if fields.get("bias", "none") != "none":
         raise ArtifactError(str(path), f"`bias` is {fields['bias']!r}", allowed="none")
     init = str(fields.get("init_lora_weights", True)).lower()
     if init.startswith(_CHANGES_BASE):
         found = f"`init_lora_weights` is {init!r}, which changed the base model's weights too"
-        raise ArtifactError(str(path), found, allowed="true", hint=MERGE_HINT)
+        raise NeedsMergeError(str(path), found, allowed="true", hint=MERGE_HINT)
     rank = fields.get("r")
     if not isinstance(rank, int) or not 1 <= rank <= MAX_RANK:
         raise ArtifactError(str(path), f"`r` is {rank!r}", allowed=f"1 to {MAX_RANK}")
@@ -277,7 +283,7 @@ def _check_shapes(
         if name in stacked:
             continue
         if (match := _KEY.fullmatch(name)) is None:
-            raise ArtifactError(str(path), f"`{name}` is not a LoRA weight of a linear layer", hint=MERGE_HINT)
+            raise NeedsMergeError(str(path), f"`{name}` is not a LoRA weight of a linear layer", hint=MERGE_HINT)
         if (sizes := get_linear_sizes(match["module"])) is None:
             hint = "was it trained on another model?"
             raise ArtifactError(str(path), f"the model has no linear layer `{match['module']}`", hint=hint)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
-from lmray.errors import ConfigError
+from lmray.errors import RunConflictError
 from lmray.store.runs.storage import FolderRunStorage, RunStorage
 
 RESTART_HINT = "`--restart` archives the earlier run and starts from scratch; or give the job another `name`"
@@ -15,7 +15,7 @@ RESTART_HINT = "`--restart` archives the earlier run and starts from scratch; or
 
 def is_run_conflict(error: BaseException) -> bool:
     """Whether `error` refuses a job because of the stored run of its name, so that a new run would do."""
-    return isinstance(error, ConfigError) and RESTART_HINT in (error.hint or "")
+    return isinstance(error, RunConflictError)
 
 
 @contextmanager

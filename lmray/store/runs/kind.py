@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import yaml
 
-from lmray.errors import ConfigError
+from lmray.errors import RunConflictError
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.store import NamedJob, open_store
 
@@ -18,7 +18,7 @@ def check_same_kind(job: NamedJob, kind: str) -> None:
     hint = RESTART_HINT
     if kind == "evaluate":
         hint = f"give `lmray evaluate` another `--name`. With a job file, {RESTART_HINT}"
-    raise ConfigError(f"run `{job.name}`", f"already exists with `kind: {stored_kind}`, not `{kind}`", hint=hint)
+    raise RunConflictError(f"run `{job.name}`", f"already exists with `kind: {stored_kind}`, not `{kind}`", hint=hint)
 
 
 def _read_kind(job: NamedJob) -> str | None:

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from lmray.common.logs import get_logger
 from lmray.common.units import human_seconds
-from lmray.errors import CapacityError
+from lmray.errors import RunInUseError
 from lmray.store.storage.files import is_process_running
 from lmray.store.storage.retry import transient_reason
 
@@ -38,7 +38,7 @@ PID_NAMESPACE = Path("/proc/self/ns/pid")
 """Linux's identifier of this process's PID namespace."""
 
 
-class LeaseHeldError(CapacityError):
+class LeaseHeldError(RunInUseError):
     """The lease belongs to another process."""
 
 

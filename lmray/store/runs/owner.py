@@ -11,11 +11,11 @@ from pathlib import Path
 import yaml
 
 from lmray.common.logs import get_logger
-from lmray.errors import CapacityError, ConfigError, LmrayError
+from lmray.errors import ConfigError, LmrayError, RunConflictError, RunInUseError
 from lmray.store.audit.log import get_default_actor, record
 from lmray.store.audit.owners import format_owner, is_colleague
 from lmray.store.runs.archive import RESTART_HINT
-from lmray.store.storage.files import IN_USE, write_json
+from lmray.store.storage.files import write_json
 from lmray.store.storage.store import NamedJob, Store, open_store, read_all
 
 OWNER_FILE = "owner.json"
@@ -45,7 +45,7 @@ def take_over_evaluation(job: NamedJob, folder: Path) -> None:
 
     if not _holds_evaluation(folder):
         hint = f"give `lmray evaluate` another `--name`. With a job file, {RESTART_HINT}"
-        raise ConfigError(f"run `{job.name}`", "already exists, and is not an evaluation", hint=hint)
+        raise RunConflictError(f"run `{job.name}`", "already exists, and is not an evaluation", hint=hint)
 
     write_owner(folder)
     logger.warning(f"run `{job.name}` belonged to {format_owner(owner)}; this evaluation replaces its results")
@@ -80,10 +80,9 @@ def name_owner_in_refusals(job: NamedJob) -> Iterator[None]:
     """If the block refuses `job` because a colleague's run has its name, adds the colleague to the error."""
     try:
         yield
-    except (ConfigError, CapacityError) as error:
-        if RESTART_HINT in (error.hint or "") or IN_USE in error.found:
-            with suppress(OSError, LmrayError):  # an outage must not hide the refusal
-                _add_owner(error, job)
+    except (RunConflictError, RunInUseError) as error:
+        with suppress(OSError, LmrayError):  # an outage must not hide the refusal
+            _add_owner(error, job)
         raise
 
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from lmray.errors import ConfigError
+from lmray.errors import RunConflictError
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
 from lmray.store.storage.files import read_json
@@ -43,7 +43,7 @@ def check_same_plan(
     only_longer = all(change.startswith(DURATION_FIELDS) for change in changed)
     hint = (only_longer and _further_training_hint(current["name"], folder)) or RESTART_HINT
     problem = f"already exists with different {'data' if data else 'settings'}: {join_some(changed)}"
-    raise ConfigError(f"run `{current['name']}`", problem, hint=hint)
+    raise RunConflictError(f"run `{current['name']}`", problem, hint=hint)
 
 
 def _describe_data(stored: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:

@@ -18,7 +18,7 @@ from typing import Any
 from filelock import FileLock, Timeout
 
 from lmray.common.heartbeat import HEARTBEAT
-from lmray.errors import ArtifactError, CapacityError
+from lmray.errors import ArtifactError, CapacityError, RunInUseError
 from lmray.store.storage.cache_use import mark_in_use
 
 MANIFEST = "manifest.json"
@@ -148,7 +148,7 @@ def write_lock(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> 
         lock.acquire()
     except Timeout:
         hint = "wait for it, stop it, or choose another `name`"
-        raise CapacityError(str(folder), IN_USE, hint=hint) from None
+        raise RunInUseError(str(folder), IN_USE, hint=hint) from None
     try:
         yield
     finally:

@@ -12,7 +12,7 @@ from typing import Any
 
 from lmray.components.methods._pruning import PruningMethod
 from lmray.data.batching.sampler import ShuffleSampler
-from lmray.errors import ConfigError
+from lmray.errors import RunConflictError
 from lmray.job import TrainJob
 from lmray.models.shape import ModelShape
 from lmray.store.runs.archive import RESTART_HINT
@@ -62,7 +62,7 @@ def check_same_calibration(job: TrainJob, model_facts: Mapping[str, Any]) -> Non
     planned = model_facts.get("calibration_rows", method.calibration_rows)
     if planned != method.calibration_rows:
         found = f"already exists with {planned} `method.calibration_rows`, not {method.calibration_rows}"
-        raise ConfigError(f"run `{job.name}`", found, hint=RESTART_HINT)
+        raise RunConflictError(f"run `{job.name}`", found, hint=RESTART_HINT)
 
 
 def record_calibration(job: TrainJob) -> dict[str, int]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.errors import ArtifactError, ConfigError, DataError, RunConflictError
 from lmray.job import ServeJob
 from lmray.serve.first_promotion import initialize_stages
 from lmray.store.artifacts.leases import LeaseHolder
@@ -175,7 +175,7 @@ def test_conflicting_run_of_a_step_is_restarted(fake, make):
     def strict(job, *, restart=False):
         restarts.append(restart)
         if not restart:
-            raise ConfigError(f"run `{job.name}`", "already exists with different settings", hint=RESTART_HINT)
+            raise RunConflictError(f"run `{job.name}`", "already exists with different settings", hint=RESTART_HINT)
         return run(job)
 
     fake.run = strict

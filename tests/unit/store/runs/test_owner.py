@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmray.errors import CapacityError, ConfigError
+from lmray.errors import RunConflictError, CapacityError, ConfigError
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.listing import list_runs
 from lmray.store.runs.owner import name_owner_in_refusals, read_owners, write_owner_if_new
@@ -31,10 +31,10 @@ def test_only_a_collision_names_the_owner():
     store = open_store()
     add_run(store, "faq", "user:annette")
     job = SimpleNamespace(name="faq", storage=None)
-    for hint in (RESTART_HINT, "fix the job"):
-        with pytest.raises(ConfigError) as refusal, name_owner_in_refusals(job):
-            raise ConfigError("run `faq`", "is refused", hint=hint)
-        assert ("annette" in str(refusal.value)) == (hint == RESTART_HINT)
+    for cls in (RunConflictError, ConfigError):
+        with pytest.raises(cls) as refusal, name_owner_in_refusals(job):
+            raise cls("run `faq`", "is refused", hint=RESTART_HINT)
+        assert ("annette" in str(refusal.value)) == (cls is RunConflictError)
 
     folder = store.root / "runs" / "faq"
     with (
