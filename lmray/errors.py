@@ -1,14 +1,17 @@
 """The error hierarchy. Each error says where, what was found, what is allowed, and gives a hint.
 
 The command line prints an error and exits with its `exit_code`: 1 if the job failed, 2 if the input is invalid. Errors
-cross process boundaries (Ray pickles them), so each can be rebuilt from its fields.
+cross process boundaries (Ray pickles them), so each can be rebuilt from its fields. Between a cluster and its client,
+which may have different releases, they travel as JSON: see `encode_error`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from difflib import get_close_matches
+from functools import cache
+from typing import Any, cast
 
 from lmray.common.redaction import redact_urls
 
@@ -152,7 +155,114 @@ class HangError(LmrayError):
 
 
 class RemoteError(LmrayError):
-    """A cluster or endpoint is unreachable or returns an error."""
+    """A cluster or endpoint is unreachable or returns an error.
+
+    An error that lmray raised on a cluster is also an instance of the class that it had there, such as `DataError`,
+    and has the fields of that error. Its attribute `origin` names the cluster or the job.
+    """
+
+    origin: str | None = None
+
+
+class _Forwarded(LmrayError):
+    """The first base of the classes that `decode_remote_error` makes. The second base is `local_class`."""
+
+    local_class: type[LmrayError]
+    origin: str | None = None
+    origin_hint: str | None = None
+
+    def __reduce__(self):
+        return _rebuild_forwarded, (self.local_class, self.__dict__)  # pickle cannot find the made class by its name
+
+    def __str__(self) -> str:
+        text = super().__str__()
+        if self.origin:
+            text = f"{self.origin}: {text}"
+        if self.origin_hint:
+            text += f"\n  hint: {self.origin_hint}"
+        return text
+
+
+@cache
+def _make_forwarded_class(cls: type[LmrayError]) -> type[LmrayError]:
+    if cls is LmrayError:
+        cls = RemoteError
+    bases = (_Forwarded, cls) if issubclass(cls, RemoteError) else (_Forwarded, cls, RemoteError)
+    return type(cls.__name__, bases, {"local_class": cls, "__module__": cls.__module__})
+
+
+def _rebuild_forwarded(cls: type[LmrayError], fields: dict) -> LmrayError:
+    return _rebuild(_make_forwarded_class(cls), fields)
+
+
+def encode_error(error: LmrayError) -> dict[str, Any]:
+    """Returns `error` as JSON. Other releases read these keys, so a key may be added, and none may change."""
+    names = [cls.__name__ for cls in type(error).__mro__ if _is_own_class(cls)]
+    encoded: dict[str, Any] = {
+        "type": names[0],
+        "bases": names[1:],  # for a reader that lacks the class
+        "where": error.where,
+        "found": error.found,
+        "allowed": error.allowed,
+        "hint": error.hint,
+    }
+
+    encoded["attributes"] = {
+        name: value
+        for name, value in vars(error).items()
+        if name not in encoded and isinstance(value, str | int | float | None)
+    }
+    if problems := getattr(error, "problems", ()):
+        encoded["problems"] = [asdict(problem) for problem in problems]
+    return encoded
+
+
+def decode_error(encoded: Mapping[str, Any]) -> LmrayError:
+    """Returns the error of `encode_error`, as the nearest of its classes that this process has."""
+    # No module is imported for a name: it may need PyTorch, and a caller that catches a class has imported the class.
+    classes = {cls.__name__: cls for cls in _walk_subclasses(LmrayError) if _is_own_class(cls)}
+    names = [encoded["type"], *encoded.get("bases", ())]
+    cls = next((classes[name] for name in names if name in classes), RemoteError)
+
+    error = _rebuild(cls, {**encoded.get("attributes", {}), **_select_parts(encoded)})
+    problems = tuple(Problem(**_select_parts(problem)) for problem in encoded.get("problems", ()))
+    if issubclass(cls, ConfigError):
+        vars(error)["problems"] = problems or (Problem(**_select_parts(encoded)),)
+    elif problems:
+        vars(error)["problems"] = problems
+        if cls.__str__ is LmrayError.__str__:  # only the class that this process lacks would print the problems
+            error.found += "".join(f"\n{problem}" for problem in problems)
+    return error
+
+
+def decode_remote_error(
+    encoded: Mapping[str, Any], origin: str | None = None, *, hint: str | None = None
+) -> RemoteError:
+    """Returns the error of `decode_error` as an instance of both its own class and RemoteError.
+
+    Args:
+        origin: The cluster or the job that raised the error. The message begins with it.
+        hint: A further hint, with which the message ends.
+    """
+    error = decode_error(encoded)
+    fields = vars(error) | {"origin": redact_urls(origin), "origin_hint": redact_urls(hint)}
+    return cast(RemoteError, _rebuild_forwarded(type(error), fields))
+
+
+def _select_parts(encoded: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: encoded.get(name) for name in ("where", "found", "allowed", "hint")}
+
+
+def _is_own_class(cls: type) -> bool:
+    """Whether lmray defines the error class `cls`. A plug-in's class may have the name of one of those."""
+    is_error = issubclass(cls, LmrayError) and not issubclass(cls, _Forwarded)
+    return is_error and cls.__module__.startswith("lmray.")
+
+
+def _walk_subclasses(cls: type[LmrayError]) -> Iterator[type[LmrayError]]:
+    yield cls
+    for subclass in cls.__subclasses__():
+        yield from _walk_subclasses(subclass)
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str | None:

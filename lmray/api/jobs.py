@@ -135,7 +135,7 @@ def check(
 
     Raises:
         LmrayError: The error that would stop the job.
-        RemoteError: The check failed on the cluster. The message has the text of the cluster's error.
+        RemoteError: The cluster is unreachable. An error that the check raises there is a RemoteError too.
     """
     if examples < 0:
         raise ConfigError("examples", f"is {examples}", allowed="0 or more")

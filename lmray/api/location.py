@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -54,28 +53,14 @@ class Location:
     ) -> str:
         """Runs `lmray COMMAND -- ARGUMENTS` on the cluster, logs the command's messages, and returns its stdout.
 
-        `files` are uploaded into the command's working directory. Raises RemoteError if the command fails.
+        `files` are uploaded into the command's working directory. Raises the errors of `call_command`.
         """
-        from lmray.on_ray.jobs.command import execute_command
-        from lmray.on_ray.jobs.data_upload import copy_uploads
+        from lmray.on_ray.jobs.command import call_command
 
         assert self.address is not None
         options = [] if self.store is None else [f"--store={self.store}"]
         words = [*command, *options, "--", *arguments]
-        failure: list[str] = []
-
-        def show(line: str) -> None:
-            if failure or line.startswith("error: "):
-                failure.append(line.removeprefix("error: "))
-            else:
-                log_line(line)
-
-        with tempfile.TemporaryDirectory(prefix="lmray-") as folder:
-            copy_uploads(files or {}, Path(folder))
-            reply = execute_command(words, self.address, show=show, working_dir=Path(folder) if files else None)
-        if reply["exit_code"]:
-            raise RemoteError(self.address, "\n".join(failure) or f"`lmray {command[0]}` failed; see its messages")
-        return reply["stdout"]
+        return call_command(words, self.address, show=log_line, files=files)["stdout"]
 
     def describe_newer_local_version(self, ref: str) -> str | None:
         """Returns a warning if this machine's store has a newer version than the cluster's version `ref`.
@@ -83,7 +68,7 @@ class Location:
         `lmray run` trains on this machine even if a cluster is saved, so a promotion by name that follows the run does
         not take the run's result. The cluster is only asked if this machine's store has the name.
         """
-        from lmray.on_ray.jobs.command import execute_command
+        from lmray.on_ray.jobs.command import call_command
         from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
         from lmray.store.storage.store import open_store
 
@@ -98,13 +83,17 @@ class Location:
         except (ArtifactError, OSError) as error:
             return f"cannot tell whether this machine's store has a newer version of `{name}`: {error}"
 
+        assert self.address is not None
         options = [] if self.store is None else [f"--store={self.store}"]
         words = ["artifacts", "show", "--json", *options, "--", ref]
-        reply = execute_command(words, self.address, show=lambda line: None, variables={})
         found = f"this machine's store has {local.ref}"
         hint = f"`lmray artifacts promote {local.ref} STAGE --local` promotes it here"
-        if reply["exit_code"]:
+        try:
+            reply = call_command(words, self.address, show=lambda line: None)
+        except ArtifactError:
             return f"{found}, and the saved cluster shows no version of `{name}`; {hint}"
+        except RemoteError as error:
+            return f"{found}, which cannot be compared with the saved cluster's: {error.found}; {hint}"
 
         shown = json.loads(reply["stdout"])
         # A cluster with an earlier release knows only the first registration.

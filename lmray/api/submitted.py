@@ -27,8 +27,8 @@ class SubmittedJob(Run):
     """The cluster's `address`, and the `store` that the job writes to."""
 
     def result(self) -> JobResult:
-        """Waits for the job's result, and shows its progress in a notebook. Raises RemoteError if the job failed. An
-        interrupt ends the wait, and not the job."""
+        """Waits for the job's result, and shows its progress in a notebook. An interrupt ends the wait, and not the
+        job. Raises RemoteError if the job failed; an error of lmray also keeps its own class, such as DataError."""
         try:
             with display_polled(self._read_progress) if is_in_notebook() else nullcontext():
                 return JobResult.from_result(super().result(), self.location)

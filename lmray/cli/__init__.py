@@ -17,13 +17,18 @@ def main(argv: Sequence[str] | None = None) -> None:
     set_default_variables()
     configure_process()
     with exit_on_error(argv):
-        from lmray.cli.app import app
+        run_app(argv)
 
-        try:
-            app(args=None if argv is None else list(argv), prog_name="lmray")
-        except ModuleNotFoundError as error:
-            _raise_if_client_only(error)
-            raise
+
+def run_app(argv: Sequence[str] | None) -> None:
+    """Runs `lmray ARGV...`, and raises its error instead of printing it. Otherwise it ends by raising SystemExit."""
+    from lmray.cli.app import app
+
+    try:
+        app(args=None if argv is None else list(argv), prog_name="lmray")
+    except ModuleNotFoundError as error:
+        _raise_if_client_only(error)
+        raise
 
 
 def _raise_if_client_only(error: ModuleNotFoundError) -> None:

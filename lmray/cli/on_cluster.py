@@ -16,18 +16,19 @@ from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
 
-from lmray.cli import main as run_command
-from lmray.cli.output import CLIENT, Client, configure_streams, print_stderr
+from lmray.cli import run_app
+from lmray.cli.output import CLIENT, Client, configure_process, exit_on_error, print_stderr
 from lmray.cli.remote import CONFIRMED_VARIABLE, OUTPUTS_VARIABLE, TERMINAL_VARIABLE
-from lmray.errors import LmrayError
-from lmray.launcher.command_line import DESTINATION_VARIABLE
+from lmray.common.libraries import set_default_variables
+from lmray.errors import LmrayError, encode_error
+from lmray.launcher.command_line import DESTINATION_VARIABLE, RAISES_VARIABLE
 
 Reply = dict[str, Any]
 
 
 def answer(arguments: Sequence[str], send: Callable[[Reply], None] = lambda reply: None) -> Reply:
     """Runs the command, and passes its reply to `send`. The reply has its exit code, its stdout, the files that the
-    client expects, and the question at which it ended, if any."""
+    client expects, and the error or the question at which it ended, if any."""
     if DESTINATION_VARIABLE in os.environ:
         return _answer_with_parcel(arguments, send)
 
@@ -59,8 +60,9 @@ def _answer_with_parcel(arguments: Sequence[str], send: Callable[[Reply], None])
                 # Pages are redacted. A run's other files may hold credentials, and must stay out of the log.
                 reply["parcel"] = outbox.seal(may_inline=bool(outputs))
         except LmrayError as error:
-            print_stderr(f"error: {error}")
-            reply |= {"exit_code": error.exit_code, "stdout": ""}
+            if RAISES_VARIABLE not in os.environ:
+                print_stderr(f"error: {error}")
+            reply |= {"exit_code": error.exit_code, "stdout": "", "error": encode_error(error)}
 
         with suppress(KeyboardInterrupt):
             send(reply)
@@ -77,10 +79,17 @@ def _run(arguments: Sequence[str]) -> Reply:
     client = Client(confirmed=os.environ.get(CONFIRMED_VARIABLE), has_terminal=TERMINAL_VARIABLE in os.environ)
     stdout = io.StringIO()
     exit_code = 0
+    encoded_error = None
     token = CLIENT.set(client)
     try:
-        with redirect_stdout(stdout):
-            run_command(arguments)
+        with redirect_stdout(stdout), exit_on_error(arguments):
+            try:
+                run_app(arguments)
+            except LmrayError as error:
+                if RAISES_VARIABLE not in os.environ:
+                    raise
+                encoded_error = encode_error(error)
+                exit_code = error.exit_code
     except SystemExit as end:
         exit_code = end.code or 0
     finally:
@@ -89,6 +98,7 @@ def _run(arguments: Sequence[str]) -> Reply:
     return {
         "exit_code": exit_code,
         "stdout": stdout.getvalue(),
+        "error": encoded_error,
         "files": {},
         "question": client.question,
         "declined": client.declined,
@@ -96,7 +106,8 @@ def _run(arguments: Sequence[str]) -> Reply:
 
 
 def main(id: str, *arguments: str) -> None:
-    configure_streams()
+    set_default_variables()
+    configure_process()
     print(id, flush=True)
     if DESTINATION_VARIABLE in os.environ:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a stop removes the files

@@ -11,7 +11,6 @@ import inspect
 import json
 import os
 import secrets
-import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
@@ -255,26 +254,19 @@ def _write_outputs(reply: Mapping[str, Any], address: str | None, outputs: Mappi
 def _execute(
     arguments: Sequence[str], address: str | None, transfer: Transfer, *, confirmed: str | None
 ) -> dict[str, Any]:
-    from lmray.on_ray.jobs.command import execute_command
+    from lmray.on_ray.jobs.command import send_command
 
     variables = {OUTPUTS_VARIABLE: json.dumps(list(transfer.outputs)), **transfer.variables}
     if can_ask():
         variables[TERMINAL_VARIABLE] = "1"
     if confirmed is not None:
         variables[CONFIRMED_VARIABLE] = confirmed
-    if not (transfer.inputs or transfer.contents or transfer.outputs):
-        return execute_command(arguments, address, show=print_stderr, variables=variables)
 
-    with tempfile.TemporaryDirectory() as folder:
+    files: dict[str, Path | bytes] = {**transfer.inputs, **transfer.contents}
+    if files or transfer.outputs:
         # Ray gives jobs with equal files one working directory, where their outputs would meet.
-        Path(folder, ".command").write_text(secrets.token_hex(8), encoding="ascii")
-        for name, path in transfer.inputs.items():
-            Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(path, Path(folder, name))
-        for name, content in transfer.contents.items():
-            Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
-            Path(folder, name).write_bytes(content)
-        return execute_command(arguments, address, show=print_stderr, working_dir=Path(folder), variables=variables)
+        files[".command"] = secrets.token_hex(8).encode()
+    return send_command(arguments, address, show=print_stderr, files=files, variables=variables)
 
 
 def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) -> dict[str, Any]:

@@ -15,7 +15,7 @@ import typer
 from lmray.cli.output import CLIENT, Address, can_ask, print_stderr
 from lmray.cli.remote import set_parameters
 from lmray.common.redaction import redact_urls
-from lmray.errors import ArtifactError, ConfigError
+from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.store.storage.target import (
     LOCAL_DASHBOARD,
     Need,
@@ -83,8 +83,8 @@ def _add_target(function: Callable[..., None], name: str) -> Callable[..., None]
 
         try:
             function(**values)
-        except ArtifactError:  # what is missing here, such as a stage, may be in the cluster's store
-            if values["address"] is None and _knows_cluster():
+        except ArtifactError as error:  # what is missing here, such as a stage, may be in the cluster's store
+            if values["address"] is None and _knows_cluster() and not isinstance(error, RemoteError):
                 print_store(values.get("store"))
             raise
         if name in STORE_CHANGES and values["address"] is None:

@@ -20,6 +20,8 @@ COMMAND_KEY = "lmray.command"
 DESTINATION_VARIABLE = "LMRAY_DOWNLOAD_TO"
 """The environment variable that names the client's folder when the client downloads the files of a remote command.
 Messages and the audit log show that folder."""
+RAISES_VARIABLE = "LMRAY_CLIENT_RAISES"
+"""The environment variable by which the client of a remote command asks for an error in the reply, not in the log."""
 COMMAND_VARIABLE = "LMRAY_COMMAND_LINE"
 """The environment variable that holds the encoded command for `lmray check` and `lmray runs download` on a cluster."""
 _SECRET_FIELD = re.compile(r"(api[_-]?key|secret|password|(access|api|auth|hf)[_-]token)['\"]?\s*[=:]", re.IGNORECASE)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from lmray.common.logs import ROOT, get_logger
 from lmray.common.redaction import redact, redact_urls
-from lmray.errors import LmrayError
+from lmray.errors import LmrayError, encode_error
 from lmray.launcher.failures import describe_failure
 from lmray.launcher.job_files import save_job_files, save_log
 from lmray.launcher.job_log import JobLog, find_log_file, read_log_file
@@ -369,4 +369,15 @@ def report_error(error: BaseException, report: Reporter) -> None:
         report(StopRequested())
     elif isinstance(error, Exception):
         text = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {describe_failure(error)}"
-        report(Returned({"status": "failed", "run": "", "error": redact(text)}))
+        outcome: dict[str, object] = {"status": "failed", "run": "", "error": redact(text)}
+        if isinstance(error, LmrayError):
+            outcome["raised"] = _redact_texts(encode_error(error))  # from which a client raises the same class
+        report(Returned(outcome))
+
+
+def _redact_texts(tree: object) -> object:
+    if isinstance(tree, dict):
+        return {key: _redact_texts(value) for key, value in tree.items()}
+    if isinstance(tree, list):
+        return [_redact_texts(value) for value in tree]
+    return redact(tree) if isinstance(tree, str) else tree

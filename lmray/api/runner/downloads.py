@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
@@ -83,22 +82,16 @@ def download_run_files(
 def _download(
     command: list[str], names: list[str], folder: Path, *, address: str, store: str | None, overwrite: bool = False
 ) -> None:
-    from lmray.on_ray.jobs.command import execute_command
+    from lmray.on_ray.jobs.command import call_command
 
     if store is not None:
         command = [*command, f"--store={store}"]
-    arguments = [*command, "--json", "--", *names]
+    arguments = [*command, "--", *names]
 
     def execute(variables: Mapping[str, str]) -> Reply:
-        return execute_command(arguments, address, show=logger.info, variables=variables)
+        return call_command(arguments, address, show=logger.info, variables=variables)
 
-    reply = run_download(execute, address, folder, overwrite=overwrite)
-    if reply["exit_code"]:
-        try:
-            problem = json.loads(reply["stdout"].splitlines()[-1])["error"]
-        except (ValueError, LookupError):
-            problem = f"`lmray {shlex.join(arguments)}` ended with exit code {reply['exit_code']}"
-        raise RemoteError(address, problem)
+    run_download(execute, address, folder, overwrite=overwrite)
 
 
 class _CommandFailedError(Exception):

@@ -2,6 +2,9 @@
 
 The reply comes back through the job's log. `lmray.cli.on_cluster` writes the submission's id on a line of its own, then
 the command's messages, then the id again with the reply as JSON.
+
+The command runs the client's own lmray, unless the runtime environment names an image. An image may have another
+release, so each side ignores the keys and variables that it does not know, and does without those that are missing.
 """
 
 from __future__ import annotations
@@ -10,24 +13,27 @@ import json
 import os
 import secrets
 import shlex
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 
 from ray.job_submission import JobSubmissionClient
 
 import lmray
 from lmray.common.logs import get_logger
-from lmray.errors import LmrayError, RemoteError
+from lmray.errors import LmrayError, RemoteError, decode_remote_error
+from lmray.launcher.command_line import RAISES_VARIABLE
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.submission import ENDED, MISSING_PACKAGE_HINT, Run
-from lmray.on_ray.runtime_env import RuntimeEnv, apply_runtime_env, resolve_runtime_env
+from lmray.on_ray.runtime_env import PACKAGE_KEYS, RuntimeEnv, apply_runtime_env, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, suggest_address
 from lmray.scheduling.queue import ResourceRequest
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
@@ -39,11 +45,71 @@ FIRST_POLL_S = 0.1
 MAX_POLL_S = 2.0
 """Each poll downloads the whole log, so a long command is polled less often."""
 QUIET_POLLS = 40
-"""After this many polls, about twelve seconds, the user is told that the command is still pending."""
+"""After this many polls, about twelve seconds, the user is told that the command's packages may be installing."""
+BUSY_POLLS = 72
+"""After this many polls, about a minute, the user is told that a command without such packages is still pending."""
+MAX_QUOTED_CHARS = 2000
 KEPT_S = 600
 MAX_DELETED = 5
 """Each command deletes at most this many earlier commands, because each deletion takes a request."""
 logger = get_logger(__name__)
+
+
+def call_command(
+    arguments: Sequence[str],
+    address: str,
+    *,
+    show: Callable[[str], None],
+    files: Mapping[str, Path | bytes] | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> dict[str, Any]:
+    """Like `send_command`, but raises the command's error, which is then not among its messages.
+
+    Raises:
+        RemoteError: The command has failed. An error of lmray is also an instance of the class that it had there.
+    """
+    messages = []
+
+    def show_and_keep(line: str) -> None:
+        messages.append(line)
+        show(line)
+
+    variables = {**(variables or {}), RAISES_VARIABLE: "1"}
+    reply = send_command(arguments, address, show=show_and_keep, files=files, variables=variables)
+    if not reply["exit_code"]:
+        return reply
+    if reply.get("error"):
+        raise decode_remote_error(reply["error"], address)
+
+    # The command has crashed, or its image has an earlier release. Only its last messages can tell why it failed.
+    found = f"`lmray {arguments[0]}` ended with exit code {reply['exit_code']}"
+    if messages:
+        found += ":\n" + indent("\n".join(messages)[-MAX_QUOTED_CHARS:], "    ")
+    raise RemoteError(address, found)
+
+
+def send_command(
+    arguments: Sequence[str],
+    address: str | None,
+    *,
+    show: Callable[[str], None],
+    files: Mapping[str, Path | bytes] | None = None,
+    variables: Mapping[str, str] | None = None,
+    on_poll: Callable[[], None] = lambda: None,
+) -> dict[str, Any]:
+    """Like `execute_command`, with a working directory that holds `files`: local files or contents, by their names."""
+    variables = variables or {}
+    if not files:
+        return execute_command(arguments, address, show=show, variables=variables, on_poll=on_poll)
+
+    from lmray.on_ray.jobs.data_upload import copy_uploads  # slow to import, and most commands send no file
+
+    with tempfile.TemporaryDirectory(prefix="lmray-") as folder:
+        working_dir = Path(folder)
+        copy_uploads(files, working_dir)
+        return execute_command(
+            arguments, address, show=show, working_dir=working_dir, variables=variables, on_poll=on_poll
+        )
 
 
 def execute_command(
@@ -73,8 +139,9 @@ def execute_command(
     environment["env_vars"] = {ACTOR_VARIABLE: get_default_actor(), "PYTHONUTF8": "1", **(variables or {})}
     if working_dir is not None:
         environment["working_dir"] = str(working_dir)
-    run = start_command(client, ENTRYPOINT, arguments, resolve_runtime_env(address=address), environment)
-    reply = await_reply(run, show, on_poll)
+    users = resolve_runtime_env(address=address)
+    run = start_command(client, ENTRYPOINT, arguments, users, environment)
+    reply = await_reply(run, show, on_poll, has_packages=any(users.get(key) for key in PACKAGE_KEYS))
 
     with suppress(RemoteError), convert_api_errors(client.get_address()):
         for id in select_old_commands(client.list_jobs()):
@@ -100,8 +167,11 @@ def start_command(
     return run
 
 
-def await_reply(run: Run, show: Callable[[str], None], on_poll: Callable[[], None]) -> dict[str, Any]:
-    """Blocks until the command has replied; see `execute_command`."""
+def await_reply(
+    run: Run, show: Callable[[str], None], on_poll: Callable[[], None], *, has_packages: bool = False
+) -> dict[str, Any]:
+    """Blocks until the command has replied; see `execute_command`. `has_packages` says whether the command's runtime
+    environment has packages or an image, which Ray may first have to install."""
 
     def poll_or_stop() -> None:
         try:
@@ -111,7 +181,7 @@ def await_reply(run: Run, show: Callable[[str], None], on_poll: Callable[[], Non
             raise
 
     try:
-        return _await_reply(run, show, poll_or_stop)
+        return _await_reply(run, show, poll_or_stop, has_packages=has_packages)
     except KeyboardInterrupt:
         run.stop()
         raise
@@ -154,15 +224,19 @@ def find_serve_address(name: str) -> tuple[str, int, str] | None:
     return suggest_address(name, query_dashboard(connect(), SERVE_PATH) or {})
 
 
-def _await_reply(run: Run, show: Callable[[str], None], on_poll: Callable[[], None]) -> dict[str, Any]:
+def _await_reply(
+    run: Run, show: Callable[[str], None], on_poll: Callable[[], None], *, has_packages: bool
+) -> dict[str, Any]:
     num_shown = 0
     pause_s = FIRST_POLL_S
     num_polls = 0
     while True:
         status = run.status()  # asked first, so that the log of an ended job is whole
         num_polls += 1
-        if status == "pending" and num_polls == QUIET_POLLS:
+        if status == "pending" and has_packages and num_polls == QUIET_POLLS:
             logger.info("note: the command has not started yet; a new runtime environment takes minutes to install")
+        if status == "pending" and not has_packages and num_polls == BUSY_POLLS:
+            logger.info("note: the cluster has not started the command yet; its head may be busy")
 
         messages, reply = parse_log("" if status == "pending" else run.logs(), run.id)
         for line in messages[num_shown:]:
@@ -176,7 +250,7 @@ def _await_reply(run: Run, show: Callable[[str], None], on_poll: Callable[[], No
         pause_s = min(pause_s * 1.05, MAX_POLL_S)
 
     if reply is None:
-        reason = (run.info().message or "no message").strip()[-2000:]
+        reason = (run.info().message or "no message").strip()[-MAX_QUOTED_CHARS:]
         hint = f"`lmray jobs logs {run.id} --address {run.client.get_address()}` shows its output"
         if "ModuleNotFoundError" in reason:
             hint = MISSING_PACKAGE_HINT

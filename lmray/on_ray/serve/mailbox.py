@@ -7,8 +7,7 @@ import time
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
-from lmray import errors
-from lmray.errors import LmrayError
+from lmray.errors import LmrayError, decode_error, encode_error
 from lmray.on_ray import private
 from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve.claims import Claim, get_driver_id
@@ -61,14 +60,10 @@ def receive_commands(endpoint: str) -> list[DriverCommand]:
 
 def encode_outcome(error: LmrayError | None) -> dict[str, Any]:
     """JSON, because the two sides may run different versions of lmray."""
-    if error is None:
-        return {"error": None}
-    parts = {"where": error.where, "found": error.found, "allowed": error.allowed, "hint": error.hint}
-    return {"error": {"type": type(error).__name__, **parts}}
+    return {"error": None if error is None else encode_error(error)}
 
 
 def raise_outcome(outcome: dict[str, Any]) -> None:
     """Raises the error of `encode_outcome`, if there is one."""
     if (error := outcome["error"]) is not None:
-        error_class = getattr(errors, error["type"], errors.RemoteError)
-        raise error_class(error["where"], error["found"], allowed=error["allowed"], hint=error["hint"])
+        raise decode_error(error)

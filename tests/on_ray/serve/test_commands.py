@@ -117,7 +117,7 @@ def test_update_logs_each_phase_while_it_waits(dashboard, capsys, caplog, monkey
             on_poll()
         return {"stdout": '{"error": null}'}
 
-    monkeypatch.setattr(remote, "execute_command", execute)
+    monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", execute)
     monkeypatch.setattr(remote, "PHASE_INTERVAL_S", 0.0)
     run(capsys, "update", CONFIGS / "serve" / "demo.yaml", "name=old")
     assert caplog.messages[-2:] == ["old: a: downloading", "old: a: loading"] and len(caplog.messages) == 3
@@ -170,7 +170,7 @@ def test_control_job_that_crashes_is_reported_with_its_log(dashboard, capsys, mo
         show("error: unexpected KeyError")
         return {"stdout": ""}
 
-    monkeypatch.setattr(remote, "execute_command", crash)
+    monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", crash)
     assert "KeyError" in run(capsys, "stop", "old", exits=1)[-1]
 
 
@@ -180,5 +180,5 @@ def test_error_of_a_new_driver_is_the_error_of_the_update(dashboard, capsys, mon
 
     dashboard[JOBS_PATH] = []
     monkeypatch.setattr(remote, "submit", lambda job, address: ended("failed", result=fail))
-    monkeypatch.setattr(remote, "execute_command", lambda *_, on_poll, **options: on_poll())
+    monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", lambda *_, on_poll, **options: on_poll())
     assert run(capsys, "update", CONFIGS / "serve" / "demo.yaml", "name=old", exits=2)[-1] == "error: model: is gone"

@@ -248,7 +248,7 @@ def test_a_key_comes_from_a_file_or_the_environment(check, version, monkeypatch)
 def test_a_name_is_checked_on_the_head_and_no_key_travels(check, monkeypatch):
     sent = []
 
-    def execute(arguments, address, *, show, variables):
+    def execute(arguments, address, *, show, variables, on_poll):
         sent.append((arguments, address, variables))
         return {"exit_code": 1, "stdout": '{"verdict": "worse"}', "question": None}
 

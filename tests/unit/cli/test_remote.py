@@ -33,7 +33,7 @@ class Cluster:
         self.calls = []
         self.files = {}
 
-    def execute(self, arguments, address, *, show, working_dir=None, variables=None):
+    def execute(self, arguments, address, *, show, working_dir=None, variables=None, on_poll=None):
         assert address == URL
         self.calls.append(list(arguments))
         folder = working_dir or self.folder
