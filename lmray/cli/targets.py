@@ -72,7 +72,8 @@ def _add_target(function: Callable[..., None], name: str) -> Callable[..., None]
                 values["store"] = target.store
             if target.is_saved:
                 if name in REMOVALS and not values.get("dry_run"):
-                    values["yes"] = _check_removal(name, target, yes=values["yes"])
+                    _check_removal(name, target, yes=values["yes"])
+                    values["yes"] = False
                 print_stderr(f"cluster: {target.address} (saved; `--local` works on this machine)")
                 if name == "artifacts promote" and "@" not in values["artifact"]:
                     _warn_of_local_version(values["artifact"], target)
@@ -104,19 +105,17 @@ def _stays_here(name: str, values: Mapping[str, Any]) -> bool:
     return "context" in values and values["context"].invoked_subcommand is not None
 
 
-def _check_removal(name: str, target: Target, *, yes: bool) -> bool:
+def _check_removal(name: str, target: Target, *, yes: bool) -> None:
     """Keeps a script that was written for this machine's store from deleting on the saved cluster. Raises ConfigError
-    without a terminal, and returns whether the removal may skip its question."""
+    without a terminal. With a terminal, the removal must ask its question despite `yes`."""
     if not can_ask():
         found = "removes nothing on the saved cluster outside a terminal"
         hint = f"add `--address {target.address}` for the cluster's store, or `--local` for this machine's"
         raise ConfigError(f"lmray {name}", found, hint=hint)
 
-    # A script has the terminal that it was started in. But only a command that was typed leads its process group.
-    if yes and os.getpgrp() != os.getpid():
-        print_stderr(f"note: in a script, `--yes` holds for the saved cluster only with `--address {target.address}`")
-        return False
-    return yes
+    # A script has the terminal that it was started in, and after `exec` nothing tells its command from a typed one.
+    if yes:
+        print_stderr(f"note: `--yes` holds for the saved cluster only with `--address {target.address}`")
 
 
 def _warn_of_local_version(name: str, target: Target) -> None:

@@ -66,14 +66,23 @@ def test_a_removal_without_a_terminal_needs_the_address(cli, saved, words):
     assert cli(*words.split(), "--yes", "--address", URL).code == 0
 
 
-@pytest.mark.parametrize(("is_typed", "left"), [(True, []), (False, ["theirs"])])
-def test_in_a_terminal_yes_holds_for_a_typed_removal_and_not_for_a_scripts(cli, saved, monkeypatch, is_typed, left):
+def test_in_a_terminal_yes_holds_for_the_saved_cluster_only_with_its_address(cli, saved, monkeypatch):
+    questions = []
+
+    def decline(question, *, declined):
+        questions.append(question)
+        raise SystemExit(1)
+
     monkeypatch.setattr(targets, "can_ask", lambda: True)
-    monkeypatch.setattr(os, "getpgrp", os.getpid if is_typed else os.getppid)
+    monkeypatch.setattr("lmray.cli.remote.confirm", decline)
+    monkeypatch.setattr(os, "getpgrp", os.getpid)  # as after `exec` in a script
 
-    cli("runs", "remove", "theirs", "--yes")
+    assert f"--address {URL}" in cli("runs", "remove", "theirs", "--yes").err
+    assert list(saved.store.folders("runs")) == ["theirs"]
 
-    assert list(saved.store.folders("runs")) == left
+    cli("runs", "remove", "theirs", "--yes", "--address", URL)
+    assert list(saved.store.folders("runs")) == []
+    assert len(questions) == 1
 
 
 @pytest.mark.parametrize("folder", ["./theirs", "theirs/"])
