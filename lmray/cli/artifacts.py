@@ -235,7 +235,7 @@ def export(
         typer.Argument(
             metavar="FOLDER",
             help="Folder to write to. It must be new or empty. From a cluster, a relative one is downloaded, "
-            "up to 8 GiB, and an absolute one is the cluster's.",
+            "up to 8 GiB, and an absolute one is the cluster's, unless you add --download.",
         ),
     ] = None,
     format: Annotated[
@@ -274,6 +274,9 @@ def export(
         bool,
         typer.Option("--with-system-message", help="With --push: also upload the system message of the training rows."),
     ] = False,
+    download: Annotated[
+        bool, typer.Option("--download", help="From a cluster: write FOLDER on this machine, whatever its path.")
+    ] = False,
 ) -> None:
     """Export an artifact to a folder or to the Hugging Face Hub."""
     if (target is None) == (push is None):
@@ -283,6 +286,8 @@ def export(
         raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
     if with_system_message and push is None:
         raise ConfigError("--with-system-message", "applies only with --push", hint="a folder always has the message")
+    if download and push is not None:
+        raise ConfigError("--download", "applies only with a folder", hint="leave it out, or replace --push by FOLDER")
     from lmray.api.runner.downloads import DOWNLOAD
     from lmray.api.runner.export import ExportOptions, export_for_download, export_to_folder, export_to_hub
 
@@ -306,8 +311,8 @@ def export(
         return
 
     assert target is not None
-    if (download := DOWNLOAD.get()) is not None:
-        value = export_for_download(registry, version, download, options) | {"folder": str(target)}
+    if (to_client := DOWNLOAD.get()) is not None:
+        value = export_for_download(registry, version, to_client, options) | {"folder": str(target)}
     else:
         value = export_to_folder(registry, version, target, options)
     emit(value, str(target), as_json=as_json)

@@ -68,7 +68,8 @@ class Paths:
     downloaded: str | None = None
     """A folder of this machine that the command adds files to. Its `force` lets them replace others."""
     exported: str | None = None
-    """A new folder. A relative path is this machine's, and is downloaded; an absolute one is the cluster's."""
+    """A new folder. A relative path is this machine's, and is downloaded; an absolute one is the cluster's, unless the
+    command's `download` is set."""
     on_cluster: tuple[str, ...] = ()
     """Too large to travel, so they are paths on the cluster."""
     models: tuple[str, ...] = ()
@@ -315,19 +316,24 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
         transfer.folder = values[paths.downloaded]
         transfer.overwrites = values["force"]
     if paths.exported is not None and values[paths.exported] is not None:
-        transfer.folder = _choose_export_folder(values[paths.exported])
+        # The option is not sent along: the cluster has no use for it, and an earlier release would refuse it.
+        transfer.folder = _choose_export_folder(values[paths.exported], download=placed.pop("download"))
     return placed
 
 
-def _choose_export_folder(folder: Path) -> Path | None:
+def _choose_export_folder(folder: Path, *, download: bool) -> Path | None:
     """`folder` if it is this machine's. Raises an LmrayError if it cannot take an export."""
     from lmray.api.runner.downloads import check_empty
 
-    if str(folder).startswith(("/", "~", "hf:")):
-        print_stderr(f"note: {folder} is a folder of the cluster; a relative path downloads to this machine")
+    if str(folder).startswith("hf:"):
+        raise ConfigError("FOLDER", f"`{folder}` is a repository of the Hub", hint=f"`--push {folder}` uploads to it")
+    if str(folder).startswith(("/", "~")) and not download:
+        print_stderr(f"note: {folder} is a folder of the cluster; `--download` writes it on this machine")
         return None
     if ":/" in str(folder):  # a path has lost the second slash of a URL
         raise ConfigError("FOLDER", "is a URL", allowed="a folder, or --push hf:OWNER/NAME")
+
+    folder = Path(os.path.expanduser(folder))
     check_empty(folder)
     return folder
 

@@ -52,6 +52,17 @@ def test_a_download_equals_the_export_on_the_cluster(cli, cluster, adapter):
     assert cli("artifacts", "export", "faq", "mine", "--address", URL).code == 2
 
 
+def test_download_writes_any_path_on_this_machine(cli, cluster, adapter, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for text, folder in (("~/mine", tmp_path / "mine"), (tmp_path / "other", tmp_path / "other")):
+        done = cli("artifacts", "export", "faq", text, "--format=peft", "--download", "--address", URL)
+
+        assert (folder / "adapter_config.json").is_file(), done.err
+        assert not get_checkout_folder(adapter).exists(), "only an export that stays on the cluster keeps its cache"
+        assert "--download" not in cluster.calls[-1]
+    assert cli("artifacts", "export", "faq", "--push=hf:a/b", "--download", "--address", URL).code == 2
+
+
 def test_a_merge_above_the_limit_is_refused_before_it_starts(cli, cluster, adapter, monkeypatch):
     monkeypatch.setattr(downloads, "MAX_DOWNLOAD_BYTES", adapter.num_bytes)
     monkeypatch.setattr("lmray.api.runner.export.export_to_folder", None)
