@@ -164,7 +164,7 @@ class RemoteError(LmrayError):
     origin: str | None = None
 
 
-class _Forwarded(LmrayError):
+class _ForwardedError(LmrayError):
     """The first base of the classes that `decode_remote_error` makes. The second base is `local_class`."""
 
     local_class: type[LmrayError]
@@ -187,7 +187,7 @@ class _Forwarded(LmrayError):
 def _make_forwarded_class(cls: type[LmrayError]) -> type[LmrayError]:
     if cls is LmrayError:
         cls = RemoteError
-    bases = (_Forwarded, cls) if issubclass(cls, RemoteError) else (_Forwarded, cls, RemoteError)
+    bases = (_ForwardedError, cls) if issubclass(cls, RemoteError) else (_ForwardedError, cls, RemoteError)
     return type(cls.__name__, bases, {"local_class": cls, "__module__": cls.__module__})
 
 
@@ -255,7 +255,7 @@ def _select_parts(encoded: Mapping[str, Any]) -> dict[str, Any]:
 
 def _is_own_class(cls: type) -> bool:
     """Whether lmray defines the error class `cls`. A plug-in's class may have the name of one of those."""
-    is_error = issubclass(cls, LmrayError) and not issubclass(cls, _Forwarded)
+    is_error = issubclass(cls, LmrayError) and not issubclass(cls, _ForwardedError)
     return is_error and cls.__module__.startswith("lmray.")
 
 
