@@ -238,8 +238,9 @@ def _find_log_folder() -> Path:
 @contextmanager
 def export_job_metrics(job: Job) -> Iterator[None]:
     """Exports metrics for this driver's job, the waiting jobs and the cluster's GPUs within the block."""
-    gauges = JobGauges(list_jobs)
-    gpus = GpuGauges(lambda path: query_dashboard(connect(), path))
+    address = ray.get_runtime_context().gcs_address  # Ray's variables may say `auto`, or name another cluster
+    gauges = JobGauges(lambda: list_jobs(address))
+    gpus = GpuGauges(lambda path: query_dashboard(connect(address), path))
     done = threading.Event()
 
     def poll() -> None:
