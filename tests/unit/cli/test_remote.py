@@ -7,6 +7,7 @@ import sys
 from contextlib import chdir, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -270,3 +271,15 @@ def test_files_are_written_and_checked_for_the_cluster_and_name_this_machines_pa
 
     sweep = yaml.safe_load(cli("new", "sweep", "job.yaml", "--address", URL).out)
     assert sweep["max_concurrent_trials"] == "auto" and sweep["job"]["extends"].endswith("laptop/project/job.yaml")
+
+
+@pytest.mark.parametrize("has_packages", [False, True])
+def test_a_pending_command_blames_only_a_runtime_environment_that_it_has(monkeypatch, caplog, has_packages):
+    statuses = iter(["pending"] * command.BUSY_POLLS + ["succeeded"])
+    run = Mock(id="id", status=lambda: next(statuses), logs=lambda: "id\nid {}\n")
+    monkeypatch.setattr(command, "FIRST_POLL_S", 0)
+
+    command.await_reply(run, print, lambda: None, has_packages=has_packages)
+
+    (note,) = caplog.messages
+    assert ("runtime environment" in note) == has_packages
