@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmray.errors import RunConflictError, CapacityError, ConfigError
+from lmray.errors import CapacityError, ConfigError, RunConflictError
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.listing import list_runs
 from lmray.store.runs.owner import name_owner_in_refusals, read_owners, write_owner_if_new
