@@ -18,6 +18,7 @@ from lmray.common.redaction import redact_urls
 from lmray.errors import ConfigError
 from lmray.store.storage.target import (
     ADDRESS_VARIABLES,
+    HEADERS_VARIABLE,
     STORE_VARIABLE,
     TOKEN_VARIABLES,
     SavedCluster,
@@ -44,13 +45,20 @@ def connect(
     runtime_env: RuntimeEnvFile = None,
     forget: Annotated[bool, typer.Option("--forget", help="Forget the saved cluster.")] = False,
     as_json: AsJson = False,
+    ca_bundle: Annotated[
+        str | None, typer.Option(metavar="FILE", help="PEM file with the CA that signed the address's certificate.")
+    ] = None,
+    headers_file: Annotated[
+        str | None, typer.Option(metavar="FILE", help="File with a line `Name: value` for each header of an ingress.")
+    ] = None,
 ) -> None:
     """Check a cluster, and save it for every command that takes --address. Without a URL, show the saved one.
 
     Example: lmray connect http://HOST:8265 --token-file ~/cluster.token
     """
-    if url is None and (token_file or runtime_env):
-        raise ConfigError("URL", "is missing", allowed="lmray connect URL [--token-file FILE] [--runtime-env FILE]")
+    if url is None and (token_file or runtime_env or ca_bundle or headers_file):
+        hint = "give the URL and all options again: `lmray connect` shows what is saved"
+        raise ConfigError("URL", "is missing", allowed="lmray connect URL [OPTIONS]", hint=hint)
     if url is not None and forget:
         raise ConfigError("--forget", "takes no URL", hint="lmray connect --forget")
 
@@ -58,7 +66,7 @@ def connect(
         was_saved = forget_cluster()
         emit({"forgotten": was_saved}, "forgotten" if was_saved else "no cluster is saved", as_json=as_json)
     elif url is not None:
-        cluster = _make_cluster(url, token_file, runtime_env)
+        cluster = _make_cluster(url, token_file, runtime_env, ca_bundle, headers_file)
         facts = _check_cluster(cluster)
         save_cluster(cluster)
         _print_cluster(cluster, facts, as_json=as_json)
@@ -83,14 +91,28 @@ def describe_cluster() -> None:
     print(json.dumps(facts | {"may_have_gpus": bool(gpus) or has_gpus()}))
 
 
-def _make_cluster(url: str, token_file: str | None, runtime_env: str | None) -> SavedCluster:
+def _make_cluster(
+    url: str, token_file: str | None, runtime_env: str | None, ca_bundle: str | None, headers_file: str | None
+) -> SavedCluster:
     from lmray.on_ray.runtime_env import FILE_VARIABLE
 
     if token_file is None and not os.environ.get("RAY_AUTH_TOKEN"):  # Ray prefers that variable to the file
         token_file = os.environ.get("RAY_AUTH_TOKEN_PATH")
     runtime_env = runtime_env or os.environ.get(FILE_VARIABLE)
-    cluster = SavedCluster(parse_dashboard_url(url), _make_absolute(token_file), _make_absolute(runtime_env))
+    cluster = SavedCluster(
+        parse_dashboard_url(url),
+        token_file=_make_absolute(token_file),
+        runtime_env=_make_absolute(runtime_env),
+        ca_bundle=_make_absolute(ca_bundle),
+        headers_file=_make_absolute(headers_file),
+    )
+
+    if cluster.ca_bundle and not cluster.address.startswith("https://"):
+        found = f"has no use for {cluster.address}, which has no TLS"
+        raise ConfigError("--ca-bundle", found, hint="give the address that begins with https://")
     cluster.read_token()
+    cluster.read_headers()
+    cluster.check_ca_bundle()
     return cluster
 
 
@@ -112,7 +134,11 @@ def _check_cluster(cluster: SavedCluster) -> dict[str, Any]:
     from lmray.on_ray.jobs.cluster_version import fetch_version, warn_of_version
     from lmray.on_ray.runtime_env import FILE_VARIABLE
 
-    hidden = [FILE_VARIABLE, *TOKEN_VARIABLES] if cluster.token_file else [FILE_VARIABLE]
+    hidden = [FILE_VARIABLE]
+    if cluster.token_file:
+        hidden += TOKEN_VARIABLES
+    if cluster.headers_file:
+        hidden.append(HEADERS_VARIABLE)
     with try_cluster(cluster), restore_variables(*hidden):
         for name in hidden:
             os.environ.pop(name, None)
@@ -134,6 +160,10 @@ def _print_cluster(cluster: SavedCluster, facts: Mapping[str, Any], *, as_json: 
             lines["GPUs"] += ", until the autoscaler adds some"
     lines["token file"] = cluster.token_file or "-"
     lines["runtime env"] = cluster.runtime_env or "-"
+    if cluster.ca_bundle:
+        lines["CA bundle"] = cluster.ca_bundle
+    if cluster.headers_file:
+        lines["headers file"] = cluster.headers_file
     lines["saved in"] = str(get_cluster_file())
 
     text = "\n".join(f"{label:<12} {value}" for label, value in lines.items())
@@ -158,3 +188,6 @@ def _note_variables(cluster: SavedCluster) -> None:
     if os.environ.get("RAY_AUTH_TOKEN"):
         other_shells = "the saved token file" if cluster.token_file else "no saved token; --token-file saves one"
         print_stderr(f"note: this shell sends the token in RAY_AUTH_TOKEN; other shells have {other_shells}")
+    if os.environ.get(HEADERS_VARIABLE):
+        other_shells = "only the saved headers file" if cluster.headers_file else "none; --headers-file saves them"
+        print_stderr(f"note: this shell sends the headers in {HEADERS_VARIABLE}; other shells have {other_shells}")

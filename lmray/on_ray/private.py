@@ -71,6 +71,9 @@ in `_system_config`."""
 STARTUP_TIMEOUT_TEXT = "timed out during startup"
 NO_JOB_AGENT_TEXT = "No available agent to submit job"
 TOKEN_REFUSED_TEXT = "Authentication failed"
+TOKEN_REPLY_TEXTS = ("Unauthorized: Missing authentication token", "Forbidden: Invalid authentication token")
+"""Ray's own replies with the status 401 and 403. Any other such reply is a proxy's."""
+UNKNOWN_JOB_TEXTS = ("status code 404: Job ", " does not exist")
 OUT_OF_MEMORY_TEXTS = ("NODE_OUT_OF_MEMORY", "node running low on memory", "node was running low on memory")
 
 _PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
@@ -325,8 +328,10 @@ KUBERAY_CONFIG = Feature(
 )
 CLIENT_REQUESTS = Feature(
     ("ray.job_submission:JobSubmissionClient._do_request",),
-    "the dashboard is asked with your token only, without other headers or cookies",
+    "the dashboard is asked with your token only, without other headers, cookies or a CA bundle",
 )
+SECOND_TOKEN_HEADER = "X-Ray-Authorization"
+"""Where Ray looks for its token if a request has no header `Authorization`."""
 
 
 class Gcs(Protocol):
@@ -375,8 +380,24 @@ def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:
     return AutoscalingConfigProducer(cluster_name, namespace)()
 
 
+def make_job_client(
+    url: str, *, headers: dict[str, str] | None, verify: str | bool, send: Callable[..., Response]
+) -> JobSubmissionClient:
+    """A `JobSubmissionClient` that makes each request as `send(request, method, path, **options)`.
+
+    `request` is Ray's own function for `(method, path, **options)`, which passes the options on to `requests`.
+    """
+    from ray.job_submission import JobSubmissionClient
+
+    client = JobSubmissionClient.__new__(JobSubmissionClient)  # `__init__` already makes requests
+    if CLIENT_REQUESTS.is_available():
+        client._do_request = partial(send, partial(JobSubmissionClient._do_request, client))
+    client.__init__(url, headers=headers, verify=verify)
+    return client
+
+
 def request_dashboard(client: JobSubmissionClient, path: str, *, timeout_s: float) -> Response:
-    """A GET with the address, token, cookies and certificates of a `JobSubmissionClient`."""
+    """A GET with the address, headers, cookies and certificates of a `JobSubmissionClient`."""
     if CLIENT_REQUESTS.is_available():
         return client._do_request("GET", path, timeout=timeout_s)
     import requests

@@ -1,7 +1,8 @@
 """Client for a cluster's Jobs API; every failure becomes a RemoteError.
 
 Ray's client reads the user's token once per process, and before 2.61 only with RAY_AUTH_MODE=token, so this module
-sends the token itself when a cluster requires it. The token is never put into a job.
+sends the token itself when a cluster requires it. The token is never put into a job. `transport.py` has what
+an ingress in front of the cluster needs.
 """
 
 from __future__ import annotations
@@ -24,6 +25,13 @@ from lmray.on_ray import private
 from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
 from lmray.on_ray.environment import read_user_token, restore_variables
+from lmray.on_ray.jobs.transport import (
+    INGRESS_HINT,
+    Transport,
+    explain_failed_request,
+    make_timeout_error,
+    make_transport,
+)
 from lmray.store.storage.target import LOCAL_DASHBOARD, TOKEN_VARIABLES, find_saved_cluster, get_named_cluster
 
 DEFAULT_URL = LOCAL_DASHBOARD
@@ -56,29 +64,24 @@ def connect(address: str | None = None) -> JobSubmissionClient:
         raise ConfigError(f"address `{url}`", "is a Ray Client address", allowed=allowed, hint=hint)
     for name in VERBOSE_LOGGERS:
         logging.getLogger(name).setLevel(logging.WARNING)
+
+    # The default address stands for this machine's Ray, even if a tunnel leads from there to the saved cluster.
+    is_named = (address or get_named_cluster(os.environ)) not in (None, "local")
+    saved = find_saved_cluster(url) if is_named else None
+    transport = make_transport(url, saved, connect_timeout_s=CONNECT_TIMEOUT_S)
+
     with convert_api_errors(url):
         _check_reachable(url)
-        # The default address stands for this machine's Ray, even if a tunnel leads from there to the saved cluster.
-        is_named = (address or get_named_cluster(os.environ)) not in (None, "local")
-        if is_named and (token := _read_saved_token(url)) is not None:
-            return _make_client(url, {"Authorization": f"Bearer {token}"})
+        # The saved token goes only into one client's headers. From the environment, Ray would send it to any cluster.
+        has_token_variable = any(os.environ.get(name) for name in TOKEN_VARIABLES)
+        if saved is not None and saved.token_file is not None and not has_token_variable:
+            return _make_client(url, {"Authorization": f"Bearer {saved.read_token()}"}, transport)
         try:
-            return _make_client(url)
+            return _make_client(url, None, transport)
         except AuthenticationError:
             if (token := read_user_token()) is None:
                 raise
-            return _make_client(url, {"Authorization": f"Bearer {token}"})
-
-
-def _read_saved_token(url: str) -> str | None:
-    """The token that `lmray connect` has saved for exactly this URL. None if an environment variable gives a token.
-
-    Put the saved token only into one client's headers. From the environment, Ray would send it to any cluster.
-    """
-    if any(os.environ.get(name) for name in TOKEN_VARIABLES):
-        return None
-    saved = find_saved_cluster(url)
-    return None if saved is None else saved.read_token()
+            return _make_client(url, {"Authorization": f"Bearer {token}"}, transport)
 
 
 def query_dashboard(client: JobSubmissionClient, path: str) -> Any | None:
@@ -89,7 +92,7 @@ def query_dashboard(client: JobSubmissionClient, path: str) -> Any | None:
             return None
         is_json = "json" in response.headers.get("Content-Type", "")
         return response.json() if is_json else response.content.decode("utf-8", "replace")
-    except (requests.exceptions.RequestException, AuthenticationError, ValueError):
+    except (requests.exceptions.RequestException, AuthenticationError, RemoteError, ValueError):
         return None
 
 
@@ -100,29 +103,27 @@ def query_jobs(client: JobSubmissionClient) -> list[Mapping[str, Any]] | None:
 
 
 def _check_reachable(url: str) -> None:
-    """Tries to connect to `url` with a timeout, which Ray's client lacks.
+    """Tries to connect to an address of the form HOST:PORT with a timeout, which Ray's client lacks.
 
     Raises:
         RemoteError: If the connection times out.
         ConnectionError: If nothing listens at `url`.
     """
     host, _, port = url.rpartition(":")
+    if "://" in url or not port.isdecimal():
+        return
     try:
-        if "://" in url:
-            requests.get(f"{url}/api/version", timeout=CONNECT_TIMEOUT_S, allow_redirects=False).close()
-        elif port.isdecimal():
-            socket.create_connection((host.strip("[]"), int(port)), timeout=CONNECT_TIMEOUT_S).close()
-    except (requests.exceptions.Timeout, TimeoutError):
-        found = f"no response within {CONNECT_TIMEOUT_S:g} s"
-        raise RemoteError(url, found, hint="check host and port, and whether a firewall blocks them") from None
+        socket.create_connection((host.strip("[]"), int(port)), timeout=CONNECT_TIMEOUT_S).close()
+    except TimeoutError:
+        raise make_timeout_error(url, CONNECT_TIMEOUT_S) from None
     except socket.gaierror as error:
         raise ConnectionError(url) from error
 
 
-def _make_client(url: str, headers: dict[str, str] | None = None) -> JobSubmissionClient:
+def _make_client(url: str, headers: dict[str, str] | None, transport: Transport) -> JobSubmissionClient:
     with restore_variables("RAY_API_SERVER_ADDRESS"):
         os.environ["RAY_API_SERVER_ADDRESS"] = url  # in Ray, the environment overrides the argument
-        return JobSubmissionClient(url, headers=headers)
+        return private.make_job_client(url, headers=headers, verify=transport.ca_bundle or True, send=transport.send)
 
 
 @contextmanager
@@ -130,15 +131,31 @@ def convert_api_errors(where: str) -> Iterator[None]:
     try:
         yield
     except AuthenticationError as error:
-        was_sent = str(error).startswith(private.TOKEN_REFUSED_TEXT)  # only Ray's message distinguishes the two
-        found = "the token was refused (403)" if was_sent else "requires a token, and none was sent (401)"
-        raise RemoteError(where, found, hint=_TOKEN_HINT) from None
-    except (ConnectionError, requests.exceptions.ConnectionError):
+        raise _explain_refusal(where, str(error)) from None
+    except (ConnectionError, requests.exceptions.ConnectionError) as error:
         hint = "start one with `ray start --head`, or name another with --address or `lmray connect URL`"
-        raise RemoteError(where, "no Jobs API responds at this address", hint=hint) from None
+        unreachable = RemoteError(where, "no Jobs API responds at this address", hint=hint)
+        raise explain_failed_request(where, error) or unreachable from None
     except (RuntimeError, ValueError, requests.exceptions.RequestException) as error:
         first_line = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)
         raise RemoteError(where, f"the Jobs API failed: {first_line[:300]}") from error
+
+
+def _explain_refusal(where: str, message: str) -> RemoteError:
+    """The error for a 401 or a 403. Only Ray's `message` tells which of the two it was, and who has sent it."""
+    is_forbidden = message.startswith(private.TOKEN_REFUSED_TEXT)
+    if any(text in message for text in private.TOKEN_REPLY_TEXTS):
+        found = "the token was refused (403)" if is_forbidden else "requires a token, and none was sent (401)"
+        return RemoteError(where, found, hint=_TOKEN_HINT)
+
+    found = f"the request was refused ({403 if is_forbidden else 401}), probably by a proxy in front of Ray"
+    hint = f"{INGRESS_HINT}. `--token-file FILE` adds Ray's own token, and NO_PROXY gets past this shell's proxy"
+    return RemoteError(where, found, hint=hint)
+
+
+def is_unknown_job(error: RemoteError) -> bool:
+    """Whether an error of `convert_api_errors` is the cluster's reply that it has no such job."""
+    return all(text in str(error.__cause__) for text in private.UNKNOWN_JOB_TEXTS)
 
 
 def start_job(client: JobSubmissionClient, **options: Any) -> None:

@@ -6,7 +6,6 @@ finished job is resubmitted under the next number and resumes from its last chec
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 import tempfile
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 
 import lmray
+from lmray.common.logs import get_logger
 from lmray.config.decode import dump_for_hash
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
@@ -33,7 +33,7 @@ from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, NODES_PATH, fetch_recor
 from lmray.on_ray.compatibility import MIN_VERSIONS as MIN_VERSIONS
 from lmray.on_ray.compatibility import NEWEST_RAY as NEWEST_RAY
 from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
-from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, query_jobs, start_job
+from lmray.on_ray.jobs.client import connect, convert_api_errors, is_unknown_job, query_dashboard, query_jobs, start_job
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
 from lmray.on_ray.runtime_env import RuntimeEnvSource, apply_runtime_env, make_image_error, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
@@ -53,11 +53,17 @@ MISSING_PACKAGE_HINT = "the cluster lacks a package; `--runtime-env FILE` brings
 POLL_S = 1.0
 ENDED = ("succeeded", "failed", "stopped")
 MAX_MISSED_POLLS = 10
+MAX_OUTAGE_S = 300.0
+"""How long following a log waits for a cluster that does not answer."""
+LOG_CHARS_PER_S = 250_000
+MAX_LOG_PAUSE_S = 60.0
+"""Ray sends a log only as a whole. So a long log is fetched less often, but at least this often."""
 MAX_CONCURRENT_REQUESTS = 8
 MAX_UNNAMED = 20
 """A plain `ray job submit` has no name in its metadata. A lookup by name fetches the records of this many of the latest
 such submissions, and of all that are active."""
 STATUS_PATH = "/api/cluster_status"
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -86,20 +92,50 @@ class Run:
             return self.client.get_job_logs(self.id)
 
     def follow(self) -> Iterator[str]:
-        """Streams the job's output from the beginning until the job exits."""
-        loop = asyncio.new_event_loop()
-        chunks = self.client.tail_job_logs(self.id)
-        try:
-            while True:
-                with convert_api_errors(f"job `{self.id}`"):
-                    try:
-                        chunk = loop.run_until_complete(anext(chunks))
-                    except StopAsyncIteration:
-                        return
-                yield chunk
-        finally:
-            loop.run_until_complete(chunks.aclose())  # type: ignore[attr-defined]  # it is an async generator
-            loop.close()
+        """Streams the job's output from the beginning until the job exits, each line once. Raises RemoteError if the
+        cluster does not know the job, or has not answered for five minutes."""
+        shown = ""
+        for log in self._poll_log():
+            if shown.startswith(log):  # nothing is new, or the node that has the log is away
+                continue
+            yield log.removeprefix(shown)  # a log that has been rotated is new as a whole
+            shown = log
+
+    def _poll_log(self) -> Iterator[str]:
+        """Yields the log again and again: its complete lines while the job runs, and all of it once the job has ended.
+
+        Ray's WebSocket is not used. It is silent while a job waits, so load balancers close it, and Ray's client
+        opens it without the user's proxy.
+        """
+        next_fetch = 0.0
+        outage_start = None
+        while True:
+            log = None
+            try:
+                has_ended = self.status() in ENDED  # asked first, so that the log of an ended job is whole
+                if has_ended or time.monotonic() >= next_fetch:
+                    log = self.logs()
+            except RemoteError as error:
+                if is_unknown_job(error):
+                    raise
+                if outage_start is None:
+                    outage_start = time.monotonic()
+                    logger.warning(f"{error.where}: {error.found}; trying again for {MAX_OUTAGE_S / 60:g} minutes")
+                if time.monotonic() - outage_start > MAX_OUTAGE_S:
+                    follow = f"lmray jobs logs {self.id} --follow --address {self.client.get_address()}"
+                    logger.info(f"note: the job may still run, and `{follow}` shows it again")
+                    raise
+                time.sleep(POLL_S)
+                continue
+
+            outage_start = None
+            if log is not None:
+                if has_ended:
+                    yield log
+                    return
+                yield log[: log.rfind("\n") + 1]
+                next_fetch = time.monotonic() + min(len(log) / LOG_CHARS_PER_S, MAX_LOG_PAUSE_S)
+            time.sleep(POLL_S)
 
     def wait(self) -> str:
         """Blocks until the job ends, and returns its status. Tolerates short outages of the cluster."""

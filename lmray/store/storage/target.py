@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -25,19 +26,24 @@ FILE_VARIABLE = "LMRAY_CLUSTER_FILE"
 STORE_VARIABLE = "LMRAY_STORE"
 ADDRESS_VARIABLES = ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS")
 TOKEN_VARIABLES = ("RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
+HEADERS_VARIABLE = "RAY_JOB_HEADERS"
+"""Headers as a JSON object, which `ray job` also sends."""
 JOB_VARIABLES = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RAYLET_PID")
 """Ray sets the first for a submission's entrypoint, and the second for every worker."""
 LOCAL_DASHBOARD = "http://127.0.0.1:8265"
 DEFAULT_STORE = "~/.lmray/store"
+HEADER_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 
 
 @dataclass(frozen=True)
 class SavedCluster:
-    """What `lmray connect` remembers. The files have absolute paths, and the token itself is never saved."""
+    """What `lmray connect` remembers. The files have absolute paths, and their content is never saved."""
 
     address: str
     token_file: str | None = None
     runtime_env: str | None = None
+    ca_bundle: str | None = None
+    headers_file: str | None = None
 
     def has_address(self, address: str) -> bool:
         return address.rstrip("/") == self.address
@@ -57,6 +63,38 @@ class SavedCluster:
         if not (token and token.isascii() and token.isprintable()):
             raise ConfigError(where, "does not hold a token", allowed="one line of ASCII text", hint=hint)
         return token
+
+    def read_headers(self) -> dict[str, str]:
+        """Raises ConfigError if the file of headers is unreadable, empty or invalid."""
+        if self.headers_file is None:
+            return {}
+
+        where = f"headers file `{self.headers_file}`"
+        hint = "put a line `Name: value` there for each header, or save another file with `lmray connect`"
+        try:
+            text = Path(self.headers_file).read_text(encoding="utf-8-sig", errors="replace")
+        except OSError as error:
+            raise ConfigError(where, f"cannot be read: {error.strerror}", hint=hint) from None
+        headers = parse_headers(text, where)
+        if not headers:
+            raise ConfigError(where, "holds no header", hint=hint)
+        return headers
+
+    def check_ca_bundle(self) -> None:
+        """Raises ConfigError unless the CA bundle, if there is one, is a file of certificates."""
+        if self.ca_bundle is None:
+            return
+        import ssl
+
+        where = f"CA bundle `{self.ca_bundle}`"
+        hint = "put the certificate of your company's CA there, or save another file with `lmray connect`"
+        try:
+            ssl.create_default_context(cafile=self.ca_bundle)
+        except ssl.SSLError:
+            allowed = "PEM, which has a line `-----BEGIN CERTIFICATE-----`"
+            raise ConfigError(where, "holds no valid certificate", allowed=allowed, hint=hint) from None
+        except OSError as error:
+            raise ConfigError(where, f"cannot be read: {error.strerror}", hint=hint) from None
 
 
 @dataclass(frozen=True)
@@ -148,6 +186,37 @@ def parse_dashboard_url(text: str) -> str:
     return f"{parts.scheme}://{parts.netloc}{parts.path}".rstrip("/")  # a browser's address ends in `#/overview`
 
 
+def parse_headers(text: str, where: str) -> dict[str, str]:
+    """Parses lines of `Name: value`, or a JSON object. Raises ConfigError, which quotes nothing of `text`, because
+    any part of it may be a secret."""
+    allowed = """lines like `X-Team: search`, or a JSON object like {"X-Team": "search"}"""
+    entries: dict[str, tuple[str, object]] = {}
+    if text.lstrip().startswith("{"):
+        try:
+            pairs = json.loads(text, object_pairs_hook=list)  # a dict would hide a repeated name
+        except ValueError:
+            raise ConfigError(where, "is not valid JSON", allowed=allowed) from None
+        for number, (name, value) in enumerate(pairs, start=1):
+            entries[f"entry {number}"] = (name, value)
+    else:
+        for number, line in enumerate(text.splitlines(), start=1):
+            if line.strip() and not line.lstrip().startswith("#"):
+                name, _, value = line.partition(":")
+                entries[f"line {number}"] = (name.strip(), value)
+
+    headers: dict[str, str] = {}
+    for place, (name, value) in entries.items():
+        if not (HEADER_NAME.fullmatch(name) and isinstance(value, str) and value.strip()):
+            raise ConfigError(where, f"{place} is not a header's name with a value", allowed=allowed)
+        value = value.strip()
+        if not (value.isascii() and value.isprintable()):
+            raise ConfigError(where, f"{place} has an invalid value", allowed="one line of ASCII text")
+        if name.lower() in map(str.lower, headers):
+            raise ConfigError(where, f"{place} repeats the name of an earlier header", hint="keep one of them")
+        headers[name] = value
+    return headers
+
+
 def get_cluster_file() -> Path:
     # Unlike `Path.home`, this does not raise for a container's user who has no home.
     return Path(os.path.expanduser(os.environ.get(FILE_VARIABLE) or "~/.lmray/cluster.json")).absolute()
@@ -185,11 +254,17 @@ def _decode(tree: object) -> SavedCluster:
     for field in fields(SavedCluster):
         if not isinstance(tree.get(field.name), str | None):
             raise ConfigError(field.name, "is not text")
-    return SavedCluster(parse_dashboard_url(tree["address"]), tree.get("token_file"), tree.get("runtime_env"))
+    return SavedCluster(
+        parse_dashboard_url(tree["address"]),
+        token_file=tree.get("token_file"),
+        runtime_env=tree.get("runtime_env"),
+        ca_bundle=tree.get("ca_bundle"),
+        headers_file=tree.get("headers_file"),
+    )
 
 
 def find_saved_cluster(address: str) -> SavedCluster | None:
-    """The saved cluster, if it has exactly this address. Its token and runtime environment are for no other."""
+    """The saved cluster, if it has exactly this address. Its files are for no other address."""
     saved = read_saved_cluster()
     return saved if saved is not None and saved.has_address(address) else None
 

@@ -22,7 +22,7 @@ def sent(cluster, monkeypatch, tmp_path):  # noqa: F811
     """The URLs that were sent a token. Every URL requires the one in the file `token`."""
     urls = []
 
-    def make_client(url, headers=None):
+    def make_client(url, headers, transport):
         if headers:
             urls.append(url)
         if headers != {"Authorization": "Bearer hunter2"}:
