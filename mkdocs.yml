@@ -42,6 +42,7 @@ nav:
           - tutorials/cluster.md
           - tutorials/sweep.md
           - tutorials/endpoint.md
+      - laptop.md
       - python-guide.md
       - Job files: repository/configs/README.md
       - troubleshooting.md
