@@ -89,11 +89,17 @@ class Transport:
             return request(method, path, **options)
         options.setdefault("timeout", self._connect_timeout_s if path == VERSION_PATH else READ_TIMEOUT_S)
         try:
-            return _retry(partial(request, method, path, **options))
+            response = _retry(partial(request, method, path, **options))
         except requests.exceptions.Timeout:
             if path == VERSION_PATH:
                 raise make_timeout_error(self.url, self._connect_timeout_s) from None
             raise
+
+        if path == VERSION_PATH and response.status_code in GATEWAY_STATUSES:
+            found = f"a proxy answers, but does not reach Ray's dashboard ({response.status_code})"
+            hint = "check that the head is up, and where the ingress leads; NO_PROXY gets past this shell's proxy"
+            raise RemoteError(self.url, found, hint=hint)
+        return response
 
     def _add_headers(self, request: PreparedRequest) -> PreparedRequest:
         # An ingress that takes `Authorization` for its own login must remove it, and Ray then reads its second header.

@@ -206,6 +206,7 @@ def test_a_proxys_reply_names_its_remedy_and_no_secret(serve):
         ("/ray/api/version", (401, {}, "Unauthorized: Missing authentication token"), "get-auth-token"),
         ("/ray/api/version", (200, page, "<form>"), "login form"),
         ("/ray/api/version", (404, page, ""), "path prefix"),
+        ("/ray/api/version", (502, page, ""), "head is up"),
         ("/ray/api/version", (301, {"Location": "/new/api/version"}, ""), f"connect {server.url[:-4]}/new`"),
     ]
     for key, answer, remedy in cases:
