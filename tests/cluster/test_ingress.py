@@ -184,14 +184,18 @@ def test_a_followed_job_outlives_the_ingress(company, followed):
     assert followed.count("step 2/2") == company.run("lmray jobs logs big").count("step 2/2") > 0
 
 
-def test_remote_commands_and_downloads(company, followed):
+def test_a_model_is_promoted_and_exported(company, followed):
     company.run("lmray artifacts promote router production")
     company.run("lmray artifacts export router adapter --format peft")
     assert (company.folder / "adapter" / "adapter_model.safetensors").exists()
 
+
+def test_a_download_in_parts(company, connected):
     content = os.urandom(3 * 2**20)  # a smaller file would come within the command's reply
-    (company.root / "cluster" / "store" / "runs" / "big" / "large.bin").write_bytes(content)
-    company.run("lmray runs download big large.bin --out files")
+    run = company.root / "cluster" / "store" / "runs" / "old"
+    run.mkdir(parents=True)
+    (run / "large.bin").write_bytes(content)
+    company.run("lmray runs download old large.bin --out files")
     assert (company.folder / "files" / "large.bin").read_bytes() == content
 
 
