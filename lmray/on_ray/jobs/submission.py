@@ -24,7 +24,7 @@ import lmray
 from lmray.common.logs import get_logger
 from lmray.config.decode import dump_for_hash
 from lmray.context import Result
-from lmray.errors import ConfigError, RemoteError, did_you_mean
+from lmray.errors import ConfigError, RemoteError, decode_remote_error, did_you_mean
 from lmray.launcher.command_line import COMMAND_KEY, SUBMITTING
 from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
@@ -153,7 +153,8 @@ class Run:
             time.sleep(POLL_S)
 
     def result(self) -> Result:
-        """Waits for the job to end, and returns its result. Raises RemoteError if the job failed."""
+        """Waits for the job to end, and returns its result. Raises RemoteError if the job failed; an error of lmray
+        also keeps its own class, such as DataError."""
         status = self.wait()
         record = self.read_record()
         printed = (record.outcome if record else last_result(self.logs())) or {}
@@ -167,7 +168,12 @@ class Run:
         hint = f"`lmray jobs logs {self.id}` shows its output"
         if "ModuleNotFoundError" in str(found):
             hint = f"{MISSING_PACKAGE_HINT}; {hint}"
-        raise RemoteError(f"job `{self.id}`", str(found), hint=hint)
+        if "raised" not in printed:  # a crash, a gate, or a job of an earlier release
+            raise RemoteError(f"job `{self.id}`", str(found), hint=hint)
+
+        error = decode_remote_error(printed["raised"], f"job `{self.id}`", hint=hint)
+        error.exit_code = 1  # the job has failed; the input of the command that waits for it was valid
+        raise error
 
     def stop(self) -> bool:
         """Sends SIGTERM, which asks the job to save and exit. Ray kills the job after `STOP_WAIT_S`. Returns whether

@@ -23,7 +23,7 @@ import lmray
 from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode, dump
 from lmray.context import Result
-from lmray.errors import CapacityError, ConfigError, RemoteError
+from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.job import PipelineJob, ServeJob, TrainJob
 from lmray.launcher.listing import find_stored_job
 from lmray.launcher.state import explain
@@ -281,6 +281,8 @@ def test_failed_job_reports_its_error(head, token, job, tiny_data):
     with pytest.raises(RemoteError, match=r"row|column|completion") as caught:
         run.result()
     assert f"lmray jobs logs {run.id}" in str(caught.value)
+    assert isinstance(caught.value, DataError)
+    assert caught.value.exit_code == 1
 
 
 JOINED = """
