@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import cast
 
-from lmray.api.event_loop import suspend_event_loop
 from lmray.api.location import Location
 from lmray.api.results import JobResult
 from lmray.common.logs import get_logger
@@ -36,20 +33,6 @@ class SubmittedJob(Run):
             stop = f"lmray jobs stop {self.id} --address {self.location.address}"
             logger.info(f"job `{self.id}` goes on: the same call waits for it again, and `{stop}` stops it")
             raise
-
-    def follow(self) -> Iterator[str]:
-        """Streams the job's output from the beginning, until the job exits."""
-        chunks = cast(Generator[str, None, None], super().follow())
-        try:
-            while True:
-                with suspend_event_loop():  # not across the `yield`: the caller may await between two chunks
-                    chunk = next(chunks, None)
-                if chunk is None:
-                    return
-                yield chunk
-        finally:
-            with suspend_event_loop():
-                chunks.close()
 
     def _read_progress(self) -> ProgressState | None:
         try:
