@@ -72,7 +72,7 @@ def walk_all(draws: Sequence[Draw], lines: TextIO) -> int:
 
 
 def set_up() -> None:
-    """Leaves out what takes longer than a tiny run, as `tests/conftest.py` does."""
+    """Leaves out what takes longer than a tiny run, as `tests/fixtures.py` does."""
     torch.set_num_threads(1)
     gc.set_threshold(50_000)
     disable_plots()
