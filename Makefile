@@ -33,7 +33,7 @@ FLOWER := .venv/flower/bin
 
 # What tests/cluster runs.
 PROGRAMS := .venv/cluster
-CONDA_PACKAGES := kubernetes-server kubernetes-client etcd seaweedfs
+CONDA_PACKAGES := kubernetes-server kubernetes-client etcd seaweedfs nginx
 
 # Apart from the other packages, since PyTorch behaves differently once it finds Triton.
 DRY_RUN := .venv/dry-run
@@ -56,13 +56,13 @@ DOCS := .venv/docs
 DOCS_PACKAGES := zensical==0.1.6 pymdown-extensions==14.0.1 tomli==2.5.0
 
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
-QUICK := -m pytest $(IN_TWO) --quick -m "not integration and not slow and not gpu"
+QUICK := -m pytest --quick -m "not integration and not slow and not gpu"
 
 # The lowest and the highest versions that pyproject.toml allows.
 OLDEST := .venv/oldest/bin
 NEWEST := .venv/newest/bin
 
-# Lint but for the types, which a test checks beside the other tests.
+# Lint but for the types, which take minutes.
 define STYLE
 @echo "lint: ruff"
 @$(BIN)/ruff check --quiet --output-format concise .
@@ -91,7 +91,7 @@ TEST_ALIASES := test-resume test-chaos test-nodes test-pipelines test-endpoints 
   test-newest-ray
 
 .PHONY: help venv demo test test-changed test-integration test-shard $(TEST_GROUPS) $(TEST_ALIASES) test-full test-gpu \
-  llama-cpp dashboards docs lint
+  record-costs llama-cpp dashboards docs lint
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' Makefile
@@ -101,10 +101,10 @@ venv: $(READY)  ## sets up .venv with lmray and everything it needs
 demo: $(or $(wildcard $(READY)),$(LEAN))  ## fine-tunes, registers, serves and queries a small model, on this machine
 	@$(BIN)/lmray demo
 
-test: $(READY)  ## lint, types and the quick tests: five minutes on two cores
+test: $(READY)  ## style, import layers and the quick tests: about four minutes on two cores
 	$(STYLE)
-	@$(BIN)/python $(QUICK)
-	@echo "make test: CI also runs make test-integration and make test-shard; make help lists the groups of slow tests"
+	@$(BIN)/python $(QUICK) $(IN_TWO)
+	@echo "make test: CI also runs make lint, make test-integration and make test-shard; make help lists the slow tests"
 
 test-changed: $(READY)  ## lint, types and the tests of what differs from origin/main, or from BASE=COMMIT
 	$(STYLE)
@@ -112,9 +112,12 @@ test-changed: $(READY)  ## lint, types and the tests of what differs from origin
 
 # Three test processes, because those with Ray mostly wait: one begins with `on_ray`, another with `e2e`
 # (tests/conftest.py).
-test-integration: $(READY)  ## the other tests that guard a commit: models on disk, Ray, ranks, buckets, a browser
+test-integration: $(READY)  ## the other tests that guard a commit: costly ones, models on disk, Ray, ranks, buckets, a browser
 	@$(BIN)/python -m pytest $(IN_TWO) --numprocesses 3 -m "integration and not slow and not gpu" \
 	  --durations-path=tests/durations.json $(ARGS)
+
+record-costs: $(READY)  ## measures which tests cost too much for make test; ARGS=tests/unit/config only those
+	@$(BIN)/python $(QUICK) --store-costs $(ARGS)
 
 test-shard: $(READY)  ## CI's slow tests: 15 minutes for the last day's commits, 10 in rotation; SHARD=0 runs one shard
 	@$(BIN)/python -m tests.shards $(if $(SHARD),--shard=$(SHARD)) $(if $(DEADLINE),--deadline=$(DEADLINE))
@@ -172,7 +175,7 @@ test-flower: $(READY)  ## federated learning through Flower, in its own environm
 	  $$(grep '^torch==' constraints.txt) pytest pytest-timeout hypothesis
 	@$(FLOWER)/python -m pytest --noconftest tests/federated $(ARGS)
 
-test-cluster: $(READY) $(PROGRAMS)/bin/prometheus  ## against Kubernetes, an autoscaler, two hosts, S3, Prometheus
+test-cluster: $(READY) $(PROGRAMS)/bin/prometheus $(PROGRAMS)/bin/nginx  ## against Kubernetes, an autoscaler, two hosts, S3, Prometheus, nginx
 	@$(GROUP)cluster $(IN_TWO) $(ARGS)
 
 test-dry-run: $(READY) $(DRY_RUN)/liger_kernel  ## the GPU configs on a fake GPU; needs a C++ compiler
@@ -207,8 +210,8 @@ $(VLLM)/.ready: tests/vllm/requirements.txt | $(READY)
 
 # Types are checked against the pinned versions only. The submission tests change the token, so they get a process that
 # is not connected to a local cluster with another.
-test-newest: install-newest  ## the quick tests, sharding and Ray on the newest releases, as a plain `pip install` gets them
-	@$(NEWEST)/python $(QUICK) --ignore tests/architecture/test_types.py
+test-newest: install-newest  ## the quick and the costly tests, sharding and Ray on the newest releases, as a plain `pip install` gets them
+	@$(NEWEST)/python $(QUICK) $(IN_TWO) --ignore-costs
 	@$(NEWEST)/python -m pytest -m "not gpu and not slow" tests/e2e/test_workflow.py
 	@$(NEWEST)/python -m pytest -m "not gpu" $(addprefix tests/distributed/test_,ddp.py fsdp2.py deepspeed.py \
 	  equivalences.py loading.py sharded_io.py)
@@ -224,8 +227,8 @@ install-newest: | $(READY)
 	@PATH="$(CURDIR)/$(NEWEST):$$PATH" $(NEWEST)/python .ci/uv.py install --quiet --upgrade --editable ".[dev]"
 	@$(NEWEST)/python -m pip list --format freeze | grep -iE '^(torch|ray|transformers|peft|deepspeed|bitsandbytes)=='
 
-test-oldest: $(OLDEST)/.ready  ## the quick tests on the lowest versions that pyproject.toml allows
-	@$(OLDEST)/python $(QUICK) --ignore tests/architecture/test_types.py
+test-oldest: $(OLDEST)/.ready  ## the quick and the costly tests on the lowest versions that pyproject.toml allows
+	@$(OLDEST)/python $(QUICK) $(IN_TWO) --ignore-costs
 	@$(OLDEST)/python -m pytest -m "not gpu and not slow" tests/e2e/test_workflow.py
 	@PYTHONPATH=$(CURDIR)/.venv/oldest/training $(OLDEST)/python -m pytest tests/e2e/test_other_rays.py -k "not edited"
 
@@ -249,6 +252,10 @@ $(PROGRAMS)/bin/weed:
 	  "conda create --prefix $(PROGRAMS) --channel conda-forge $(CONDA_PACKAGES)" >&2; exit 1; }
 	@micromamba create --quiet --yes --prefix $(CURDIR)/$(PROGRAMS) --channel conda-forge $(CONDA_PACKAGES)
 
+# For a folder of programs that was made before nginx was among them.
+$(PROGRAMS)/bin/nginx: | $(PROGRAMS)/bin/weed
+	@[ -x $@ ] || micromamba install --quiet --yes --prefix $(CURDIR)/$(PROGRAMS) --channel conda-forge nginx
+
 # conda-forge has neither Prometheus nor its promtool. Debian's package is unpacked, not installed, so no service starts.
 $(PROGRAMS)/bin/prometheus: | $(PROGRAMS)/bin/weed
 	@if command -v prometheus > /dev/null; then ln -s "$$(command -v prometheus)" $@; else \
@@ -256,7 +263,7 @@ $(PROGRAMS)/bin/prometheus: | $(PROGRAMS)/bin/weed
 	    | tar --extract --strip-components=3 --directory bin ./usr/bin/prom{etheus,tool} && rm prometheus_*.deb \
 	  || { echo "test-cluster: needs Prometheus and its promtool on the PATH, or \`apt-get update\`" >&2; exit 1; }; fi
 
-test-full: test test-integration $(TEST_GROUPS)  ## every test but those that need a GPU; with -k, it continues after a failed group
+test-full: lint test test-integration $(TEST_GROUPS)  ## lint, and every test but those that need a GPU; with -k, it continues after a failed group
 
 # 77: there is no GPU, which it has said.
 test-gpu: $(READY)  ## whether lmray works on this machine's GPU, one line per check

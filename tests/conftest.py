@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from xdist.scheduler import LoadScopeScheduling
 
+from tests.costs import CostRecorder, get_file, read_costs
 from tests.groups import GROUPS, QUICK_PATHS, find_group, is_integration
 
 gc.set_threshold(50_000)  # imports create millions of objects, and little garbage
@@ -16,8 +17,10 @@ RAY_FOLDERS = ("on_ray", "e2e")
 """Tests of the first share a cluster; each of the second starts its own. Under xdist, one process begins with each, and
 all share the rest."""
 
-LONG = ("architecture/test_types.py", *RAY_FOLDERS, "distributed", "unit/train", "contracts", "unit/components/methods")
+LONG = (*RAY_FOLDERS, "distributed", "unit/train", "contracts", "unit/components/methods")
 TESTS = Path(__file__).parent
+COSTLY = pytest.StashKey[set[str]]()
+"""The tests and files that their recorded cost makes integration tests."""
 
 
 class WholeFiles(LoadScopeScheduling):
@@ -50,6 +53,16 @@ def pytest_addoption(parser):
     parser.addoption("--slow-group", action="append", choices=GROUPS, help="run only this group (tests/groups.py)")
     parser.addoption("--full-size", action="store_true", help="the dry runs with all layers, the tutorials' own model")
     parser.addoption("--quick", action="store_true", help="do not even import the files that have no quick test")
+    parser.addoption("--ignore-costs", action="store_true", help="choose tiers as if tests/costs.json were empty")
+    parser.addoption("--store-costs", action="store_true", help="likewise, and measure the tests for that file")
+
+
+def pytest_configure(config):
+    config.stash[COSTLY] = set()
+    if config.getoption("--store-costs"):
+        config.pluginmanager.register(CostRecorder(config))
+    elif not config.getoption("--ignore-costs"):
+        config.stash[COSTLY] = set(read_costs())
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -57,7 +70,8 @@ def pytest_ignore_collect(collection_path, config):
     if not (collection_path.is_file() and collection_path.is_relative_to(TESTS)):
         return None
     path = collection_path.relative_to(TESTS).as_posix()
-    if config.getoption("--quick") and not path.startswith(QUICK_PATHS):
+    may_be_quick = path.startswith(QUICK_PATHS) and f"tests/{path}" not in config.stash[COSTLY]
+    if config.getoption("--quick") and not may_be_quick:
         return True
     groups = config.getoption("--slow-group")
     if groups and find_group(path) not in groups:
@@ -68,13 +82,21 @@ def pytest_ignore_collect(collection_path, config):
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(config, items):
     for item in items:
-        parameters = item.name.partition("[")[2].removesuffix("]").split("-")  # which may name a fixture
-        if is_integration(item.nodeid, [*item.fixturenames, *parameters]) and not item.get_closest_marker("quick"):
+        if not is_quick(item, config.stash[COSTLY]):
             item.add_marker("integration")
     if groups := config.getoption("--slow-group"):
         items[:] = [item for item in items if item.get_closest_marker("slow") and find_group(item.nodeid) in groups]
     if hasattr(config, "workerinput"):  # an xdist worker
         items.sort(key=rank_by_length)
+
+
+def is_quick(item, costly: set[str]) -> bool:
+    if get_file(item.nodeid) in costly:  # `--quick` does not import the file, so no marker can keep a test of it
+        return False
+    if item.get_closest_marker("quick"):
+        return True
+    parameters = item.name.partition("[")[2].removesuffix("]").split("-")  # which may name a fixture
+    return item.nodeid not in costly and not is_integration(item.nodeid, [*item.fixturenames, *parameters])
 
 
 def rank_by_length(item) -> int:

@@ -1,5 +1,5 @@
 """Which command runs a test: `make test` the quick ones, `make test-integration` the others that are not slow, and
-`make test-GROUP` a group of slow ones."""
+`make test-GROUP` a group of slow ones. A test that is quick by these rules can still cost too much (`costs.py`)."""
 
 from __future__ import annotations
 

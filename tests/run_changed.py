@@ -19,7 +19,6 @@ from tests.groups import find_group
 from tests.shards import collect_slow_tests
 
 TYPED = ("lmray/", "jobs/")
-ALL_TYPES = "tests/architecture/test_types.py"
 
 
 def choose_base() -> str:
@@ -60,7 +59,7 @@ def main() -> None:
     if not paths:
         print(f"changed: nothing differs from {base}; hint: make test-changed BASE=HEAD~1")
         return
-    files = [file for file in find_test_files(paths) if file != ALL_TYPES]
+    files = find_test_files(paths)
     print(f"changed: files that differ from {base}: {len(paths)}; their test files: {len(files)}", flush=True)
 
     if not check_types(paths):

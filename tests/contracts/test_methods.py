@@ -39,6 +39,7 @@ def make_row(name: str, row: dict, number: int) -> dict:
     return row
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", NAMES)
 def test_a_run_takes_its_steps_and_saves_a_model(name, tiny_model, tmp_path):
     settings = RUN_SETTINGS.get(name, {})
