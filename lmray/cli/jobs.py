@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -109,13 +110,22 @@ def logs(
     address: Address = None,
     store: StoreOption = None,
     follow: Annotated[bool, typer.Option("--follow", help="Stream new lines until the job ends.")] = False,
+    workers: Annotated[
+        bool, typer.Option("--workers", help="Print all output of the job's workers instead, from their nodes.")
+    ] = False,
 ) -> None:
     """Print a job's logs: from the cluster, or else the beginning and the end that the store keeps."""
     from lmray.launcher.job_files import read_log
     from lmray.launcher.state import JobRecord
 
-    arguments = _make_arguments("logs", {"--follow": follow}, id)
+    if follow and workers:
+        raise ConfigError("jobs logs", "cannot follow the workers' logs", allowed="--follow or --workers")
+    arguments = _make_arguments("logs", {"--follow": follow, "--workers": workers}, id)
     job = _find_job(id, address, store, arguments)
+    if workers:
+        _print_worker_logs(job)
+        return
+
     if not isinstance(job, JobRecord):
         info = job.info()
         text = _fetch_logs(job)
@@ -312,6 +322,31 @@ def _fetch_logs(run: Run) -> str:
         return ""
 
 
+def _print_worker_logs(job: Run | JobRecord) -> None:
+    """Prints each worker's log under a heading, one at a time, since a large job's logs may not fit into memory."""
+    from lmray.launcher.state import JobRecord
+    from lmray.on_ray.jobs.client import query_dashboard
+    from lmray.on_ray.worker_logs import fetch_worker_log, fetch_workers
+
+    where = f"job `{job.id}`"
+    hint = f"`lmray jobs logs {job.id}` has the workers' warnings and errors"
+    if isinstance(job, JobRecord):
+        raise ConfigError(where, "is not on a cluster that responds here, which alone has its workers' logs", hint=hint)
+
+    fetch = partial(query_dashboard, job.client)
+    node_id = job.info().driver_node_id
+    places = [] if node_id is None else fetch_workers(job.id, node_id, fetch)
+    if places is None:
+        raise RemoteError(where, "its workers are unknown: its node is gone, or an earlier release ran it", hint=hint)
+    if not places:
+        print_stderr(f"note: job {job.id} has started no worker; `lmray endpoints logs` shows an endpoint's replicas")
+
+    for place in places:
+        typer.echo(f"==> {place.name} on {place.address} <==")
+        for text in fetch_worker_log(place, fetch):
+            typer.echo(text, nl=False)
+
+
 def _find_unrecorded_resume(run: Run) -> str | None:
     """`TIME-ID` of the record that the ended `run` resumes, if the store may not know that `run` has taken over."""
     from lmray.launcher.records import RESUMES_KEY
@@ -430,4 +465,6 @@ def _format_status(row: dict[str, Any]) -> str:
 def _format_attempt(number: int, attempt: dict[str, Any]) -> str:
     start = "" if attempt["resumed_step"] is None else f", from step {attempt['resumed_step']}"
     end = attempt["cause"] or ("is running" if attempt["ended_at"] is None else "has ended")
+    if failure := attempt.get("worker_failure"):  # a cluster with an earlier release has no such key
+        end += f"; last failure of a worker: {failure}"
     return f"attempt  {number}{start}: {end}"

@@ -66,10 +66,12 @@ def make_all_unusable_error(source: str, reasons: Mapping[str, int]) -> DataErro
 class BadRowsError(DataError):
     """Several unreadable rows. The fields describe the first one; the message lists up to `MAX_LISTED`."""
 
-    def __init__(self, errors: Sequence[DataError], found: str, *, can_skip: bool = True):
+    def __init__(self, errors: Sequence[DataError], found: str, *, can_skip: bool = True, has_good_rows: bool = True):
         first = errors[0]
         super().__init__(first.where, first.found, allowed=first.allowed, hint=first.hint)
         hint = f"fix them, or skip them with: {SKIP_OPTION}" if can_skip else "fix them, or remove them"
+        if not has_good_rows:  # skipping them would leave nothing
+            hint = "check that `mapping` fits the file's columns, and that this is the right file"
         self.problems = (Problem("data", found, hint=hint),)
 
     def __str__(self) -> str:
@@ -110,7 +112,8 @@ class BadRowCollector:
         if not self.count or (self.policy == "skip" and num_good):
             return
         if self.count > 1:
-            raise BadRowsError(self._sort_errors(), self._describe(num_good), can_skip=self.can_skip)
+            found = self._describe(num_good)
+            raise BadRowsError(self._sort_errors(), found, can_skip=self.can_skip, has_good_rows=num_good > 0)
         (error,) = self.errors
         if num_good and self.can_skip:
             error.hint = "; ".join(filter(None, (error.hint, f"{SKIP_OPTION} skips it")))
@@ -119,12 +122,18 @@ class BadRowCollector:
     def _describe(self, good: int) -> str:
         lines = [f"{self.count} of {self.count + good} rows cannot be read" if good else "no row can be read"]
         advice = set[tuple[str | None, str | None]]()
-        for number, error in enumerate(self._sort_errors(), start=1):
+        listed = self._sort_errors()
+        is_one_problem = not good and len({error.found for error in listed}) == 1
+        if is_one_problem:  # such as a missing column, of which the first row says all
+            listed = listed[:1]
+        for number, error in enumerate(listed, start=1):
             text = str(error).splitlines()
             is_repeat = (error.allowed, error.hint) in advice  # show a repeated hint only once
             advice.add((error.allowed, error.hint))
             lines.append(f"  {number}. {text[0]}")
             lines += [] if is_repeat else [f"   {line}" for line in text[1:]]
+        if is_one_problem:
+            return "\n".join([*lines, f"  the next {len(self.errors) - 1} row(s) have the same problem"])
         more = self.count - len(self.errors)
         return "\n".join([*lines, f"  and {more} more"] if more else lines)
 

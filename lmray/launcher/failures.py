@@ -15,10 +15,24 @@ A local job has only 1 and 5.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact
 from lmray.errors import CheckpointError, LmrayError
+
+logger = get_logger(__name__)
+
+FAILURE_ATTRIBUTE = "worker_failure"
+"""The attribute of a log record that holds, in one line, the cause of a worker's failed attempt."""
+MAX_TRACEBACKS = 3
+"""Of one failed attempt. After one rank has failed, all others fail in their next collective."""
+_COLOR = re.compile(r"\x1b\[[\d;]*m")
+_DEATH = re.compile(r"The actor (died|is dead|is temporarily unavailable)|ActorDiedError|ActorUnavailableError")
+_RAYLET_DEATH = re.compile(r"^A worker died .* IP address: (\S+) .* PID: (\d+) .* exit detail: ([^\n]*)", re.DOTALL)
+_FRAME = re.compile(r'  File ".*", line \d+')
 
 
 def is_retryable(error: BaseException) -> bool:
@@ -71,3 +85,74 @@ def describe_failure(error: BaseException | None) -> str:
         return str(inner)
     lines = [line for line in str(error).splitlines() if line.strip()]
     return lines[-1] if lines else type(error).__name__
+
+
+def log_failure(cause: str, details: str = "") -> None:
+    """Warns of a worker's failed attempt. `cause` is one line, which `lmray jobs status` shows too."""
+    cause = redact(cause)
+    text = f"{cause}\n{redact(details)}" if details else cause
+    logger.warning(text, extra={FAILURE_ATTRIBUTE: cause})
+
+
+def handle_raylet_message(text: str) -> bool:
+    """Drops or shortens a message of Ray's node manager. Returns False for a message that Ray should print itself."""
+    # Ray expects few processes on a head without cores, but every job's driver has some there.
+    if "worker processes have been started" in text:
+        return True
+
+    match = _RAYLET_DEATH.search(text)
+    if match is None:
+        return False
+    address, pid, detail = match.groups()
+    if "connection error" in detail:  # Ray knows only that the process is gone
+        detail = "it was killed, perhaps for lack of memory, or it crashed"
+    log_failure(f"a worker's process {pid} on {address} died: {detail.partition('. ')[0]}")
+    return True
+
+
+def is_death(report: str) -> bool:
+    """Whether Ray's `report` of a failure is about a process that died, and so raised no error."""
+    was_raised_by_worker = "/lmray/on_ray/" in report  # its error may be about another process that died
+    return not was_raised_by_worker and _DEATH.search(report) is not None
+
+
+def split_traceback(report: str) -> tuple[str, str]:
+    """Returns the first line of the error in Ray's `report` of a failure, and the traceback without Ray's heading."""
+    lines = _COLOR.sub("", report).strip().splitlines()
+    frames = [number for number, line in enumerate(lines) if _FRAME.match(line)]
+    if not frames:
+        return lines[0] if lines else "unknown", "\n".join(lines[1:])
+
+    error_lines = [line for line in lines[frames[-1] :] if line.strip() and not line.startswith(" ")]
+    traceback = "\n".join(["Traceback (most recent call last):", *lines[frames[0] :]])
+    return error_lines[0] if error_lines else "unknown", traceback
+
+
+def log_rank_failures(reports: Mapping[int, str]) -> None:
+    """Warns of a failed attempt of a worker group, once for all ranks that have the same error.
+
+    Args:
+        reports: Ray's report of each rank that has failed.
+    """
+    dead_ranks = [rank for rank in sorted(reports) if is_death(reports[rank])]
+    if dead_ranks:  # the others have only lost their connection to these
+        log_failure(f"{_name_ranks(dead_ranks)} died")
+        return
+
+    ranks_by_error: dict[str, list[int]] = {}
+    for rank in sorted(reports):
+        error, _ = split_traceback(reports[rank])
+        ranks_by_error.setdefault(re.sub(r"\d+", "0", error), []).append(rank)  # errors differ in ranks and ports
+
+    # The cause is more likely the error of a few ranks than that of all others. It comes last, where it is seen.
+    groups = sorted(ranks_by_error.values(), key=len)[:MAX_TRACEBACKS]
+    for ranks in reversed(groups):
+        error, traceback = split_traceback(reports[ranks[0]])
+        log_failure(f"{_name_ranks(ranks)} failed: {error}", traceback)
+
+
+def _name_ranks(ranks: list[int]) -> str:
+    if len(ranks) == 1:
+        return f"rank {ranks[0]}"
+    more = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
+    return f"ranks {', '.join(map(str, ranks[:4]))}{more}"

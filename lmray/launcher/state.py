@@ -40,6 +40,8 @@ class DriverAttempt:
     """The step of the checkpoint that the driver resumed from, if any."""
     preempted_by: str = ""
     """The endpoint that preempted the driver, if any. A preemption does not use up a retry."""
+    worker_failure: str = ""
+    """The last failure of one of the driver's workers, which the driver itself may have outlived."""
 
 
 @dataclass(frozen=True)
@@ -214,6 +216,14 @@ class Resumed:
 
 
 @dataclass(frozen=True)
+class WorkerFailed:
+    """One of the driver's workers has raised an error, or has died."""
+
+    cause: str
+    """One line, such as `rank 1 died`."""
+
+
+@dataclass(frozen=True)
 class Saved:
     """The driver has saved a part of the work, which a successor need not repeat."""
 
@@ -268,6 +278,7 @@ Event = (
     | Launched
     | Started
     | Resumed
+    | WorkerFailed
     | Saved
     | ProgressState
     | Returned
@@ -302,6 +313,8 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
             return _change_attempt(record, max_failures=event.max_failures)
         case Resumed():
             return _change_attempt(record, resumed_step=event.step)
+        case WorkerFailed():
+            return _change_attempt(record, worker_failure=event.cause)
         case Saved():
             return _change_attempt(record, has_saved=True)
         case ProgressState():

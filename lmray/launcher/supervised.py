@@ -23,6 +23,7 @@ from types import FrameType
 from typing import ClassVar
 
 from lmray.common.logs import ROOT, get_logger
+from lmray.common.redaction import redact
 from lmray.errors import LmrayError
 from lmray.launcher.failures import is_retryable
 from lmray.launcher.state import Event, Started
@@ -123,7 +124,9 @@ class SupervisedProcess:
                 raise
 
             text = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {error}"
-            logger.warning(f"{text}\nrestarting from the last checkpoint")
+            # An error of lmray's own says where it arose. Any other needs its traceback, as on a worker of Ray's.
+            details = "" if isinstance(error, LmrayError) else redact("".join(traceback.format_exception(error)))
+            logger.warning(f"{text}\n{details}restarting from the last checkpoint")
             self.send(RetryableError(text))
             raise SystemExit(EXIT_RETRY) from None
 

@@ -19,6 +19,7 @@ from _thread import interrupt_main
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -162,7 +163,26 @@ def connect_ray(
         with scope, _announce_job_api() if job_api else nullcontext():
             yield read_cluster_resources()
     finally:
+        forbid_init_in_threads()  # a thread that watches the cluster may be in the middle of a poll
         ray.shutdown()
+
+
+def forbid_init_in_threads() -> None:
+    """Many of Ray's functions call `ray.init()` if there is no connection. From now on, a thread of lmray's own ends at
+    such a call: the thread has outlived its job, and would connect again, or even start another Ray."""
+    init = ray.init
+    if hasattr(init, "is_guarded_by_lmray"):
+        return
+
+    @wraps(init)
+    def guarded_init(*arguments: Any, **options: Any) -> Any:
+        is_automatic = not arguments and not options
+        if is_automatic and threading.current_thread().name.startswith("lmray-"):
+            raise SystemExit  # passes the thread's `except Exception`, and ends the thread without a traceback
+        return init(*arguments, **options)
+
+    vars(guarded_init)["is_guarded_by_lmray"] = True
+    ray.init = guarded_init
 
 
 @contextmanager

@@ -24,6 +24,7 @@ from lmray.common.logs import get_logger
 from lmray.data.parallel import Pool
 from lmray.job import Job, SweepJob, TrainJob
 from lmray.on_ray.cluster import connect_ray, read_cluster
+from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs
 from lmray.on_ray.environment import restore_variables
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.workdir import call_in_workdir
@@ -50,7 +51,8 @@ def open_pool(job: Job) -> Iterator[Pool]:
             yield map
             return
         logger.info(f"the data is large: preparing it with Ray Data on {num_workers} core(s)")
-        yield partial(_map, num_workers=num_workers)
+        with relay_worker_logs():
+            yield partial(_map, num_workers=num_workers)
 
 
 def _count_free_cores() -> int:
@@ -94,6 +96,7 @@ def _map(function: Callable[[Any], bytes], shards: Iterable[Any], *, num_workers
 
 
 def _run_shard(function_ref: ray.ObjectRef, shard_refs: list[ray.ObjectRef], folder: str, batch: Any) -> dict[str, Any]:
+    relay_to_driver("data preparation")
     (index,) = batch["shard"].tolist()
     with restore_variables("TOKENIZERS_PARALLELISM"):
         os.environ["TOKENIZERS_PARALLELISM"] = "false"  # a task has one core

@@ -20,6 +20,7 @@ from lmray.job import EvaluateJob
 from lmray.launcher.preamble import EvaluatePreamble, lock_run
 from lmray.launcher.preemption import find_inbox
 from lmray.on_ray.cluster import connect_ray, read_cluster
+from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import list_live_nodes, to_bundle, to_options
 from lmray.on_ray.reservation import has_nodes, reserve_workers, resolve_on_cluster
@@ -35,6 +36,7 @@ STOP_TIMEOUT_S = 10.0
 """Time for a canceled task to exit before it is killed."""
 
 
+@skip_repeated_messages()
 def evaluate(
     job: EvaluateJob, *, progress: bool = True, reserves: bool = True, should_stop: Callable[[], bool] = lambda: False
 ) -> Result:
@@ -55,6 +57,7 @@ def evaluate(
         options = to_options(request) if reserves else _place_unreserved(request)
         with (
             lock_run(storage, progress=progress, remote=True),
+            relay_worker_logs(),
             mark_store(storage) as marker,
             nullcontext(options) if find_inbox() is None else _place_preemptible(job, storage.folder) as options,
         ):
@@ -65,6 +68,7 @@ def evaluate(
 
 def _evaluate_here(job: EvaluateJob, marker: StoreMarker) -> Result:
     """Runs the evaluation in this process, which is a Ray task."""
+    relay_to_driver("evaluation")
     marker.check(open_run_storage(job))
     marker.adopt_actor()
     return run_on_one_rank(job)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 import ray
-from ray.exceptions import RayActorError, RayError
+from ray.exceptions import RayActorError, RayError, RayTaskError
 
 from lmray.context import Result
 from lmray.errors import CapacityError, RemoteError
@@ -23,9 +23,10 @@ from lmray.federate.prepare import prepare_federation
 from lmray.federate.program import read_finished_result, run_federation
 from lmray.job import FederateJob, Site
 from lmray.job.inputs import pin_current_versions
-from lmray.launcher.failures import describe_failure, find_lmray_error
+from lmray.launcher.failures import describe_failure, find_lmray_error, log_failure, split_traceback
 from lmray.models.precision import with_measured_flops
 from lmray.on_ray.cluster import connect_ray, read_cluster_resources
+from lmray.on_ray.driver_log import relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.reservation import reserve
@@ -39,6 +40,7 @@ from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import open_store
 
 
+@skip_repeated_messages()
 def federate(job: FederateJob, *, progress: bool = True) -> Result:
     """Runs or resumes the federation on the cluster and registers the global adapter.
 
@@ -69,7 +71,7 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
         if not progress:
             setup.log = lambda text: None
         resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a site's default may differ
-        with storage.write_lock(), storage.syncing_up(Retry()):
+        with storage.write_lock(), storage.syncing_up(Retry()), relay_worker_logs():
             if job.partitions_data:
                 partition_dataset(resolved)
             sites = SiteActors(pin_current_versions(resolved))
@@ -178,6 +180,9 @@ class SiteActors:
                 raise inner from None
             with self._lock:
                 self._actors.pop(site.name, None)
+            if isinstance(error, RayTaskError):
+                cause, traceback = split_traceback(str(error))
+                log_failure(f"site `{site.name}` failed: {cause}", traceback)
             problem = "its process died" if isinstance(error, RayActorError) else f"failed: {describe_failure(error)}"
             raise RemoteError(f"site `{site.name}`", problem, hint="it is retried in the next round") from None
 

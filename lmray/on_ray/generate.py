@@ -30,6 +30,7 @@ from lmray.job import BatchJob
 from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.data_pool import make_data_context
+from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
@@ -42,6 +43,7 @@ from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.retry import Retry
 
 
+@skip_repeated_messages()
 def generate(job: BatchJob, *, progress: bool = True) -> Result:
     """Runs batch inference on the cluster. An interrupted or failed job resumes with the missing shards."""
     preamble = GeneratePreamble(job, logs_plan=progress)
@@ -55,6 +57,7 @@ def generate(job: BatchJob, *, progress: bool = True) -> Result:
         with (
             closing(make_display()) if progress else nullcontext() as display,
             lock_run(storage),
+            relay_worker_logs(),
             mark_store(storage) as marker,
             storage.syncing_up(Retry(), attempt=attempt),
             storage.syncing_down(),
@@ -101,6 +104,7 @@ class _GenerateActor:
     """An actor of the pool. Returns an LmrayError as data, since Ray Data keeps only an exception's text."""
 
     def __init__(self, job: BatchJob, plan: GeneratePlan, folder: str, attempt: str, marker: StoreMarker):
+        relay_to_driver("batch inference")
         self._job = job
         self._plan = plan
         self._folder = folder

@@ -12,6 +12,7 @@ from lmray.federate.aggregation import AggregationMode
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.site_worker import SiteWorker
 from lmray.job import EvaluateJob, FederateJob, Site, Task, TrainJob
+from lmray.on_ray.driver_log import relay_to_driver
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.scheduling.resources.hardware import get_local_machine
 from lmray.store.runs.marker import StoreMarker
@@ -20,9 +21,14 @@ from lmray.store.runs.storage import open_run_storage
 
 @ray.remote(max_restarts=0)
 class SiteActor:
-    """Runs a `SiteWorker` within the site's resources."""
+    """Runs a `SiteWorker` within the site's resources.
+
+    Its messages may quote rows. They reach the coordinator, since both are on one cluster and share a store. A site of
+    another organization runs on Flower instead, and sends only what its allowlist has.
+    """
 
     def __init__(self, folder: str, place: str, mode: AggregationMode, site: Site):
+        relay_to_driver(f"site `{site.name}`", is_subject=True)
         machine = get_local_machine()
         memory_bytes = site.memory_bytes or machine.memory_bytes
         machine = replace(

@@ -5,21 +5,86 @@ from __future__ import annotations
 import logging
 from logging.handlers import BufferingHandler
 
+import pytest
 import ray
 
-from lmray.on_ray.driver_log import log_to_driver, relay_worker_logs
+from lmray.launcher.failures import log_failure
+from lmray.launcher.state import WorkerFailed
+from lmray.launcher.tracker import reporting_to
+from lmray.on_ray import driver_log, private
+from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 
 
-def test_worker_messages_reach_the_drivers_logger_with_their_level(ray_cluster):
-    handler, logger = BufferingHandler(100), logging.getLogger("lmray")
-    logger.addHandler(handler)
-    try:
-        with relay_worker_logs("run"):
-            for text in ("saved", "warning: slow disk"):
-                ray.get(ray.remote(log_to_driver).remote("run", text))
-    finally:
-        logger.removeHandler(handler)
-    assert [(one.levelname, one.getMessage()) for one in handler.buffer] == [
+@pytest.fixture
+def messages():
+    handler = BufferingHandler(1000)
+    logging.getLogger("lmray").addHandler(handler)
+    yield lambda: [(one.levelname, one.getMessage()) for one in handler.buffer]
+    logging.getLogger("lmray").removeHandler(handler)
+
+
+def log_in_worker(name, *lines, is_subject=False):
+    """Logs each of `lines`, a logger's name, a level and a text, in a Ray task."""
+
+    def work():
+        relay_to_driver(name, is_subject=is_subject)
+        logging.getLogger("quiet_library").addHandler(logging.NullHandler())
+        for logger, level, text in lines:
+            if logger == "failure":
+                log_failure(text, "its traceback")
+            else:
+                logging.getLogger(logger).log(level, text)
+
+    ray.get(ray.remote(work).remote())
+
+
+def warn(text):
+    return "lmray.train", logging.WARNING, text
+
+
+def test_a_job_says_what_one_process_would_say(ray_cluster, messages):
+    with skip_repeated_messages():
+        logging.getLogger("lmray.data").warning("unused column")
+        with relay_worker_logs():
+            for rank in range(2):
+                log_in_worker(
+                    f"rank {rank}",
+                    warn("unused column"),
+                    ("lmray.store", logging.INFO, "saved"),
+                    warn("no reward"),
+                    warn("no reward"),
+                    ("my_plugin", logging.WARNING, "odd row"),
+                    ("my_plugin", logging.INFO, "detail"),
+                    ("quiet_library", logging.WARNING, "retrying"),
+                )
+            for trial in ("trial 0", "trial 1"):
+                log_in_worker(trial, warn("unused column"), warn("not verified"), is_subject=True)
+
+    assert messages() == [
+        ("WARNING", "unused column"),
         ("INFO", "saved"),
-        ("WARNING", "slow disk"),
+        ("WARNING", "no reward"),
+        ("WARNING", "no reward"),
+        ("WARNING", "odd row"),
+        ("WARNING", "trial 0: not verified"),
+        ("WARNING", "trial 1: not verified"),
     ]
+
+
+def test_every_failed_attempt_reaches_the_log_and_the_record(ray_cluster, messages):
+    events = []
+    with reporting_to(events.append), relay_worker_logs():
+        for _ in range(2):
+            log_in_worker("controller", ("failure", 0, "rank 1 failed"))
+    assert messages() == [("WARNING", "rank 1 failed\nits traceback")] * 2
+    assert events == [WorkerFailed("rank 1 failed")] * 2
+
+
+def test_a_flood_is_cut_with_a_note_and_nothing_is_left_on_the_head(ray_cluster, messages):
+    with relay_worker_logs():
+        log_in_worker("rank 0", *(warn(f"row {number}") for number in range(500)))
+    assert len(messages()) == driver_log.MAX_MESSAGES_PER_MINUTE + 1 and "--workers" in messages()[-1][1]
+
+    log_in_worker("rank 0", warn("nobody listens"))
+    for prefix in ("message:", "worker:", "listener:"):
+        assert private.list_keys(driver_log.NAMESPACE, prefix) == []

@@ -16,18 +16,22 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import FrameType
 
+from filelock import FileLock, Timeout
+
 from lmray.common.logs import get_logger
 from lmray.common.units import human_seconds
-from lmray.errors import CapacityError, RemoteError
+from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, RemoteError
+from lmray.launcher.early_check import check_job_file
 from lmray.launcher.records import PREEMPTED_KEY, RESUMES_KEY, encode_record
 from lmray.launcher.signals import enable_stop_signals, treat_sigterm_as_interrupt
-from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.spawn import call_in_subprocess, start_in_subprocess
 from lmray.launcher.state import Described, JobRecord, Waiting
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.supervisor import OOM_KILL_HINT, ExitInfo
@@ -38,6 +42,7 @@ from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.queue_state import PREEMPTED_FILE, READ_ERRORS, STARTED_FILE, QueueReader, make_fetch
 from lmray.on_ray.queue_state import RESPONSE_TIMEOUT_S as RESPONSE_TIMEOUT_S
+from lmray.on_ray.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
 from lmray.scheduling.admission import NO_NODES_PREFIX, QueuedJob, QueueState, find_wait
 from lmray.scheduling.queue import (
     DEQUEUED_MESSAGE,
@@ -66,6 +71,8 @@ PAUSE_PER_RESPONSE_TIME = 20
 NODE_TIMEOUT_S = 1800.0
 """How long a job waits for nodes that the cluster lacks. For busy nodes it waits without limit."""
 PUBLISH_INTERVAL_S = 1.0
+CHECK_LOCK_FILE = "job-check.lock"
+"""In Ray's log folder. Its holder is the one waiting job of this node that may use memory for a check."""
 
 
 @dataclass(frozen=True)
@@ -106,11 +113,17 @@ def get_current_submission() -> Submission | None:
 
 def publish_record(current: Submission, tracker: JobTracker) -> None:
     """Keeps a copy of the job's record beside the submission's log. The dashboard serves the copy to other jobs and to
-    clients, which may not see this job's store."""
+    clients, which may not see this job's store. The job's drivers will list their workers there too."""
     folder = find_log_folder(current)
-    if folder is not None:
-        path = folder / RECORD_FILE.format(current.id)
-        tracker.copy_to(partial(_write_record, path), interval_s=PUBLISH_INTERVAL_S)
+    if folder is None:
+        return
+    path = folder / RECORD_FILE.format(current.id)
+    tracker.copy_to(partial(_write_record, path), interval_s=PUBLISH_INTERVAL_S)
+
+    workers_file = folder / WORKERS_FILE.format(current.id)
+    os.environ[WORKERS_VARIABLE] = str(workers_file)
+    with suppress(OSError):  # `lmray jobs logs --workers` then says that the workers are unknown
+        workers_file.write_bytes(b"")
 
 
 def find_log_folder(current: Submission) -> Path | None:
@@ -157,12 +170,15 @@ def wait_in_queue(
 ) -> None:
     """Blocks until the job in the file `config` may start, then prepares this process for starting its driver.
 
+    A job that must wait is checked meanwhile; see `EarlyCheck`.
+
     Args:
         report: Receives the job's description, and the reasons why the job waits.
         decoded: The job's description, if the job has been decoded already.
 
     Raises:
         CapacityError: If the job can never fit on the cluster.
+        ConfigError, DataError, ArtifactError: If the job must wait, and it or its inputs are wrong.
         KeyboardInterrupt: If the job is stopped while it waits.
     """
     check_installed_ray(warn=False)  # the driver warns
@@ -186,7 +202,8 @@ def wait_in_queue(
                 report(entry.description)  # the other jobs may have only the record to learn its request
                 check_installed_ray(entry.description.kind, warn=False)
             if not entry.holds_resources:  # an endpoint that runs already has its resources
-                await_turn(_take_position(current, entry, mark_started, report), report=report)
+                position = _take_position(current, entry, mark_started, report)
+                await_turn(position, report=report, check=_make_early_check(current, config, overrides, report))
     mark_started(True)
 
     if SHARED_VARIABLE in os.environ:  # the job shares its machine with an endpoint, and reserves nothing on Ray
@@ -213,9 +230,71 @@ def _take_position(
     return QueuePosition(job, reader.read, mark_started, has_fitted=has_fitted, on_resolved=record_request)
 
 
+def _make_early_check(
+    current: Submission, config: str, overrides: Sequence[str], report: Reporter
+) -> EarlyCheck | None:
+    """Returns None for a job that has run before: its files may be on a mount that is yet to come back."""
+    folder = find_log_folder(current)
+    if folder is None or not isinstance(report, JobTracker):
+        return None
+    if report.record.attempts or report.record.resumes:
+        return None
+    if not Path(config).is_file():  # a pipe can be read once, by the driver
+        return None
+    return EarlyCheck(config, overrides, folder / CHECK_LOCK_FILE, restart=report.record.restart)
+
+
+class EarlyCheck:
+    """Runs `check_job_file` in a child process while its job waits, so that the check never delays the job's turn."""
+
+    def __init__(self, config: str, overrides: Sequence[str], lock: Path, *, restart: bool):
+        self._arguments = (config, tuple(overrides), lock)
+        self._lock = FileLock(lock)
+        self._restart = restart
+        self._child = ExitStack()
+        self._outcome: Future[bool] | None = None
+        self._has_given_up = False
+
+    def needs_turn(self) -> bool:
+        """Starts the check at the first call. Returns False once the job is known to need no worker.
+
+        Raises:
+            ConfigError, DataError, ArtifactError: The check has found an error.
+        """
+        if self._outcome is None:
+            self._outcome = self._child.enter_context(start_in_subprocess(check_job_file, *self._arguments))
+        if self._has_given_up or not self._outcome.done():
+            return True
+
+        try:
+            has_finished = self._outcome.result()
+        except (ArtifactError, ConfigError, DataError):
+            raise
+        except Exception as error:  # a timeout, or a store that is down, is no fault of the job
+            cause = str(error).partition("\n")[0]
+            logger.info(f"note: the job is checked only when its turn comes, since the check did not finish: {cause}")
+            self._has_given_up = True
+            return True
+        if not has_finished or self._restart:
+            return True
+
+        # The driver passes the queue, and with it the limit on the head's memory. So it keeps the lock until it exits.
+        try:
+            self._lock.acquire(blocking=False)
+        except Timeout:
+            return True
+        atexit.register(self._lock.release)
+        return False
+
+    def close(self) -> None:
+        """Ends a check that still runs."""
+        self._child.close()
+
+
 def _leave_cluster(request: ResourceRequest) -> None:
     """Makes the driver run its job on this machine, as if there were no cluster."""
     os.environ.pop("RAY_ADDRESS", None)
+    os.environ.pop(WORKERS_VARIABLE, None)  # the dashboard does not serve the logs of another Ray
     if not request.gpus:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
@@ -333,17 +412,25 @@ class WaitLog:
 
 
 def await_turn(
-    position: QueuePosition, *, report: Reporter | None = None, sleep: Callable[[float], None] = time.sleep
+    position: QueuePosition,
+    *,
+    report: Reporter | None = None,
+    sleep: Callable[[float], None] = time.sleep,
+    check: EarlyCheck | None = None,
 ) -> None:
-    """Blocks until the job may start."""
+    """Blocks until the job may start, or until `check` finds that it needs no turn. Raises the errors of `check`."""
     log = WaitLog(DEQUEUED_MESSAGE, report)
-    while True:
-        wait = position.check()
-        if wait is None:
-            break
-        reason, pause_s = wait
-        log.set(reason)
-        sleep(pause_s)
+    with nullcontext() if check is None else closing(check):
+        while True:
+            wait = position.check()
+            if wait is None:
+                break
+            reason, pause_s = wait
+            log.set(reason)
+            if check is not None and not check.needs_turn():
+                logger.info("a run of this name has finished, so the job needs no worker and does not wait")
+                break
+            sleep(pause_s)
     log.set("")
 
 

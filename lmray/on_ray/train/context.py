@@ -17,11 +17,9 @@ import ray.train
 
 from lmray.common.units import human_seconds
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S
-from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.metrics import RunGauges
 from lmray.on_ray.private import get_preemption_info
 from lmray.store.runs.storage import FolderRunStorage, RunStorage
-from lmray.store.storage.retry import Retry
 from lmray.train.group import GroupContext
 
 
@@ -31,7 +29,6 @@ class RayContext(GroupContext):
     def __init__(self, folder: Path, *, device: str, threads: int, storage: RunStorage | None = None):
         train_context = ray.train.get_context()
         storage = storage or FolderRunStorage(folder)
-        retry = Retry(log=lambda text: log_to_driver(storage.location, text))
         super().__init__(
             folder,
             rank=train_context.get_world_rank(),
@@ -41,7 +38,6 @@ class RayContext(GroupContext):
             threads=threads,
             stop=storage.is_stop_requested,
             preemption_notice=self._has_new_preemption_notice,
-            retry=retry,
             run_storage=storage,
         )
         self._stack = ExitStack()

@@ -30,7 +30,7 @@ from lmray.launcher.failures import find_lmray_error, is_retryable
 from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.supervisor import STOPPING_MESSAGE
 from lmray.on_ray.cluster import connect_ray
-from lmray.on_ray.driver_log import relay_worker_logs
+from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
@@ -38,7 +38,7 @@ from lmray.on_ray.private import ELASTIC_POLICY, PREEMPTION_NOTICES, make_traine
 from lmray.on_ray.reservation import report_waiting, reserve_workers
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.train.context import RayContext
-from lmray.on_ray.train.out_of_memory import AbortOnOom, restart_on_oom
+from lmray.on_ray.train.out_of_memory import AbortOnOom, LogFailures, restart_on_oom
 from lmray.on_ray.train.rendezvous import RendezvousConfig, finish_imports
 from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
 from lmray.on_ray.train.shrinking import Shrinker, count_unpromised_workers
@@ -62,6 +62,7 @@ POLL_S = 0.2
 WorkerFunction = Callable[[], Result | LmrayError]
 
 
+@skip_repeated_messages()
 def train(
     job: TrainJob,
     *,
@@ -76,7 +77,7 @@ def train(
     later one."""
     if job.resources.workers.elastic:
         ELASTIC_POLICY.require()
-    PREEMPTION_NOTICES.is_available()  # warns here, since the user does not see the workers' logs
+    PREEMPTION_NOTICES.is_available()  # warns before any worker starts
 
     preamble = TrainPreamble(job, place)  # prepares the data, and reads what an earlier attempt left
     if preamble.result is not None:  # the run has finished already
@@ -101,7 +102,7 @@ def train(
 
         with (
             lock_run(storage, progress=progress, remote=True),
-            relay_worker_logs(storage.location),
+            relay_worker_logs(),
             mark_store(storage) as marker,
         ):
             # An earlier attempt's stop request would end this one at once. That of a trial belongs to its sweep.
@@ -159,7 +160,7 @@ def _trainer(job: TrainJob, work: WorkerFunction, folder: Path) -> Any:
             name=RAY_FOLDER,  # not the run's name: Ray Train puts this one into metrics that hold ASCII only
             storage_path=str(folder),
             failure_config=failure_config,
-            callbacks=[AbortOnOom()],
+            callbacks=[AbortOnOom(), LogFailures()],
         ),
     )
 
@@ -208,6 +209,8 @@ def _worker(
     """Trains on one rank. Ray Train restarts the group after an error that a worker raises, so an error that would
     only recur is returned instead, and the driver raises it."""
     finish_imports()
+    rank = ray.train.get_context().get_world_rank()
+    relay_to_driver(f"rank {rank}" if place is None else f"rank {rank} of `{job.name}`")
     try:
         is_on_cpu = select_device(job.resources.num_gpus) == "cpu"
         device = "cpu" if is_on_cpu else str(get_device())

@@ -1,5 +1,6 @@
 """A worker's OOM ends its whole group, which waits for it in a collective; the driver then starts a new group. The
-error is raised in the controller, so it does not count toward `resources.max_failures`."""
+error is raised in the controller, so it does not count toward `resources.max_failures`. Any other failure is logged
+there, since only the controller hears of a rank that has died."""
 
 from __future__ import annotations
 
@@ -9,7 +10,8 @@ from typing import TypeVar
 from ray.train import UserCallback
 
 from lmray.errors import OutOfMemoryError
-from lmray.launcher.failures import find_lmray_error
+from lmray.launcher.failures import find_lmray_error, log_rank_failures
+from lmray.on_ray.driver_log import relay_to_driver
 
 T = TypeVar("T")
 
@@ -21,6 +23,14 @@ class AbortOnOom(UserCallback):
         for error in worker_exceptions.values():
             if isinstance(inner := find_lmray_error(error), OutOfMemoryError):
                 raise inner
+
+
+class LogFailures(UserCallback):
+    """Runs in the controller, after `AbortOnOom`. Tells the driver why an attempt has failed."""
+
+    def after_exception(self, run_context: object, worker_exceptions: Mapping[int, BaseException]) -> None:
+        relay_to_driver("controller")
+        log_rank_failures({rank: str(error) for rank, error in worker_exceptions.items()})
 
 
 def restart_on_oom(fit: Callable[[], T]) -> T:

@@ -18,6 +18,7 @@ from ray.exceptions import RayActorError
 from lmray.common.logs import get_logger
 from lmray.errors import LmrayError, RemoteError
 from lmray.job import TrainJob
+from lmray.on_ray.driver_log import relay_to_driver
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.scheduling.queue import to_rollout_request
@@ -37,6 +38,7 @@ class RolloutActor:
     """An actor with one engine, which it replaces after a failure. Deployed KubeRay manifests match its class name."""
 
     def __init__(self, folder: str, job: TrainJob, dtype: str):
+        relay_to_driver("rollout worker")
         self._folder = folder
         self._job = job
         self._dtype = dtype
@@ -127,7 +129,7 @@ class RolloutClient:
         try:
             results = ray.get(tasks)
         except RayActorError as error:
-            hint = "the same command resumes the run; see the worker's log below `/tmp/ray/session_latest/logs`"
+            hint = "the same command resumes the run; `lmray jobs logs ID --workers` shows a submitted job's workers"
             raise RemoteError("a rollout worker", f"died {MAX_RETRIES + 1} times: {error}", hint=hint) from None
         for result in results:
             if isinstance(result, LmrayError):

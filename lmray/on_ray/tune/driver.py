@@ -24,7 +24,7 @@ from lmray.job import EvaluateJob, Resources, SweepJob
 from lmray.job.space import with_values
 from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
-from lmray.on_ray.driver_log import relay_worker_logs
+from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.metrics import SweepGauges
 from lmray.on_ray.placement import to_options
@@ -35,6 +35,7 @@ from lmray.on_ray.tune.borrowing import borrow
 from lmray.on_ray.tune.searchers import check_searcher, make_proposer
 from lmray.on_ray.tune.trainable import Program, SweepTrial, needs_ray_train
 from lmray.on_ray.workdir import call_in_workdir
+from lmray.on_ray.worker_logs import WORKERS_VARIABLE
 from lmray.programs import open_local_context, run_program
 from lmray.scheduling.admission import DRIVER_BYTES, count_max_drivers
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, to_request
@@ -78,6 +79,7 @@ class SweepResult(Result):
         return Result, _get_fields(self)
 
 
+@skip_repeated_messages()
 def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None) -> SweepResult:
     """Runs or resumes the sweep on the cluster, possibly with more trials, and registers the best trial's adapter or
     model. `train` replaces the training program of a trial.
@@ -113,7 +115,7 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
             engine = TuneEngine(resolved, machines, train)
             gauges = SweepGauges(job.name)
 
-        with storage.write_lock(), storage.syncing_up(Retry()), relay_worker_logs(storage.location):
+        with storage.write_lock(), storage.syncing_up(Retry()), relay_worker_logs():
             result = run_sweep(
                 resolved,
                 engine,
@@ -218,6 +220,7 @@ class TuneEngine:
             "program": self._program,
             "default_cpus": self._cpus,
             "cwd": os.getcwd(),
+            "workers_file": os.environ.get(WORKERS_VARIABLE, ""),
         }
 
         resources = self._job.job.resources
@@ -261,7 +264,7 @@ class TuneEngine:
             raise error.cause from error
         if verification is None:
             return verify_trial(job, run_id)
-        if verification.difference is None:  # the task's own warning may not reach the driver's log
+        if verification.difference is None:  # the task's own warning says why, and this one what follows
             logger.warning(f"trial {run_id} is registered without a comparison with the model that it trained")
         return verification
 
@@ -270,6 +273,7 @@ def _verify_here(job: SweepJob, run_id: str, cpus: int) -> Verification | None:
     """None if this node does not see the store."""
     import torch
 
+    relay_to_driver(f"trial {run_id}", is_subject=True)
     if not TrialStore(job).get_storage(run_id).exists():
         return None
     torch.set_num_threads(cpus)
@@ -278,6 +282,7 @@ def _verify_here(job: SweepJob, run_id: str, cpus: int) -> Verification | None:
 
 def _evaluate_here(job: EvaluateJob, place: str, cpus: int, marker: StoreMarker) -> Result:
     """Runs the evaluation in this process, which is a Ray task."""
+    relay_to_driver(f"evaluation `{job.name}`", is_subject=True)
     marker.check(open_run_storage(job, place))
     marker.adopt_actor()
     with open_local_context(job, place, cpus=cpus, has_report=False, as_worker=True) as context:

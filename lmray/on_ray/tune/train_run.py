@@ -12,7 +12,6 @@ from _thread import interrupt_main
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import ray
@@ -22,11 +21,11 @@ from lmray.job import TrainJob
 from lmray.launcher.spawn import call_in_logged_subprocess
 from lmray.on_ray import private
 from lmray.on_ray.cluster import connect_ray, make_join_variables
-from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.placement import get_own_groups
 from lmray.on_ray.tune.mailbox import Mailbox
 from lmray.store.metrics.polling import polling
 from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.retry import log_line
 
 POLL_S = 0.2
 POST_INTERVAL_S = 2.0
@@ -37,11 +36,11 @@ NOT_PROMOTED = 0
 class TrainRun:
     """Starts to train `job` in the folder `place` of its store, up to step `until`.
 
-    `driver` is the run whose driver receives warnings. `mailbox` is that of a sweep's trial; without one, nobody
-    would end workers that wait, so they exit at `until`.
+    The run's messages are logged in this process. `mailbox` is that of a sweep's trial; without one, nobody would end
+    workers that wait, so they exit at `until`.
     """
 
-    def __init__(self, job: TrainJob, place: str, until: int | None, *, driver: str, mailbox: Mailbox | None):
+    def __init__(self, job: TrainJob, place: str, until: int | None, *, mailbox: Mailbox | None):
         self._storage = open_run_storage(job, place)
         self._outcome = Future[Result]()
         # Not the trial's mailbox, which the sweep clears while the workers of a stopped trial still wait.
@@ -52,8 +51,7 @@ class TrainRun:
         variables = make_join_variables()
 
         def log(text: str) -> None:
-            lines = "\n".join(f"trial {Path(place).name}: {line}" for line in text.splitlines())
-            log_to_driver(driver, lines) if driver else print(lines, flush=True)
+            log_line(text.rstrip("\n"))
 
         def supervise() -> None:
             try:

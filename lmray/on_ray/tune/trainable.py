@@ -26,11 +26,13 @@ from lmray.job import Resources, SweepJob, TrainJob
 from lmray.job.space import with_values
 from lmray.on_ray.auto_gpus import resolve_auto_gpus
 from lmray.on_ray.compatibility import check_installed_ray
+from lmray.on_ray.driver_log import relay_to_driver
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.placement import to_bundle
 from lmray.on_ray.tune.mailbox import Mailbox
 from lmray.on_ray.tune.train_run import TrainRun
 from lmray.on_ray.workdir import call_in_workdir
+from lmray.on_ray.worker_logs import WORKERS_VARIABLE
 from lmray.programs import open_local_context, run_program
 from lmray.scheduling.queue import to_request
 from lmray.scheduling.resources.hardware import Machine, freeze_gc
@@ -80,15 +82,13 @@ class _Training(tune.Trainable):
         """The machines that `job` is planned for; empty for the worker's own."""
         return self.machines
 
-    def run_training(
-        self, job: TrainJob, place: str, until: int | None, *, driver: str = "", mailbox: Mailbox | None = None
-    ) -> Result:
-        """Trains up to step `until`. `driver` and `mailbox` are a sweep's; see `TrainRun`."""
+    def run_training(self, job: TrainJob, place: str, until: int | None, *, mailbox: Mailbox | None = None) -> Result:
+        """Trains up to step `until`. `mailbox` is a sweep's; see `TrainRun`."""
         free_memory()  # trials share this process, and the last one's model has reference cycles
         if needs_ray_train(job.resources):
             if self._run is None or self._run.has_ended:
                 self.cleanup()
-                self._run = TrainRun(job, place, until, driver=driver, mailbox=mailbox)
+                self._run = TrainRun(job, place, until, mailbox=mailbox)
             return self._run.advance(until)
 
         machines = self.get_machines(job)
@@ -116,6 +116,8 @@ class SweepTrial(_Training):
 
     sweep: ClassVar[SweepJob]
     default_cpus: ClassVar[int]
+    workers_file: ClassVar[str] = ""
+    """Where the driver of a trial on Ray Train lists its workers; see `lmray.on_ray.worker_logs`."""
 
     @classmethod
     def default_resource_request(cls, config: dict[str, Any]) -> tune.PlacementGroupFactory:
@@ -134,6 +136,8 @@ class SweepTrial(_Training):
     def setup(self, config: dict[str, Any]) -> None:
         self.marker.adopt_actor()
         self._trial_id = config[TRIAL_KEY]
+        relay_to_driver(f"trial {self._trial_id}", is_subject=True)
+        os.environ[WORKERS_VARIABLE] = self.workers_file
         self._reported_step = 0
         self._mailbox = Mailbox.of_trial(self._trial_id)
 
@@ -156,10 +160,9 @@ class SweepTrial(_Training):
                 self._mailbox.write_groups([placement_group_table(group)])
 
     def _train(self, job: TrainJob, place: str, until: int | None) -> Result:
-        driver = open_run_storage(self.sweep).location
         try:
             with _report_first_step(open_run_storage(job, place).folder / "events.jsonl", self._mailbox):
-                return self.run_training(job, place, until, driver=driver, mailbox=self._mailbox)
+                return self.run_training(job, place, until, mailbox=self._mailbox)
         except UnsharedStoreError as error:
             # As a ConfigError, it would count against the trial's values, and the trial would never run again.
             raise RemoteError(error.where, error.found, hint=error.hint) from None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import shutil
 import tempfile
 import threading
@@ -27,6 +28,7 @@ from ray.tune.stopper import Stopper, TimeoutStopper
 from ray.util.placement_group import placement_group_table
 
 from lmray.job import SweepJob
+from lmray.launcher.failures import is_death, log_failure, split_traceback
 from lmray.on_ray.placement import remove_leaked_groups
 from lmray.on_ray.private import IDLE_ACTORS, OUT_OF_MEMORY_TEXTS
 from lmray.on_ray.tune.borrowing import Borrower
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
 POLL_S = 0.2
 TUNE_VARIABLES = {"RAY_AIR_NEW_OUTPUT": "0", "RAY_CHDIR_TO_TRIAL_DIR": "0", "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1"}
 """The sweep prints its own table, trials keep the working directory, and `report_to` feeds the trackers."""
+_FAILURE_HEADING = re.compile(r"^Failure # \d+ .*$", re.MULTILINE)
 
 
 class _AbortError(BaseException):
@@ -192,6 +195,12 @@ class SearchCallback(_NotSaved, tune.Callback):
             return
 
         is_oom = any(marker in text for marker in OUT_OF_MEMORY_TEXTS)
+        report = _FAILURE_HEADING.split(text)[-1]  # the file has the trial's earlier failures too
+        if is_death(report):
+            log_failure(f"the worker of trial {trial.config[TRIAL_KEY]} died")
+        elif report and not is_oom:
+            cause, traceback = split_traceback(report)
+            log_failure(f"trial {trial.config[TRIAL_KEY]} failed: {cause}", traceback)
         self._search.record_failure(trial.config[TRIAL_KEY], is_oom=is_oom, is_last=is_last)
 
 

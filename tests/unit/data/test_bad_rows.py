@@ -63,6 +63,16 @@ def test_unreadable_file_fails_early(tmp_path):
     assert str(caught.value).startswith("data: no row can be read") and "more" not in str(caught.value)
 
 
+def test_a_missing_column_is_named_once_and_skipping_is_not_suggested(tmp_path):
+    path = tmp_path / "x.csv"
+    path.write_text("ticket,team\n" + "down,network\n" * 40, encoding="utf-8")
+    source = {"source": str(path), "mapping": {"prompt": "ticket", "completion": "queue"}}
+    with pytest.raises(DataError) as caught:
+        read_examples(decode(DataSpec, Document("test", {"train": [source]})))
+    text = str(caught.value)
+    assert text.count(f"{path}:") == 1 and "`queue`" in text and "bad_rows" not in text
+
+
 def test_skip_policy_drops_counts_and_lists_bad_rows(tmp_path):
     found = read_examples(spec(tmp_path / "x.jsonl", with_bad(BAD), bad_rows="skip", eval={"split": 0.2}))
     assert len(found.train) + len(found.eval) == 55
