@@ -2,6 +2,8 @@
 
 An entry appears atomically: it is filled under a temporary name, its manifest is written last, and then it is renamed.
 An entry that does not match its manifest is rebuilt. All processes of a node share it: the first builds, others wait.
+
+This module imports no torch, so that a job's data can be checked while the job waits on a small head node.
 """
 
 from __future__ import annotations
@@ -14,17 +16,31 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
-import torch
 from filelock import FileLock
 from safetensors import SafetensorError, safe_open
+from safetensors.numpy import save_file
 
 from lmray.config.places import data_cache_root
 from lmray.errors import ArtifactError, CapacityError, DataError
-from lmray.models.tensors import save_tensors
 from lmray.store.storage.cache_use import mark_in_use
 from lmray.store.storage.files import fsync, make_temporary_path, verify_manifest, write_manifest
 
 _T = TypeVar("_T")
+_DTYPES = {
+    "BOOL": np.bool_,
+    "U8": np.uint8,
+    "U16": np.uint16,
+    "U32": np.uint32,
+    "U64": np.uint64,
+    "I8": np.int8,
+    "I16": np.int16,
+    "I32": np.int32,
+    "I64": np.int64,
+    "F16": np.float16,
+    "F32": np.float32,
+    "F64": np.float64,
+}
+"""By their names in a safetensors header."""
 
 
 def load_or_build(
@@ -85,11 +101,33 @@ def _read(folder: Path, read: Callable[[Path, Mapping[str, Any]], _T]) -> _T | N
 
 
 def save_arrays(arrays: Mapping[str, np.ndarray], path: Path) -> None:
-    save_tensors({name: torch.from_numpy(array) for name, array in arrays.items()}, path)
+    """Writes `arrays` to `path` by temporary name, fsync and rename."""
+    temporary = make_temporary_path(path)
+    try:
+        save_file({name: np.require(array, requirements="C") for name, array in arrays.items()}, temporary)
+        fsync(temporary)
+        os.replace(temporary, path)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 def map_arrays(path: Path) -> dict[str, np.ndarray]:
-    """Memory-maps the arrays in `path`, so that only the pages in use are resident."""
+    """Memory-maps the arrays in `path`, so that only the pages in use are resident.
+
+    The arrays keep a file descriptor open. `map_shard_arrays` is for an entry that has many files.
+    """
+    content = np.asarray(np.memmap(path, dtype=np.uint8, mode="c"))
+    arrays = {}
+    with safe_open(path, framework="numpy") as file:  # which validates the header
+        for name, offset in read_offsets(path).items():
+            stored = file.get_slice(name)
+            dtype = _DTYPES[stored.get_dtype()]
+            arrays[name] = np.ndarray(stored.get_shape(), dtype, buffer=content, offset=offset)
+    return arrays
+
+
+def map_shard_arrays(path: Path) -> dict[str, np.ndarray]:
+    """Like `map_arrays`, but through torch, which closes the file: a large dataset has thousands of shards."""
     with safe_open(path, framework="pt") as file:  # the tensors are views of the mapped file
         return {name: file.get_tensor(name).numpy() for name in file.keys()}  # noqa: SIM118
 

@@ -24,7 +24,7 @@ import transformers
 
 from lmray.data import parallel
 from lmray.data.base import Example
-from lmray.data.caching.entries import get_shard_folder, load_or_build, map_arrays, read_offsets, save_arrays
+from lmray.data.caching.entries import get_shard_folder, load_or_build, map_shard_arrays, read_offsets, save_arrays
 from lmray.data.caching.examples import StoredExamples, copy_examples, deduplicate, get_locations, hash_examples
 from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.tokenization.image_spans import PlaceholderCheck
@@ -169,7 +169,7 @@ def _load_shards(folder: Path, metadata: Mapping[str, int]) -> list[TokenShard]:
 def _load_shard(path: Path) -> TokenShard:
     offsets = read_offsets(path)
     return _StoredShard(
-        **map_arrays(path), path=str(path), ids_offset=offsets["ids_N"], labels_offset=offsets["labels_N"]
+        **map_shard_arrays(path), path=str(path), ids_offset=offsets["ids_N"], labels_offset=offsets["labels_N"]
     )
 
 
