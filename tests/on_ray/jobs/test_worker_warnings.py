@@ -106,7 +106,7 @@ def test_local_and_submitted_runs_warn_alike(command, training, tmp_path, kind):
         tree = make_sweep(training)
     elif kind == "evaluate":
         tree = {"kind": "evaluate", "name": "scores", "model": training["model"], "data": training["data"]}
-        tree["evaluate"] = {"tasks": ["moody:Picky"]}
+        tree |= {"targets": [{"label": "base"}], "evaluate": {"tasks": ["moody:Picky"], "max_new_tokens": 2}}
         expected = "the answer is odd"
     write_job(tree)
 

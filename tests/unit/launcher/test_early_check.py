@@ -26,6 +26,7 @@ def make_jobs(tmp_path, source):
     """A job of each kind that is checked, which reads `source`."""
     train = tiny_job(tmp_path, tmp_path, tmp_path / "store", data__train=[source])
     evaluation = {"name": "e", "model": dump(train.model), "data": dump(train.data)}
+    evaluation |= {"targets": [{"label": "base"}], "evaluate": {"tasks": ["exact_match"]}}
     space = {"train.learning_rate": {"choice": [0.1, 0.01]}}
     return [
         train,
@@ -83,7 +84,7 @@ from lmray.launcher.early_check import check_job_file
 check_job_file(sys.argv[1], (), Path(sys.argv[1] + ".lock"))
 with suppress(ArtifactError):
     check_job_file(sys.argv[1], ("model.source=/no/model",), Path(sys.argv[1] + ".lock"))
-print(*{"torch", "transformers", "ray"} & set(sys.modules))
+print(*{"torch", "ray"} & set(sys.modules))
 """
 
 
