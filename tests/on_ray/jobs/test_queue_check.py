@@ -1,0 +1,48 @@
+"""A job that must wait is checked in a child process, which can end the wait."""
+
+from __future__ import annotations
+
+import json
+import threading
+from unittest import mock
+
+import pytest
+
+from lmray.config import dump
+from lmray.errors import DataError
+from lmray.on_ray.jobs.queue import EarlyCheck, await_turn
+from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
+
+pytestmark = pytest.mark.slow
+WAIT = ("waits for 8 GPUs", 0.05)
+
+
+@pytest.fixture
+def make_check(tmp_path):
+    job = tiny_job(tmp_path, write_jsonl(tmp_path / "rows.jsonl", tiny_rows()), tmp_path / "store")
+    path = tmp_path / "job.yaml"
+    path.write_text(json.dumps({"kind": "train", **dump(job)}), encoding="utf-8")
+    return lambda *overrides: EarlyCheck(str(path), overrides, tmp_path / "check.lock", restart=False)
+
+
+def wait(check, answers=None):
+    """Waits at a position that gives `answers`; by default its turn never comes."""
+    position = mock.Mock(check=mock.Mock(return_value=WAIT, side_effect=answers))
+    await_turn(position, report=lambda event: None, sleep=threading.Event().wait, check=check)
+
+
+def test_a_missing_column_ends_the_wait(make_check):
+    with pytest.raises(DataError, match="`question`"):
+        wait(make_check("data.train.0.mapping={prompt: question, completion: completion}"))
+
+
+def test_a_finished_run_does_not_wait(make_check, tmp_path, capsys):
+    result = tmp_path / "store" / "runs" / "tiny" / "result.json"
+    result.parent.mkdir(parents=True)
+    result.write_text("{}", encoding="utf-8")
+    wait(make_check())
+    assert "needs no worker" in capsys.readouterr().err
+
+
+def test_a_check_does_not_delay_the_turn(make_check):
+    wait(make_check("data.train.0.source=gone.csv"), [WAIT, None])
