@@ -16,6 +16,7 @@ A local job has only 1 and 5.
 from __future__ import annotations
 
 import re
+import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
@@ -29,8 +30,9 @@ FAILURE_ATTRIBUTE = "worker_failure"
 """The attribute of a log record that holds, in one line, the cause of a worker's failed attempt."""
 MAX_TRACEBACKS = 3
 """Of one failed attempt. After one rank has failed, all others fail in their next collective."""
+_TRACEBACK_ATTRIBUTE = "worker_traceback"
 _COLOR = re.compile(r"\x1b\[[\d;]*m")
-_DEATH = re.compile(r"The actor (died|is dead|is temporarily unavailable)|ActorDiedError|ActorUnavailableError")
+_DEATH = re.compile(r"The actor (died|is dead|is temporarily unavailable)|Actor(Died|Unavailable)Error|worker as dead")
 _RAYLET_DEATH = re.compile(r"^A worker died .* IP address: (\S+) .* PID: (\d+) .* exit detail: ([^\n]*)", re.DOTALL)
 _FRAME = re.compile(r'  File ".*", line \d+')
 
@@ -110,6 +112,21 @@ def handle_raylet_message(text: str) -> bool:
     return True
 
 
+@contextmanager
+def keep_traceback() -> Iterator[None]:
+    """Stores the traceback of the block's error in the error, for `format_report`. Pickling drops the original."""
+    try:
+        yield
+    except Exception as error:
+        vars(error)[_TRACEBACK_ATTRIBUTE] = traceback.format_exc()
+        raise
+
+
+def format_report(error: BaseException) -> str:
+    """The report of an error that comes from another process: with its traceback, if `keep_traceback` has kept it."""
+    return getattr(error, _TRACEBACK_ATTRIBUTE, "") or f"{type(error).__name__}: {error}"
+
+
 def is_death(report: str) -> bool:
     """Whether Ray's `report` of a failure is about a process that died, and so raised no error."""
     was_raised_by_worker = "/lmray/on_ray/" in report  # its error may be about another process that died
@@ -124,8 +141,8 @@ def split_traceback(report: str) -> tuple[str, str]:
         return lines[0] if lines else "unknown", "\n".join(lines[1:])
 
     error_lines = [line for line in lines[frames[-1] :] if line.strip() and not line.startswith(" ")]
-    traceback = "\n".join(["Traceback (most recent call last):", *lines[frames[0] :]])
-    return error_lines[0] if error_lines else "unknown", traceback
+    details = "\n".join(["Traceback (most recent call last):", *lines[frames[0] :]])
+    return error_lines[0] if error_lines else "unknown", details
 
 
 def log_rank_failures(reports: Mapping[int, str]) -> None:
@@ -147,8 +164,8 @@ def log_rank_failures(reports: Mapping[int, str]) -> None:
     # The cause is more likely the error of a few ranks than that of all others. It comes last, where it is seen.
     groups = sorted(ranks_by_error.values(), key=len)[:MAX_TRACEBACKS]
     for ranks in reversed(groups):
-        error, traceback = split_traceback(reports[ranks[0]])
-        log_failure(f"{_name_ranks(ranks)} failed: {error}", traceback)
+        error, details = split_traceback(reports[ranks[0]])
+        log_failure(f"{_name_ranks(ranks)} failed: {error}", details)
 
 
 def _name_ranks(ranks: list[int]) -> str:

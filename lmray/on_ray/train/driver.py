@@ -26,7 +26,7 @@ from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import Resources, TrainJob
-from lmray.launcher.failures import find_lmray_error, is_retryable
+from lmray.launcher.failures import find_lmray_error, is_retryable, keep_traceback
 from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.supervisor import STOPPING_MESSAGE
 from lmray.on_ray.cluster import connect_ray
@@ -197,6 +197,7 @@ def _scaling(resources: Resources) -> ray.train.ScalingConfig:
     )
 
 
+@keep_traceback()
 def _worker(
     job: TrainJob,
     plan: TrainPlan,

@@ -10,7 +10,7 @@ from typing import TypeVar
 from ray.train import UserCallback
 
 from lmray.errors import OutOfMemoryError
-from lmray.launcher.failures import find_lmray_error, log_rank_failures
+from lmray.launcher.failures import find_lmray_error, format_report, log_rank_failures
 from lmray.on_ray.driver_log import relay_to_driver
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ class LogFailures(UserCallback):
 
     def after_exception(self, run_context: object, worker_exceptions: Mapping[int, BaseException]) -> None:
         relay_to_driver("controller")
-        log_rank_failures({rank: str(error) for rank, error in worker_exceptions.items()})
+        log_rank_failures({rank: format_report(error) for rank, error in worker_exceptions.items()})
 
 
 def restart_on_oom(fit: Callable[[], T]) -> T:

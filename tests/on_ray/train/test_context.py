@@ -62,16 +62,16 @@ def test_stop_file_requests_a_stop(ctx):
 
 def test_each_preemption_notice_logs_and_saves_once(ctx, train_context, monkeypatch):
     messages = []
-    monkeypatch.setattr(context, "log_to_driver", lambda folder, text: messages.append((folder, text)))
+    monkeypatch.setattr(ctx.retry, "log", messages.append)
     signals = []
     in_a_minute = int((time.time() + 61) * 1000)
     for info in (None, PreemptionInfo(in_a_minute, {"n1": [1]}), PreemptionInfo(None, {"n1": [1], "n2": [0, 3]})):
         train_context.preemption_context.preemption_info = info
         signals += [ctx.sync_stop_signal(), ctx.sync_stop_signal()]
     assert signals == ["continue", "continue", "save", "continue", "save", "continue"]
-    assert [folder for folder, _ in messages] == [str(ctx.folder)] * 2
-    assert re.search("worker 1 .*preempted in 1 min", messages[0][1])
-    assert re.search("worker 0, 1, 3 .*preempted soon", messages[1][1])
+    assert len(messages) == 2
+    assert re.search("worker 1 .*preempted in 1 min", messages[0])
+    assert re.search("worker 0, 1, 3 .*preempted soon", messages[1])
 
 
 @pytest.mark.parametrize(("workers", "asked"), [(2, 2), ({"min": 1, "max": 4, "resize_interval_s": 5}, (1, 4))])

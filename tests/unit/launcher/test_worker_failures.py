@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from lmray.launcher.failures import handle_raylet_message, log_rank_failures
+import pickle
+
+import pytest
+
+from lmray.errors import RemoteError
+from lmray.launcher.failures import format_report, handle_raylet_message, keep_traceback, log_rank_failures
 
 DEATH = "A worker health check failed.\nThe actor died unexpectedly before finishing this task.\n\tactor_id: 1234"
 
@@ -26,6 +31,13 @@ def test_the_rare_error_comes_last_and_each_has_one_traceback(capsys):
 def test_only_known_messages_of_the_raylet_are_dropped():
     assert handle_raylet_message("WARNING: 5 PYTHON worker processes have been started on node: 12 with address: a")
     assert not handle_raylet_message("The node with node id: 12 has been marked dead")
+
+
+@pytest.mark.parametrize("error", [ValueError("a loose cable"), RemoteError("engine", "a loose cable")])
+def test_a_traceback_survives_the_way_to_the_controller(error):
+    with pytest.raises(type(error)) as caught, keep_traceback():
+        raise error
+    assert "raise error" in format_report(pickle.loads(pickle.dumps(caught.value)))
 
 
 def test_a_death_hides_the_errors_that_it_causes(capsys):
