@@ -139,7 +139,7 @@ def test_each_failed_attempt_is_explained(command, training, tmp_path, kind):
     code, output = command("submit", "job.yaml", "--follow")
     assert code == 0, output
 
-    worker = "rank 0" if kind == "train" else "trial 000"
+    worker = "rank 0" if kind == "train" else "trial 001"
     assert f"warning: {worker} failed: ValueError: a loose cable" in output, output
     assert 'raise ValueError("a loose cable")' in output and f"{worker} died" in output, output
     assert "Node ID" not in output
