@@ -31,6 +31,7 @@ from ray.job_config import JobConfig
 from lmray.common.logs import get_logger
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Job, Resources
+from lmray.launcher.failures import handle_raylet_message
 from lmray.launcher.resources import check_workers_fit
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray import private
@@ -160,7 +161,11 @@ def connect_ray(
                 warn_of_unused_gpus(job, ray.available_resources().get("GPU", 0), place="the cluster")
         else:
             scope = nullcontext()
-        with scope, _announce_job_api() if job_api else nullcontext():
+        with (
+            scope,
+            private.intercept_raylet_messages(handle_raylet_message),
+            _announce_job_api() if job_api else nullcontext(),
+        ):
             yield read_cluster_resources()
     finally:
         forbid_init_in_threads()  # a thread that watches the cluster may be in the middle of a poll

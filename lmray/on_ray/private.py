@@ -119,6 +119,7 @@ LEASES = Feature(
     ),
     "jobs do not give way to endpoints",
 )
+RAYLET_MESSAGES = Feature(("ray._private.worker:print_to_stdstream",), "Ray's own notices appear in full")
 _TOKEN_SETUP = "ray._private.authentication.authentication_token_setup"
 
 
@@ -179,6 +180,26 @@ def disable_monitors() -> Iterator[None]:
         stack.enter_context(_patch(Node, "start_monitor", lambda self: None))
         if NO_LOG_MONITOR.is_available():
             stack.enter_context(_patch(Node, "start_log_monitor", lambda self: None))
+        yield
+
+
+@contextmanager
+def intercept_raylet_messages(handle: Callable[[str], bool]) -> Iterator[None]:
+    """Passes `handle` each message that Ray would print as `(raylet) ...`, even with `log_to_driver=False`. Ray prints
+    the message only if `handle` returns False."""
+    if not RAYLET_MESSAGES.is_available():
+        yield
+        return
+    from ray._private import worker
+
+    print_lines = worker.print_to_stdstream
+
+    def print_unhandled(data: dict[str, Any], *arguments: Any, **options: Any) -> None:
+        if data.get("pid") == "raylet":
+            data = {**data, "lines": [line for line in data["lines"] if not handle(line)]}
+        print_lines(data, *arguments, **options)
+
+    with _patch(worker, "print_to_stdstream", print_unhandled):
         yield
 
 

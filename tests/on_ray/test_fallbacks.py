@@ -138,6 +138,11 @@ def log_in_the_worker():
     log.assert_called_once_with("the store is back")
 
 
+def print_rays_notices():
+    with private.intercept_raylet_messages(bool):
+        pass
+
+
 def give_way_to_nobody():
     poll = mock.Mock()
     with mock.patch.object(leases, "polling") as polling, leases.keep_posting("01/a/", poll, interval_s=1, loss=""):
@@ -207,6 +212,7 @@ FALLBACKS = {
     private.AUTH_MODE_RELOAD: join_without_token,
     private.AUTH_HEADERS: send_the_users_token,
     private.WORKER_NOTICES: log_in_the_worker,
+    private.RAYLET_MESSAGES: print_rays_notices,
     private.LEASES: give_way_to_nobody,
     private.AUTOSCALER_REPORT: wait_for_nodes,
     private.KUBERAY_CONFIG: know_no_node_types,
