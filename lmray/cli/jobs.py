@@ -18,7 +18,7 @@ from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import CLIENT, Address, AsJson, emit, format_table, print_stderr
 from lmray.cli.remote import run_on_cluster
 from lmray.cli.run import print_result_and_exit
-from lmray.cli.submit import print_logs, print_submitted
+from lmray.cli.submit import find_cluster_access, print_logs, print_submitted
 from lmray.cli.targets import print_store
 from lmray.common.units import human_seconds
 from lmray.errors import CapacityError, ConfigError, RemoteError
@@ -130,7 +130,7 @@ def logs(
         info = job.info()
         text = _fetch_logs(job)
         if follow and (text or not info.status.is_terminal()):
-            print_logs(job)
+            print_logs(job, find_cluster_access(address, store))
             return
         if text or not info.status.is_terminal():
             typer.echo(text, nl=False)
@@ -193,7 +193,7 @@ def wait(id: Id, address: Address = None, store: StoreOption = None, as_json: As
 
     job = _find_job(id, address, store, _make_arguments("wait", {"--json": as_json}, id), must_be_sure=True)
     if not isinstance(job, JobRecord):
-        print_result_and_exit(job.result(), as_json=as_json)
+        print_result_and_exit(job.result(), as_json=as_json, access=find_cluster_access(address, store))
     if not job.has_ended:
         raise _make_elsewhere_error(job)
     if job.state in ("failed", "lost"):

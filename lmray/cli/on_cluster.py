@@ -18,7 +18,7 @@ from typing import Any
 
 from lmray.cli import run_app
 from lmray.cli.output import CLIENT, Client, configure_process, exit_on_error, print_stderr
-from lmray.cli.remote import CONFIRMED_VARIABLE, OUTPUTS_VARIABLE, TERMINAL_VARIABLE
+from lmray.cli.remote import CONFIRMED_VARIABLE, OUTPUTS_VARIABLE, TERMINAL_OUTPUT_VARIABLE, TERMINAL_VARIABLE
 from lmray.common.libraries import set_default_variables
 from lmray.errors import LmrayError, encode_error
 from lmray.launcher.command_line import DESTINATION_VARIABLE, RAISES_VARIABLE
@@ -77,6 +77,7 @@ def _list_outputs() -> list[Path]:
 
 def _run(arguments: Sequence[str]) -> Reply:
     client = Client(confirmed=os.environ.get(CONFIRMED_VARIABLE), has_terminal=TERMINAL_VARIABLE in os.environ)
+    client.has_terminal_output = TERMINAL_OUTPUT_VARIABLE in os.environ
     stdout = io.StringIO()
     exit_code = 0
     encoded_error = None

@@ -20,7 +20,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import Address, can_ask, clean_stdout, confirm, print_stderr
+from lmray.cli.output import Address, can_ask, clean_stdout, confirm, has_terminal_output, print_stderr
 from lmray.cli.retraining import RUNTIME_ENV_FILE, make_submit_command
 from lmray.cli.stdout_file import find_stdout_path
 from lmray.common.units import human_bytes
@@ -32,6 +32,8 @@ CONFIRMED_VARIABLE = "LMRAY_CONFIRMED"
 """The question that the client's user has answered with yes."""
 TERMINAL_VARIABLE = "LMRAY_HAS_TERMINAL"
 """Set if the client's user can be asked."""
+TERMINAL_OUTPUT_VARIABLE = "LMRAY_HAS_TERMINAL_OUTPUT"
+"""Set if the client's stdout is a terminal."""
 OUTPUTS_VARIABLE = "LMRAY_OUTPUTS"
 """The files that the client expects back, as a JSON list of names."""
 JOB_PATH_VARIABLE = "LMRAY_JOB_PATH"
@@ -260,6 +262,8 @@ def _execute(
     variables = {OUTPUTS_VARIABLE: json.dumps(list(transfer.outputs)), **transfer.variables}
     if can_ask():
         variables[TERMINAL_VARIABLE] = "1"
+    if has_terminal_output():
+        variables[TERMINAL_OUTPUT_VARIABLE] = "1"
     if confirmed is not None:
         variables[CONFIRMED_VARIABLE] = confirmed
 
