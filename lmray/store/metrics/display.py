@@ -12,6 +12,7 @@ from typing import Protocol, TextIO
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
+from rich.table import Column
 
 from lmray.store.metrics.polling import polling
 from lmray.store.metrics.progress_state import PROGRESS_LISTENER, EtaEstimator, ProgressCallback, ProgressState
@@ -25,6 +26,10 @@ LINE_INTERVAL_FRACTION = 0.05
 """The interval grows to this fraction of the elapsed time, so that long tasks print few lines."""
 REPEAT_AFTER_S = 60.0
 """After this long without progress, the last line is repeated with the elapsed time as a sign of life."""
+TEXT_WIDTH = 94
+"""Columns that the texts beside a training's bar may take."""
+MIN_BAR_WIDTH = 10
+MAX_BAR_WIDTH = 40
 
 
 class ProgressDisplay(Protocol):
@@ -79,19 +84,28 @@ class BarDisplay:
     """One progress bar per task; the bars remain after the end."""
 
     def __init__(self, stream: TextIO):
-        left = TextColumn("{task.fields[left]}")
-        details = TextColumn("{task.fields[facts]}")
-        columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
-        self._progress = Progress(*columns, left, details, console=Console(file=stream))
+        console = Console(file=stream)
+        bar_width = min(max(console.width - TEXT_WIDTH, MIN_BAR_WIDTH), MAX_BAR_WIDTH)
+        # Rich narrows the columns that may wrap. So only the facts may, and no count or time is cut off.
+        self._progress = Progress(
+            TextColumn("{task.description}"),
+            BarColumn(bar_width, table_column=Column(no_wrap=True)),
+            MofNCompleteColumn(table_column=Column(no_wrap=True)),
+            TimeElapsedColumn(table_column=Column(no_wrap=True)),
+            TextColumn("{task.fields[left]}"),
+            TextColumn("{task.fields[facts]}", table_column=Column(overflow="fold")),
+            console=console,
+        )
         self._tasks: dict[str, TaskID] = {}
 
     def show(self, state: ProgressState) -> None:
         self._progress.start()
+        left = "" if state.done == state.total else state.left
         if state.what not in self._tasks:
-            task = self._progress.add_task(state.what, total=state.total, left=state.left, facts=state.facts)
+            task = self._progress.add_task(state.what, total=state.total, left=left, facts=state.facts)
             self._tasks[state.what] = task
         task = self._tasks[state.what]
-        self._progress.update(task, completed=state.done, total=state.total, left=state.left, facts=state.facts)
+        self._progress.update(task, completed=state.done, total=state.total, left=left, facts=state.facts)
 
     def close(self) -> None:
         self._progress.stop()

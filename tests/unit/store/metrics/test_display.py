@@ -57,6 +57,19 @@ def test_one_bar_per_task():
     assert "base: answers" in stream.getvalue() and "60/60" in stream.getvalue() and "base: loss" in stream.getvalue()
 
 
+@pytest.mark.parametrize("width", [80, 100])
+def test_a_narrow_terminal_cuts_off_no_number(width, monkeypatch):
+    monkeypatch.setenv("COLUMNS", str(width))
+    stream = io.StringIO()
+    bar = BarDisplay(stream)
+    facts = "loss 0.0051  val loss 0.0026  lr 1.07e-06  1,047 tokens/s"
+    bar.show(ProgressState("step", 120, 230, facts, left_s=83.0))
+    bar.show(ProgressState("tuned: answers", 20, 20, left_s=0.0))
+    bar.close()
+    assert {"120/230", "20/20", "0:00:00", *facts.split()} <= set(stream.getvalue().split())
+    assert stream.getvalue().count("left") == 1
+
+
 def test_close_prints_last_state_once(clock):
     stream = io.StringIO()
     lines = LineDisplay(stream, clock=clock)
