@@ -92,8 +92,7 @@ def _bootstrap(
     deltas: dict[str, dict[str, MetricDelta]] = {label: {} for label in targets if label != reference}
     intervals: dict[str, dict[str, ScoreInterval]] = {label: {} for label in targets}
     for index, (task, scored) in enumerate(targets[reference]):
-        count = len(scored)
-        if not count:
+        if not scored:
             continue
         scores = {label: target[index][1] for label, target in targets.items()}
         resampled = _resample(task, scores, np.random.default_rng(seed), num_resamples)
@@ -105,9 +104,7 @@ def _bootstrap(
                     continue
                 metric = f"eval.{name}"
                 own = resampled[label][name]
-                num_scored = count
-                if metric in JUDGED_RATES:  # a row whose verdict cannot be parsed has no score
-                    num_scored = sum(name in example.scores for example in scores[label])
+                num_scored = _count_scored(task, scores[label], name)
                 interval = estimate_interval(metric, value, np.array([*own.values()]), num_scored)
                 if interval is not None:
                     intervals[label][metric] = interval
@@ -117,9 +114,19 @@ def _bootstrap(
                     differences_R = np.array([own[draw] - other[draw] for draw in own.keys() & other.keys()])
                     delta = float(value - observed[reference][name])
                     low, high = np.quantile(differences_R, TAILS)
-                    low, high = widen_difference(metric, delta, (float(low), float(high)), differences_R, count)
-                    deltas[label][metric] = MetricDelta(delta, low, high, count)
+                    fewest = min(num_scored, _count_scored(task, scored, name))
+                    low, high = widen_difference(metric, delta, (float(low), float(high)), differences_R, fewest)
+                    deltas[label][metric] = MetricDelta(delta, low, high, fewest)
     return {label: dict(sorted(row.items())) for label, row in deltas.items()}, intervals
+
+
+def _count_scored(task: Task, scored: Sequence[ScoredExample], name: str) -> int:
+    """The number of rows that the metric `name` rests on. Some tasks leave out a row without that score, such as a
+    failed episode or a verdict that cannot be parsed; others count it as 0."""
+    with_score = [example for example in scored if name in example.scores]
+    if 0 < len(with_score) < len(scored) and task.aggregate(with_score).get(name) == task.aggregate(scored)[name]:
+        return len(with_score)
+    return len(scored)
 
 
 def estimate_interval(metric: str, value: float, draws_R: np.ndarray, num_examples: int) -> ScoreInterval | None:

@@ -10,6 +10,7 @@ import sacrebleu
 
 from lmray.components.tasks.base import ScoredExample
 from lmray.components.tasks.bleu import Bleu
+from lmray.components.tasks.episodes import Episodes
 from lmray.components.tasks.exact_match import ExactMatch
 from lmray.components.tasks.loss import Loss
 from lmray.components.tasks.macro_f1 import MacroF1
@@ -19,6 +20,7 @@ from lmray.evaluate.confidence import (
     estimate_interval_from_sums,
     reference_label,
     summarize_uncertainty,
+    wilson_interval,
 )
 
 Z_SQUARED = 1.959963984540054**2
@@ -125,6 +127,18 @@ def test_a_lone_target_has_its_own_interval(scores, expected):
     """The first two are Wilson's, as `scipy.stats.binomtest` gives them."""
     found = summarize_uncertainty({"tuned": matches(*scores)})["intervals"]["tuned"]["eval.exact_match"]
     assert (found["low"], found["high"], found["num_examples"]) == pytest.approx((*expected, 20), abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("task", "name", "count"), [(Episodes.model_construct(), "pass_hat_k", 4), (ExactMatch(), "exact_match", 20)]
+)
+def test_rows_that_a_task_leaves_out_give_no_certainty(task, name, count):
+    """`episodes` leaves out a row without a score, and `exact_match` counts it as 0."""
+    rows = [ScoredExample("", "", {name: 1.0})] * 4 + [ScoredExample("", "", {})] * 16
+    found = summarize_uncertainty({"base": [(task, rows)], "tuned": [(task, rows)]})
+    own = found["intervals"]["tuned"][f"eval.{name}"]
+    assert (own["low"], own["high"]) == pytest.approx(wilson_interval(4 / count, count))
+    assert found["deltas"]["tuned"][f"eval.{name}"]["high"] == pytest.approx(wilson_interval(0.0, count)[1])
 
 
 def test_values_of_another_step_give_no_interval():
