@@ -92,7 +92,14 @@ def widen_curve(fit: CurveFit, metric: str, resampled_RKS: np.ndarray, num_examp
     for change, differences_R in zip(fit.changes, np.diff(draws_RS).T, strict=True):
         low, high = widen_difference(metric, change.value, (change.low, change.high), differences_R, num_examples)
         changes.append(Interval(change.value, low, high))
-    return replace(fit, points=tuple(points), changes=tuple(changes))
+
+    # "Flat" claims that the whole interval of the last change is negligible.
+    verdict = fit.verdict
+    last = changes[-1]
+    is_widened = last != fit.changes[-1]
+    if verdict == "flat" and is_widened and max(-last.low, last.high) > FLAT_FRACTION * abs(points[-1].value):
+        verdict = "noisy"
+    return replace(fit, points=tuple(points), changes=tuple(changes), verdict=verdict)
 
 
 def extrapolate_gain(gains_G: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -144,3 +144,14 @@ def test_a_perfect_score_on_twenty_rows_is_not_certain():
     fit = widen_curve(fit_curve(SIZES, values_KS, resampled_RKS, mode="max"), "eval.accuracy", resampled_RKS, 20)
     assert fit.points[-1].low == pytest.approx(0.839, abs=1e-3)
     assert [change.low for change in fit.changes] == pytest.approx([0.678, -0.161, -0.161], abs=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("metric", "num_examples", "verdict"),
+    [("eval.accuracy", 20, "noisy"), ("eval.accuracy", 2000, "flat"), ("eval.loss", 20, "flat")],
+)
+def test_a_curve_is_flat_only_if_the_interval_that_it_shows_is(metric, num_examples, verdict):
+    values_KS = np.array([[0.9, 0.9, 0.9, 0.9]])
+    resampled_RKS = np.tile(values_KS, (50, 1, 1))
+    fit = fit_curve(SIZES, values_KS, resampled_RKS, mode="max")
+    assert widen_curve(fit, metric, resampled_RKS, num_examples).verdict == verdict
