@@ -50,7 +50,10 @@ def start_node(options: list[str], environment: dict[str, str], log: Path, prefi
     try:
         yield process
     finally:
-        for one in [*process.children(recursive=True), process]:
+        children = []
+        with suppress(psutil.NoSuchProcess):  # a node that has failed to start, whose error this would hide
+            children = process.children(recursive=True)
+        for one in [*children, process]:
             with suppress(psutil.NoSuchProcess):
                 one.kill()
         process.wait()
