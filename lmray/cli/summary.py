@@ -305,9 +305,13 @@ def _list_problems(result: Result) -> list[tuple[str, str]]:
 def _format_warnings(result: Result, width: int) -> list[str]:
     details = result.details
     seen = details.get("seen_rows") or {"the model": result.metrics.get(SEEN_ROWS)}
-    warnings = [f"{label} was trained on {count:,.0f} of the held-out rows" for label, count in seen.items() if count]
-    warnings += [*details.get("warnings", ()), *details.get("plan_warnings", ())]
-    warnings = list(dict.fromkeys(warnings))
+    logged = [*details.get("warnings", ()), *details.get("plan_warnings", ())]
+    warnings = []
+    for label, count in seen.items():
+        if count:  # it comes first, in the log's own words if the log has it
+            own = (text for text in logged if f"`{label}` was trained on " in text)
+            warnings.append(next(own, f"{label} was trained on {count:,.0f} of the held-out rows"))
+    warnings = list(dict.fromkeys([*warnings, *logged]))
 
     lines = []
     for warning in warnings[:MAX_WARNINGS]:

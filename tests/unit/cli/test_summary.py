@@ -104,6 +104,14 @@ def test_an_evaluation_of_many_targets_has_a_row_for_each_and_its_regressions():
     assert text.endswith("/store/runs/e/comparison.html")
 
 
+def test_seen_rows_are_named_once_and_before_other_warnings():
+    warnings = ["one", "two", "three", "`router` was trained on 180 of the 200 rows, so its scores are too good"]
+    text = summarize(replace(TRAINED, details={"seen_rows": {"router": 180}, "warnings": warnings}))
+    assert text.count("was trained on") == 1
+    assert "too good" in text
+    assert "and 1 more" in text
+
+
 def test_a_sweep_ends_with_baseline_winner_and_values():
     details = {"trials": 4, "best": "002", "values": {"adapter.r": 8}, "intervals": {"tuned": PERFECT}}
     details["baseline"] = {"trial": "001", "metrics": {"eval.accuracy": 0.4, "model.bytes": 2**30}}
