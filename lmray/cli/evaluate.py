@@ -101,6 +101,7 @@ def evaluate(
 def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
     """With --address: the job is made here on the head, which sees the store, and then waits in the queue."""
     from lmray.cli.submit import follow_and_exit, print_submitted
+    from lmray.cli.summary import StoreAccess
     from lmray.config.paths import is_relative
     from lmray.evaluate.command import EvaluateCommand, make_job
     from lmray.on_ray.jobs.submission import submit
@@ -118,7 +119,9 @@ def _submit_evaluation(arguments: tuple[Any, ...], as_json: bool) -> NoReturn:
 
     run = submit(job, upload=was_sent)
     print_submitted(run, None)
-    follow_and_exit(run, None, as_json=as_json)
+    # The head does not know the address by which the client reaches it.
+    access = StoreAccess(is_remote=True, comment="with --address, if you gave one")
+    follow_and_exit(run, access, as_json=as_json)
 
 
 def _run_evaluation(arguments: tuple[Any, ...], as_json: bool) -> None:

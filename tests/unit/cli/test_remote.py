@@ -196,13 +196,15 @@ def test_an_evaluation_is_submitted_with_the_data_that_was_sent(cli, cluster, mo
 
     def submit(job, *, upload):
         submitted.append((upload, Path(job.data.train[0].source).read_text()))
-        result = Result("succeeded", run="", metrics={"eval.loss": 2.0})
+        result = Result("succeeded", run="/store/runs/scores", metrics={"eval.loss": 2.0})
         return SimpleNamespace(id="evaluate-1", follow=lambda: ["step 1\n"], result=lambda: result)
 
     monkeypatch.setattr("lmray.on_ray.jobs.submission.submit", submit)
     words = ["evaluate", "base", "--model", tiny_model, "--data", "new.csv", "--tasks", "accuracy", "--address", URL]
 
-    assert json.loads(cli(*words, "--json").out)["metrics"] == {"eval.loss": 2.0}
+    done = cli(*words, "--json")
+    assert json.loads(done.out)["metrics"] == {"eval.loss": 2.0}
+    assert "lmray report scores --out" in done.err, "the report's path is the cluster's"
     assert submitted == [(True, "prompt,completion\na,b\n")]
     assert "--gpus" in cli(*words, "--engine", "vllm").err, "the head's GPUs say nothing about a worker's"
     assert "both" in cli(*words, "--data", Path("new.csv").absolute()).err
