@@ -28,7 +28,7 @@ TIMEOUT_S = 300
 """After this time a check gives up, so that a large download does not keep the other jobs from being checked."""
 
 
-def check_job_file(config: str, overrides: Sequence[str], lock: Path) -> bool:
+def check_job_file(config: str, overrides: Sequence[str], lock: Path, restart: bool = False) -> bool:
     """Checks the job in the file `config`, and returns whether its run has finished already.
 
     Call it in a process of its own, which SIGALRM ends after TIMEOUT_S. Many jobs may wait on a small head node, so
@@ -40,7 +40,8 @@ def check_job_file(config: str, overrides: Sequence[str], lock: Path) -> bool:
         from lmray.job import load
 
         job = load(config, *overrides)
-        check_inputs(job)
+        if restart or not is_finished_sweep(job):
+            check_inputs(job)
         return has_finished(job)
 
 
@@ -123,7 +124,13 @@ def _read_evaluation_rows(job: EvaluateJob, data: DataSpec, max_rows: int | None
         read_retrieval_examples(_limit_rows(data, max_rows))
         return
     has_episodes = any(task.needs == "episodes" for task in job.evaluate.tasks)
-    read_examples(data, require_completion=not has_episodes, takes_images=takes_images, max_rows=max_rows)
+    read_examples(
+        data,
+        preferences=job.reads_preferences,
+        require_completion=job.data_kind != "prompts" and not has_episodes,
+        takes_images=takes_images,
+        max_rows=max_rows,
+    )
 
 
 def _read_prompt_rows(data: PromptSpec, max_rows: int | None, takes_images: bool) -> None:
@@ -142,6 +149,13 @@ def _limit_rows(data: DataSpec, max_rows: int | None) -> DataSpec:
     return data.model_copy(update={"train": tuple(sources)})
 
 
+def is_finished_sweep(job: Job) -> bool:
+    """Whether the store has the result of a sweep of this name. Its driver may only look it up, without its inputs."""
+    from lmray.job import SweepJob
+
+    return isinstance(job, SweepJob) and _read_result(job) is not None
+
+
 def has_finished(job: Job) -> bool:
     """Whether the store has the result of a training run of this name, so that the job's driver needs no worker.
 
@@ -149,12 +163,17 @@ def has_finished(job: Job) -> bool:
     `already-done`, or refuses a job that differs from the run.
     """
     from lmray.job import TrainJob
-    from lmray.store.runs.mirror import RESULT
-    from lmray.store.storage.store import open_store
 
     if not isinstance(job, TrainJob):
         return False
-    content = open_store(job.storage, retry=None).get(f"runs/{job.name}/{RESULT}")
+    content = _read_result(job)
     if content is None:
         return False
     return json.loads(content).get("details", {}).get("quantize") == job.quantization_settings  # else it quantizes
+
+
+def _read_result(job: Job) -> bytes | None:
+    from lmray.store.runs.mirror import RESULT
+    from lmray.store.storage.store import open_store
+
+    return open_store(job.storage, retry=None).get(f"runs/{job.name}/{RESULT}")

@@ -248,7 +248,7 @@ class EarlyCheck:
     """Runs `check_job_file` in a child process while its job waits, so that the check never delays the job's turn."""
 
     def __init__(self, config: str, overrides: Sequence[str], lock: Path, *, restart: bool):
-        self._arguments = (config, tuple(overrides), lock)
+        self._arguments = (config, tuple(overrides), lock, restart)
         self._lock = FileLock(lock)
         self._restart = restart
         self._child = ExitStack()

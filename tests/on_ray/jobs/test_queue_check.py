@@ -10,6 +10,8 @@ import pytest
 
 from lmray.config import dump
 from lmray.errors import DataError
+from lmray.launcher.early_check import check_job_file
+from lmray.launcher.spawn import call_in_subprocess
 from lmray.on_ray.jobs.queue import EarlyCheck, await_turn
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 
@@ -42,6 +44,21 @@ def test_a_finished_run_does_not_wait(make_check, tmp_path, capsys):
     result.write_text("{}", encoding="utf-8")
     wait(make_check())
     assert "needs no worker" in capsys.readouterr().err
+
+
+def test_a_finished_sweep_needs_its_data_only_for_a_restart(tmp_path):
+    job = tiny_job(tmp_path, tmp_path / "gone.jsonl", tmp_path / "store")
+    space = {"train.learning_rate": {"choice": [0.1, 0.01]}}
+    path = tmp_path / "job.yaml"
+    tree = {"kind": "sweep", "name": "search", "storage": job.storage, "job": dump(job), "space": space}
+    path.write_text(json.dumps(tree), encoding="utf-8")
+    result = tmp_path / "store" / "runs" / "search" / "result.json"
+    result.parent.mkdir(parents=True)
+    result.write_text("{}", encoding="utf-8")
+
+    assert not call_in_subprocess(check_job_file, str(path), (), tmp_path / "check.lock")
+    with pytest.raises(DataError, match=r"gone\.jsonl"):
+        wait(EarlyCheck(str(path), (), tmp_path / "check.lock", restart=True))
 
 
 def test_a_check_does_not_delay_the_turn(make_check):

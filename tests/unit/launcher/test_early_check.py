@@ -47,6 +47,22 @@ def test_a_missing_file_or_column_is_found_in_every_kind_of_job(tmp_path, rows):
             check_inputs(job)
 
 
+@pytest.mark.parametrize(
+    ("data_kind", "answers"),
+    [
+        ("pairs", {"chosen": "yes", "rejected": "no"}),
+        ("unpaired", {"completion": "no", "label": False}),
+        ("prompts", {}),
+    ],
+)
+def test_an_evaluation_reads_the_kind_of_data_that_it_names(tmp_path, data_kind, answers):
+    path = write_jsonl(
+        tmp_path / "rows.jsonl", [{"prompt": f"Is {number} odd?", "topic": number, **answers} for number in range(20)]
+    )
+    evaluation = make_jobs(tmp_path, {"source": str(path)})[2]
+    check_inputs(evaluation.changed({"data_kind": data_kind}))
+
+
 def test_a_missing_model_folder_is_found_but_a_model_may_yet_be_registered(tmp_path, rows):
     with pytest.raises(ArtifactError, match="no-model"):
         check_inputs(tiny_job(tmp_path / "no-model", rows, tmp_path / "store"))
