@@ -91,8 +91,8 @@ def make_sweep(training):
 
 
 def count_warnings(output):
-    """Python prints the warning of a plug-in's own logger without a prefix."""
-    lines = [line for line in output.splitlines() if line.startswith("warning: ") or "coffee" in line]
+    """Python prints the warning of a plug-in's own logger without a prefix. The summary's lines do not count."""
+    lines = [line for line in output.splitlines() if line.startswith(("warning: ", "the coffee"))]
     return Counter(line.removeprefix("warning: ") for line in lines)
 
 
