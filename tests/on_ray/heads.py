@@ -38,6 +38,8 @@ def head(tmp_path_factory, bucket_server):
     environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": TOKEN, "RAY_USAGE_STATS_ENABLED": "0"}
     environment |= {"OMP_NUM_THREADS": "1", "LMRAY_CACHE": str(root / "cache"), "LMRAY_STORE": str(root / "store")}
     environment |= {**NO_CLOUD, **BESIDE_OTHER_TESTS, "AWS_ENDPOINT_URL": bucket_server.url}
+    # On a busy machine, `ray start` would give up after 30 s, though its dashboard has answered already.
+    environment |= {"RAY_raylet_start_wait_time_s": "180", "RAY_agent_register_timeout_ms": "180000"}
     command = [str(Path(sys.executable).parent / "ray"), "start", "--head", "--block", "--num-cpus=2"]
     command += [f"--{name}={port}" for name, port in ports.items()]
     command += ["--object-store-memory=104857600", "--temp-dir", state]
