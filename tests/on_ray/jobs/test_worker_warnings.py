@@ -128,7 +128,8 @@ def test_two_ranks_warn_once_and_their_full_logs_can_be_read(command, training):
 
     code, logs = command("jobs", "logs", "pair", "--workers")
     assert code == 0 and "==> rank 0 on " in logs and "==> rank 1 on " in logs, logs
-    assert logs.count("a plain print") == logs.count("the coffee is cold") == 4, logs
+    assert logs.count("the coffee is cold") == 4, logs
+    assert logs.count("a plain print") >= 4, logs  # Ray Train copies what a worker prints to its stderr
 
 
 @pytest.mark.parametrize("kind", ["train", "sweep"])
