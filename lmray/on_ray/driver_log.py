@@ -35,7 +35,8 @@ POLL_S = 1.0
 SEND_TIMEOUT_S = 2.0
 """How long a worker waits for the head to take a message. After that, the message is sent in the background."""
 MAX_MESSAGES_PER_MINUTE = 60
-"""Of one worker. A warning for each row, on each of many ranks, would flood the head."""
+"""Of one line of code in one worker. A warning for each row, on each of many ranks, would flood the head. A limit for
+the whole worker would let such a warning hide a rare one, such as that the saved model is not verified."""
 NAMESPACE = b"lmray"
 _LISTENERS = "listener:{}:"
 _MESSAGES = "message:{}:"
@@ -93,7 +94,8 @@ class _RelayHandler(logging.Handler):
         self._occurrences = Counter[int]()
         """By the hash of a text, since a long run may log many."""
         self._minute_started = time.monotonic()
-        self._num_in_minute = 0
+        self._num_in_minute = Counter[tuple[str, int]]()
+        """By the file and the line that have logged."""
         self._sender: threading.Thread | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -114,15 +116,16 @@ class _RelayHandler(logging.Handler):
             self.send(_MESSAGES, message)
 
     def _make_message(self, record: logging.LogRecord) -> WorkerMessage | None:
-        """Returns None if this worker has sent too many messages in this minute."""
+        """Returns None if the record's line of code has sent too many messages in this minute."""
         if time.monotonic() - self._minute_started >= 60:
             self._minute_started = time.monotonic()
-            self._num_in_minute = 0
-        self._num_in_minute += 1
-        if self._num_in_minute == MAX_MESSAGES_PER_MINUTE + 1:
+            self._num_in_minute.clear()
+        origin = (record.pathname, record.lineno)
+        self._num_in_minute[origin] += 1
+        if self._num_in_minute[origin] == MAX_MESSAGES_PER_MINUTE + 1:
             text = "a worker logs too much to show it all here; `lmray jobs logs ID --workers` has every message"
             return WorkerMessage(text, logging.WARNING, subject=self._subject)
-        if self._num_in_minute > MAX_MESSAGES_PER_MINUTE:
+        if self._num_in_minute[origin] > MAX_MESSAGES_PER_MINUTE:
             return None
 
         text = redact(self.format(record))  # here, since only this process knows its node's secrets

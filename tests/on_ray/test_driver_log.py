@@ -80,6 +80,12 @@ def test_every_failed_attempt_reaches_the_log_and_the_record(ray_cluster, messag
     assert events == [WorkerFailed("rank 1 failed")] * 2
 
 
+def test_a_flood_hides_no_other_message(ray_cluster, messages):
+    with relay_worker_logs():
+        log_in_worker("rank 0", *(warn(f"row {number}") for number in range(100)), ("failure", 0, "rank 0 failed"))
+    assert messages()[-1] == ("WARNING", "rank 0 failed\nits traceback")
+
+
 def test_a_flood_is_cut_with_a_note_and_nothing_is_left_on_the_head(ray_cluster, messages):
     with relay_worker_logs():
         log_in_worker("rank 0", *(warn(f"row {number}") for number in range(500)))
