@@ -72,4 +72,7 @@ class RayContext(GroupContext):
     def close(self, error: BaseException | None = None) -> None:
         """Removes the scratch folder and releases the lock. `error`: the exception that ended the work."""
         shutil.rmtree(self.scratch, ignore_errors=True)
-        self._stack.__exit__(type(error) if error else None, error, None)
+        if error is None:
+            self._stack.close()
+        else:  # a context manager replaces the error's traceback with the one that it is given
+            self._stack.__exit__(type(error), error, error.__traceback__)

@@ -54,6 +54,14 @@ def test_open_fails_while_another_worker_holds_the_lock(ctx, monkeypatch):
     ctx.open()
 
 
+def test_closing_keeps_the_traceback_of_the_error(ctx):
+    ctx.open()
+    with pytest.raises(ValueError, match="a loose cable") as caught:
+        raise ValueError("a loose cable")
+    ctx.close(caught.value)
+    assert caught.value.__traceback__ is caught.tb
+
+
 def test_stop_file_requests_a_stop(ctx):
     assert ctx.sync_stop_signal() == "continue"
     (ctx.folder / STOP_FILE).touch()
