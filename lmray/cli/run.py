@@ -271,6 +271,7 @@ def run_to_completion(job: Job, *, reload_job: Callable[[], Job] | None = None, 
 @contextmanager
 def _collect_warnings() -> Iterator[list[str]]:
     """Yields a list that gets the warnings which are logged within the block, each once."""
+    from lmray.launcher.failures import FAILURE_ATTRIBUTE
     from lmray.launcher.tracker import observing_messages
 
     warnings: list[str] = []
@@ -278,6 +279,8 @@ def _collect_warnings() -> Iterator[list[str]]:
     def collect(record: logging.LogRecord) -> bool:
         if record.levelno == logging.WARNING and len(warnings) < MAX_KEPT_WARNINGS:
             message = logging.Formatter().format(record)
+            if getattr(record, FAILURE_ATTRIBUTE, ""):  # its traceback stays in the log
+                message = message.partition("\n")[0]
             if message not in warnings:
                 warnings.append(message)
         return True

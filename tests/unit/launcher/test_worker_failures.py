@@ -6,6 +6,7 @@ import pickle
 
 import pytest
 
+from lmray.cli.run import _collect_warnings
 from lmray.errors import RemoteError
 from lmray.launcher.failures import format_report, handle_raylet_message, keep_traceback, log_rank_failures
 
@@ -48,3 +49,9 @@ def test_a_death_hides_the_errors_that_it_causes(capsys):
 def test_an_error_about_another_process_is_no_death(capsys):
     log_rank_failures({0: make_report("RemoteError: a rollout worker: The actor died unexpectedly")})
     assert "rank 0 failed: RemoteError: a rollout worker" in capsys.readouterr().err
+
+
+def test_a_result_has_a_failed_attempt_without_its_traceback():
+    with _collect_warnings() as warnings:
+        log_rank_failures({0: make_report("ValueError: a loose cable")})
+    assert warnings == ["rank 0 failed: ValueError: a loose cable"]
