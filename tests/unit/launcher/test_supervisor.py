@@ -82,7 +82,9 @@ def test_child_that_dies_before_starting_is_not_restarted():
 
 def test_retryable_error_restarts_and_wrong_input_does_not():
     out, errors = run_supervised("if not attempt: raise OSError('away')")
-    assert out == ["0", "1", "0 0 "] and "warning: OSError: away\nrestarting" in errors
+    assert out == ["0", "1", "0 0 "]
+    assert "warning: OSError: away\nTraceback" in errors
+    assert "restarting" in errors
     out, errors = run_supervised("raise DataError('rows.jsonl:3', 'bad row')")
     assert out == ["0", "0 0 rows.jsonl:3: bad row"]
     out, errors = run_supervised("raise OSError('away')")
