@@ -46,6 +46,7 @@ SOURCES = {
     private.STARTUP_TIMEOUT_TEXT: "_private/node.py",
     private.NO_JOB_AGENT_TEXT: "dashboard/modules/job/job_head.py",
     private.TOKEN_REFUSED_TEXT: "_private/authentication/http_token_authentication.py",
+    private.TOKEN_REQUIRED_TEXT: "_private/authentication/http_token_authentication.py",
     private.OUT_OF_MEMORY_TEXTS[0]: "core/generated/common_pb2.py",
     "__serve_build_asgi_app__": "serve/api.py",
     "MemoryHandler": "serve/_private/logging_utils.py",

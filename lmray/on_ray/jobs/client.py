@@ -144,7 +144,9 @@ def convert_api_errors(where: str) -> Iterator[None]:
 def _explain_refusal(where: str, message: str) -> RemoteError:
     """The error for a 401 or a 403. Only Ray's `message` tells which of the two it was, and who has sent it."""
     is_forbidden = message.startswith(private.TOKEN_REFUSED_TEXT)
-    if any(text in message for text in private.TOKEN_REPLY_TEXTS):
+    # With RAY_AUTH_MODE=token and no token, Ray's client refuses before it has sent a request.
+    is_reply = is_forbidden or message.startswith(private.TOKEN_REQUIRED_TEXT)
+    if not is_reply or any(text in message for text in private.TOKEN_REPLY_TEXTS):
         found = "the token was refused (403)" if is_forbidden else "requires a token, and none was sent (401)"
         return RemoteError(where, found, hint=_TOKEN_HINT)
 
