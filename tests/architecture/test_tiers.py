@@ -63,7 +63,7 @@ def test_recorded_tests_change_their_tier_and_every_test_keeps_one(tmp_path):
 
     def run(*arguments):
         command = [sys.executable, "-m", "pytest", "-p", "timeout", "--quiet", *arguments]
-        variables = os.environ | {"PYTHONPATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        variables = os.environ | {"PYTHONPATH": "", "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         return {line.partition("::test_")[2] for line in done.stdout.splitlines() if line.startswith("tests/")}
