@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
 START_TIMEOUT_S = 120.0
+KEEP_ALIVE_TIMEOUT_S = 90
+"""How long an idle connection stays open, as at Ray Serve's proxy. uvicorn's default of 5 s is also how long httpx
+reuses a connection, so a request after a pause of that length could meet the server's close and be reset."""
 PORTS = range(20500, 30000)
 """Above Ray's worker ports and below the system's ephemeral ports."""
 NUM_TRIES = 100
@@ -65,7 +68,7 @@ class _Server(uvicorn.Server):
     def __init__(self, app: ASGIApp, loop: str):
         # No logging config: applying one would close other handlers and their streams.
         options: Any = {"log_config": None, "log_level": "error", "timeout_graceful_shutdown": 5}
-        super().__init__(uvicorn.Config(app, loop=loop, **options))
+        super().__init__(uvicorn.Config(app, loop=loop, timeout_keep_alive=KEEP_ALIVE_TIMEOUT_S, **options))
         self.listens = threading.Event()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:

@@ -1,10 +1,15 @@
-"""A server of a test leaves the process as it was, and gets a port that no other test has."""
+"""A server of a test leaves the process as it was, keeps idle connections, and gets a port that no other test has."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import socket
+import time
+from contextlib import closing
+from http.client import HTTPConnection
 
+import openai
 import psutil
 import pytest
 from fastapi import FastAPI
@@ -26,6 +31,37 @@ def test_handlers_of_others_stay_open():
     handler = _Handler()
     with listening(FastAPI()):
         assert not handler.closed
+
+
+def fetch_status(connection: HTTPConnection, path: str) -> int:
+    connection.request("GET", path)
+    response = connection.getresponse()
+    response.read()
+    return response.status
+
+
+def test_idle_connection_stays_open_for_longer_than_a_client_reuses_it():
+    """Otherwise a request can meet the server's close, and its connection is reset."""
+    idle_s = 2 * openai.DEFAULT_CONNECTION_LIMITS.keepalive_expiry
+    app = FastAPI()
+
+    @app.get("/")
+    async def answer():
+        return {}
+
+    @app.get("/later")
+    async def advance_clock():
+        asyncio.get_running_loop().time = lambda: time.monotonic() + idle_s
+
+    with listening(app, loop="asyncio") as url:
+        address = url.removeprefix("http://")
+        with closing(HTTPConnection(address)) as idle, closing(HTTPConnection(address)) as other:
+            assert fetch_status(idle, "/") == 200
+            assert fetch_status(other, "/later") == 200
+            # The server runs the timers that are now due before it answers another request.
+            assert fetch_status(other, "/") == 200
+
+            assert fetch_status(idle, "/") == 200
 
 
 def offer_only(monkeypatch, port: int) -> None:
