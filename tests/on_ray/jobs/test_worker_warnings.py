@@ -85,8 +85,10 @@ def write_job(tree):
 
 
 def make_sweep(training):
+    """Only the sweep names a store, so that an override of `storage` moves its trials too."""
+    job = training | {"storage": None}
     space = {"train.learning_rate": {"choice": [0.01, 0.02]}}
-    tree = {"kind": "sweep", "name": "search", "storage": training["storage"], "job": training, "space": space}
+    tree = {"kind": "sweep", "name": "search", "storage": training["storage"], "job": job, "space": space}
     return tree | {"search": {"num_trials": 1}, "max_concurrent_trials": 1}
 
 
