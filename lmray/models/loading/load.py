@@ -28,6 +28,7 @@ from lmray.models.loading.quantization import (
     check_compressed_tensors,
     check_not_prequantized,
     disable_cpu_repacking,
+    disable_int8_autocast,
     flatten_int8_inputs,
     get_bnb_type,
     is_compressed,
@@ -101,6 +102,7 @@ def load_model(
         flatten_int8_inputs(model)
     if quantization == "int8" and device == "cpu":
         keep_int8_scales(model)
+        disable_int8_autocast(model)
     if decompresses and keep_compressed:
         model.hf_quantizer.compressor.remove_decompression_hook(model)
     elif decompresses:  # the hook of compressed-tensors does so only in the outermost forward pass

@@ -87,6 +87,19 @@ def _forward_flattened(forward: Callable[[torch.Tensor], torch.Tensor], inputs: 
     return outputs.unflatten(0, inputs.shape[:-1])
 
 
+def disable_int8_autocast(model: torch.nn.Module) -> None:
+    """Runs 8-bit layers without autocast on a CPU. Without AVX-512, `bitsandbytes` multiplies their integers as floats.
+    Autocast would round those sums to 16 bits, and they exceed the range of float16."""
+    for module in model.modules():
+        if type(module).__name__ == "Linear8bitLt":
+            module.forward = partial(_forward_without_autocast, module.forward)
+
+
+def _forward_without_autocast(forward: Callable[[torch.Tensor], torch.Tensor], inputs: torch.Tensor) -> torch.Tensor:
+    with torch.autocast("cpu", enabled=False):
+        return forward(inputs)
+
+
 def keep_int8_scales(model: torch.nn.Module) -> None:
     """Lets DoRA run on 8-bit layers on a CPU. There `peft` replaces a weight by a copy whenever it reads it, and the
     layer would then overwrite its scales with those of the copy, which has none."""

@@ -20,6 +20,7 @@ from lmray.models.loading import quantization as quantised
 from lmray.models.loading.load import load_model
 from lmray.models.lora_delta import apply_deltas
 from lmray.models.ops.low_rank_mean import LowRank
+from lmray.models.precision import mixed_precision
 from lmray.models.shape import read_shape
 from lmray.scheduling.resources.hardware import get_local_machine
 from lmray.store.artifacts.artifact import Artifacts
@@ -184,3 +185,18 @@ def test_dora_learns_on_int8_as_on_the_original_weights(job, tmp_path):
     run_here(quantized, tmp_path / "scratch")
     run_here(original, tmp_path / "scratch")
     assert curve(quantized) == pytest.approx(curve(original), rel=2 / 127)
+
+
+@needs_library
+@pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
+def test_mixed_precision_leaves_the_integer_sums_of_int8_exact(wide_model, dtype):
+    model = load_model(wide_model, dtype=dtype, quantization="int8")
+    layer = model.model.layers[0].self_attn.q_proj
+    # An input with the signs of a row of weights gives the largest sum, which is far beyond the range of float16.
+    inputs = layer.weight.data[:4].sign().to(getattr(torch, dtype))
+
+    with torch.no_grad():
+        exact = layer(inputs)
+        with mixed_precision(model):
+            mixed = layer(inputs)
+    assert torch.equal(mixed, exact)
