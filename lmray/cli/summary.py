@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from lmray.cli.output import format_table
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes, human_count, human_seconds
+from lmray.evaluate.group_scores import describe_worst_groups
 from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.metric_table import describe_answer_shares, format_delta, format_name, list_compared_metrics
@@ -294,6 +295,7 @@ def _list_facts(result: Result) -> list[tuple[str, str]]:
         if "early_stop" in details:
             facts.append(("stopped", details["early_stop"]))
 
+    facts += [("groups", line) for line in describe_worst_groups(details)]
     if dropped := details.get("dropped"):
         facts.append(("dropped", ", ".join(f"{count:,} {reason}" for reason, count in dropped.items())))
     return facts + [("server", line) for line in describe_usage(details.get("servers", {}))]

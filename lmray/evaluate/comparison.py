@@ -9,6 +9,7 @@ from typing import Any
 from lmray.common.units import human_seconds
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, list_compared_metrics
@@ -29,6 +30,7 @@ def write_comparison(
     num_targets = len(result.details["targets"])
     summary = render_paragraph(f"{num_targets} target(s) in {human_seconds(result.seconds)}", "quiet")
     body = [render_heading(name, 1), summary, *_render_metrics(result.details), *render_judge_section(path.parent)]
+    body += render_groups_section(path.parent)
     body += [*render_confusions(completions), *_render_completions(completions, Path(result.run))]
     write_atomic(path, render_page(name, body))
 

@@ -38,6 +38,7 @@ from lmray.evaluate.evaluator import (
     reads_answers,
     tokenize_choices,
 )
+from lmray.evaluate.groups import check_group_columns
 from lmray.evaluate.lengths import Lengths, count_room, find_limit_warning, measure_lengths, suggest_limit
 from lmray.evaluate.recheck import resolve_versions
 from lmray.evaluate.references import keep_references, select_few_shot_pool
@@ -47,6 +48,7 @@ from lmray.evaluate.seen_rows import count_seen, leave_out_seen
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.chat import FEATURES
 from lmray.job import EvaluateJob, Target
+from lmray.job.groups import list_group_columns
 from lmray.models.call import ModelCall
 from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
@@ -144,6 +146,7 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.data and not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
+    check_group_columns(job, examples.eval)
     for label, adapter in found.items():
         name = models[label].source if adapter is None else adapter.name
         _warn_of_other_system_message(name, (adapter or models[label]).folder, examples.eval)
@@ -320,6 +323,7 @@ def _prepare_retrieval(job: EvaluateJob) -> PreparedEvaluation:
     if not examples.eval:
         raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
+    check_group_columns(job, examples.eval)
     check_queries(job.evaluate.tasks, examples, is_reranker=task == "rerank")
     held_out = EvalData(examples.eval, (), examples.train)
     return PreparedEvaluation(base, models, None, held_out, (), seen_rows=count_seen(job, examples.eval, models, {}))
@@ -383,6 +387,7 @@ def resolve_engine(job: EvaluateJob) -> EngineConfig:
 def _warn_of_unread(job: EvaluateJob, examples: DatasetSplits, model: ResolvedModel) -> None:
     """Names the columns, rows and sheets that neither the model nor a task gets."""
     read = {value for task in job.evaluate.tasks for value in dump(task).values() if isinstance(value, str)}
+    read |= list_group_columns(job)
     episode_task = find_episode_task(job.evaluate.tasks)
     reads_all = episode_task is not None and episode_task.environment is not None
     for source, columns in ({} if reads_all else examples.findings["unused_columns"]).items():

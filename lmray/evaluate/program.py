@@ -33,6 +33,7 @@ from lmray.evaluate.evaluator import (
     TargetResult,
     evaluate_model,
 )
+from lmray.evaluate.groups import save_group_scores
 from lmray.evaluate.judge_report import SUMMARY, read_judge_summary
 from lmray.evaluate.judging import judge_targets
 from lmray.evaluate.prepare import (
@@ -122,6 +123,9 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     }
     if servers := {label: target.usage for label, target in results.items() if target.usage}:
         details["servers"] = servers
+    if ctx.has_report:  # a trial has no reader, and the values of a site's rows stay at the site
+        task_scores = {label: target.task_scores for label, target in results.items()}
+        details |= save_group_scores(ctx.folder, job, prepared.held_out, task_scores)
     if summary := read_judge_summary(ctx.folder):
         details["judge"] = summary
     if artifact_versions:

@@ -146,6 +146,7 @@ def _pin_target(target: Target, version: str | None) -> Target:
 def _settings_digest(job: EvaluateJob, target: Target) -> str:
     """Digest of the evaluation settings; independent of other targets and of tolerances."""
     fields = dump_for_run_key(job)
+    fields["evaluate"].pop("group_by", None)  # it changes no score, so the earlier evaluations stay the baseline
     extra: list[int | str] = []
     if target.num_fewshot:
         extra.append(target.num_fewshot)

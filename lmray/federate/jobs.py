@@ -62,7 +62,7 @@ def make_site_job(job: FederateJob, site: Site) -> TrainJob:
         "output": None,
         "report_to": [],
         "sharding": "single",
-        "evaluate": {"tasks": [], "base": False, "engine": None},
+        "evaluate": {"tasks": [], "base": False, "engine": None, "group_by": []},
         "resources.cpus_per_worker": max(1, int(site.cpus)),
         "resources.gpus_per_worker": site.gpus,
         "resources.on_oom": "halve",
@@ -123,6 +123,6 @@ def make_eval_job(job: FederateJob, site: Site) -> EvaluateJob:
         model=job.job.model,
         data=data,
         targets=(Target(label="base"),),
-        evaluate=job.job.evaluate.model_copy(update={"tasks": (TASKS.load("loss")(),)}),
+        evaluate=job.job.evaluate.model_copy(update={"tasks": (TASKS.load("loss")(),), "group_by": ()}),
         resources=trained.resources.model_copy(update={"workers": ONE_WORKER}),
     )

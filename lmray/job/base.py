@@ -46,6 +46,22 @@ class EvaluateArgs(Config):
     """The engine that runs the model; `vllm` splits one that exceeds a GPU. In an evaluation job it runs all tasks, on
     the worker's GPUs. In a training job it generates completions from the saved result, on the GPUs of rank 0's node.
     Empty: the model is loaded on one device."""
+    group_by: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    """Columns of the data, like `[language]`, for each of whose values the report shows the scores. Scores by source
+    and by label need no entry."""
+
+    @field_validator("group_by")
+    @classmethod
+    def _drop_repeated(cls, columns: tuple[str, ...]):
+        return tuple(dict.fromkeys(columns))
+
+    @model_serializer(mode="wrap")
+    def _omit_empty_group_by(self, handler) -> dict[str, object]:
+        """A submission's id is a hash of the dump, and earlier releases read the `job.yaml` of a run."""
+        fields = handler(self)
+        if not self.group_by:
+            fields.pop("group_by", None)
+        return fields
 
     @field_validator("tasks")
     @classmethod

@@ -393,6 +393,8 @@ def has_finished(job: Job) -> bool:
     # The ending is repeated if a task's file or its judge has changed, which only the driver finds out.
     if any(one.field.startswith(EVALUATE_PREFIX) for one in list_inputs(job)):
         return False
+    if job.evaluate.group_by:  # the same holds for the cells of these columns
+        return False
 
     stored_job = yaml.safe_load(_read_run_file(job, "job.yaml") or b"")
     if not has_same_output(job, json.loads(result), stored_job):

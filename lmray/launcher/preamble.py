@@ -49,7 +49,7 @@ class TrainPreamble:
         self.storage.pull()
         self.prepared = prepare_training(job)
         self._earlier_plan = load_stored_plan(job, self.prepared, self.storage.folder)
-        self.result = read_finished_result(self.storage.folder, job)
+        self.result = read_finished_result(self.storage.folder, job, self.prepared)
         self.is_trained = is_trained(job, self.storage.folder)
         if self.result is not None:
             return

@@ -30,6 +30,7 @@ from lmray.components.trackers.base import TrackedRun
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
+from lmray.evaluate.groups import has_same_groups
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
 from lmray.job.ending import evaluates_on_shards
@@ -117,14 +118,18 @@ class _TrainerOptions:
     """The round to train, if this is a site of a federation."""
 
 
-def read_finished_result(folder: Path, job: TrainJob | None = None) -> Result | None:
+def read_finished_result(
+    folder: Path, job: TrainJob | None = None, prepared: PreparedTraining | None = None
+) -> Result | None:
     """The result of the run in `folder`, with status `already-done`; None if it is not finished, or was not scored,
-    quantized and registered as `job` asks."""
+    quantized and registered as `job` asks, or if the rows of `prepared` are in other groups by now."""
     path = folder / RESULT
     if not path.is_file():
         return None
     fields = read_json(path, hint="remove it, and the same command evaluates and saves the run's result again")
     if job is not None and not has_same_ending(job, fields, folder):
+        return None
+    if job is not None and prepared is not None and not has_same_groups(folder, job.evaluate, prepared.scored_examples):
         return None
 
     fields["status"] = "already-done"
@@ -481,7 +486,7 @@ def _plan_run(
     """Writes the plan for all ranks into the run folder and returns it, or returns the result of a finished run."""
     # This comes first because it refuses a folder that holds another run, whose result must not pass for this one's.
     stored_plan = load_stored_plan(job, prepared, ctx.folder)
-    finished = read_finished_result(ctx.folder, job)
+    finished = read_finished_result(ctx.folder, job, prepared)
     if finished is not None:
         return finished
     check_result_is_kept(job, ctx.folder)

@@ -44,6 +44,7 @@ from lmray.train.final_evaluation import (
     quantize_final_model,
 )
 from lmray.train.finished import FinishedTrainer, describe_early_stop
+from lmray.train.group_scores import save_training_groups
 from lmray.train.interrupts import throttle
 from lmray.train.method_scores import hash_method_score
 from lmray.train.planning.preflight import compute_cost
@@ -264,6 +265,7 @@ def _save_result(
 
     details = _collect_details(trainer, evaluations, peaks)
     if trainer.ctx.has_report:
+        details |= save_training_groups(trainer, evaluations, metrics)
         _add_validation_intervals(details, folder, metrics)
     details["origin"]["score_digests"] = _hash_scores(trainer, metrics, evaluations)
     if drops_quantization(job) and trained.load_quantized is None:

@@ -453,6 +453,7 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
         if any(find_references(step["job"])):
             lines += ["", f"{name}: checked once the steps it depends on have finished"]
             lines += [f"  {line}" for line in describe_later_requests(step_job(job, name))]
+            _check_later_groups(step_job(job, name))
             continue
         resolved = step_job(job, name)
         report = _check_step(resolved, cluster=cluster)
@@ -460,6 +461,28 @@ def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckRe
         values[name] = report.value
         lines += ["", f"{name}:", *(f"  {line}" for line in report.lines)]
     return CheckReport({"steps": values}, lines)
+
+
+def _check_later_groups(job: Job) -> None:
+    """Refuses an unknown column in an evaluation that waits for a training, before that training is paid for."""
+    from lmray.config import dump
+    from lmray.data.examples import read_examples
+    from lmray.errors import DataError
+    from lmray.job import EvaluateJob
+    from lmray.job.graph import find_references
+
+    if not isinstance(job, EvaluateJob) or not job.evaluate.group_by or job.data is None:
+        return
+    if any(find_references(dump(job.data))):
+        return
+
+    from lmray.evaluate.groups import check_group_columns  # it loads torch
+
+    try:
+        rows = read_examples(job.data, preferences=job.reads_preferences, require_completion=False)
+    except DataError:  # some rows, such as those with images, can be read only with the model; the step checks those
+        return
+    check_group_columns(job, rows.eval)
 
 
 def _check_step(job: Job, *, cluster: bool) -> CheckReport:

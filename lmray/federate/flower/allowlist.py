@@ -234,7 +234,12 @@ TRAINING: Rule = {
     "method": _METHOD,
     "adapter": _ADAPTER,
     "train": _TRAIN,
-    "evaluate": {"tasks": _TASK, "engine": _ENGINE, **_each(PLAIN, "base max_examples max_new_tokens batch_size")},
+    "evaluate": {
+        "tasks": _TASK,
+        "engine": _ENGINE,
+        "group_by": UNUSED,  # a site reports no groups, whose names are text of its rows
+        **_each(PLAIN, "base max_examples max_new_tokens batch_size"),
+    },
     "resources": _RESOURCES,
     "sharding": Replaced("single"),
     "callbacks": REFUSED,

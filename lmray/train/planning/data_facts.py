@@ -26,6 +26,7 @@ from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.inference.protocol.tool_formats import get_tool_format
 from lmray.job import TrainJob
+from lmray.job.groups import list_group_columns
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.train.planning.facts import DataFacts
 from lmray.train.planning.prepare import PreparedTraining
@@ -301,6 +302,7 @@ def find_unused_columns(job: TrainJob, findings: dict[str, Any]) -> dict[str, li
     readers = (*job.evaluate.tasks, *(reward for reward in rewards if get_plugin(type(reward))))
     read = {value for reader in readers for value in dump(reader).values() if isinstance(value, str)}
     read |= {column for reward in rewards if isinstance(reward, Grader) for column in reward.columns}
+    read |= list_group_columns(job)
     columns = findings["unused_columns"]
     unused = {source: [name for name in names if name not in read] for source, names in columns.items()}
     return {source: names for source, names in unused.items() if names}

@@ -12,6 +12,7 @@ from lmray.data.tokenization.table import TokenTable
 from lmray.data.tokenization.tokenize import TokenizedData
 from lmray.errors import DataError
 from lmray.evaluate.evaluator import check_tasks
+from lmray.evaluate.groups import check_group_columns
 from lmray.evaluate.retrieval import check_queries
 from lmray.job import TrainJob
 from lmray.models.kernels.packing_support import PackingSupport
@@ -33,6 +34,7 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
     encoder = TextEncoder(read_pooling_spec(model.folder, task, job.model, may_quantize=True), tokenizer)
     examples = read_retrieval_examples(job.data, is_reranker=task == "rerank")
     check_tasks(job.evaluate.tasks, examples.eval)
+    check_group_columns(job, examples.eval)
     max_length = min(job.data.max_length, encoder.spec.max_length)
     train, rows = tokenize_rows(encoder, examples.train, max_length=max_length, over_long=job.data.over_long)
     validation, held_out = tokenize_rows(encoder, examples.eval, max_length=max_length, over_long=job.data.over_long)

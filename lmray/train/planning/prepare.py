@@ -42,6 +42,7 @@ from lmray.data.tokenization.table import NO_INDICES, ImageCounts, TokenTable, c
 from lmray.data.tokenization.tokenize import TokenizedData
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.evaluator import check_tasks, reads_answers
+from lmray.evaluate.groups import check_group_columns
 from lmray.evaluate.retention import check_retention
 from lmray.inference.episodes.chat import FEATURES
 from lmray.job import TrainJob
@@ -183,6 +184,7 @@ def _prepare(job: TrainJob) -> PreparedTraining:
     references = select_references(job, examples.eval)
     scored = select_scored(job, examples.eval, references)
     check_tasks(drop_unscorable_tasks(job, has_references=bool(references)).evaluate.tasks, scored)
+    check_group_columns(job, scored)
     _check_rewards(job, examples)
 
     # The tokenizer is loaded after the data, because its chat template depends on what the rows contain.

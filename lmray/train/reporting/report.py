@@ -12,6 +12,7 @@ from typing import Any
 from lmray.common.units import human_bytes, human_count, human_seconds
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.headline import choose_headline_metric, render_headline
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, select_table_metrics
@@ -72,6 +73,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *_oom_section(run),
         *render_base_vs_tuned(run.metrics, run.deltas),
         *render_confusions(dict(reversed([*run.completions.items()]))),  # `tuned` first
+        *render_groups_section(folder),
         *render_judge_section(folder),
         *render_call_section(folder, run.result and run.result.artifact, run.metrics),
         render_heading("Training curves"),

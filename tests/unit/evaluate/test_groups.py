@@ -1,0 +1,174 @@
+"""Scores by group, from the rows to the pages."""
+
+import csv
+import json
+from pathlib import Path
+
+import pytest
+
+from lmray.api.runner.in_process import run_in_process
+from lmray.cli.summary import format_summary
+from lmray.components.tasks.accuracy import Accuracy
+from lmray.components.tasks.base import ScoredExample
+from lmray.config import dump, dump_for_run_key
+from lmray.data.base import Example
+from lmray.errors import ConfigError
+from lmray.evaluate.evaluator import EvalData
+from lmray.evaluate.group_report import render_groups_section
+from lmray.evaluate.group_scores import GROUPS_FILE
+from lmray.evaluate.groups import check_group_columns, save_group_scores
+from lmray.job import EvaluateArgs, EvaluateJob
+from lmray.store.runs.layout import list_foreign_files
+from lmray.testing.jobs import tiny_job, write_jsonl
+from lmray.train.record import read_record
+
+
+def make_job(tasks=("accuracy",), sources=("a.jsonl",), **evaluate):
+    data = {"train": [{"source": source} for source in sources], "eval": {"split": 0.5}}
+    tree = {"name": "test", "model": {"source": "x"}, "data": data, "targets": [{"label": "tuned"}]}
+    return EvaluateJob.model_validate(tree | {"evaluate": {"tasks": list(tasks), **evaluate}})
+
+
+def make_examples(rows):
+    """Each row has a `label`, and may have a `file`."""
+    examples = []
+    for number, row in enumerate(rows, start=1):
+        messages = ({"role": "user", "content": "?"}, {"role": "assistant", "content": row["label"]})
+        examples.append(Example(messages, f"{row.get('file', 'a.jsonl')}:{number}", row))
+    return examples
+
+
+def save(folder, job, rows, **answers):
+    """Scores the `answers` of each target, and returns the entries of the result's details."""
+    examples = make_examples(rows)
+    task = job.evaluate.tasks[0].for_examples(examples)
+    targets = {}
+    for target, texts in answers.items():
+        scored = []
+        for example, text in zip(examples, texts, strict=True):
+            scores = task.score(example, text)
+            scored.append(ScoredExample(example.completion, text, scores, task.statistics(example, text)))
+        targets[target] = [(task, scored)]
+    return save_group_scores(folder, job, EvalData(examples, ()), targets)
+
+
+def list_scores(table):
+    return [(group["name"], group["rows"], group["scores"]["tuned"]["value"]) for group in table["groups"]]
+
+
+def test_groups_by_column_source_and_label_come_worst_first(tmp_path):
+    rows = [
+        {"label": "yes", "meta": {"age": 7}, "file": "a.jsonl"},
+        {"label": "yes", "meta": {"age": "7.0"}, "file": "logs/1.jsonl"},
+        {"label": "no", "meta": {"age": " "}, "file": "logs/2.jsonl"},
+        {"label": "no", "file": "logs/2.jsonl"},
+    ]
+    job = make_job(sources=("a.jsonl", "logs"), group_by=["meta.age"])
+    details = save(tmp_path, job, rows, base=["no"] * 4, tuned=["yes", "yes", "yes", "no"])
+    column, source, label = details["groups"]
+    assert list_scores(column) == [(None, 2, 0.5), ("7", 2, 1)]
+    assert list_scores(source) == [("logs", 3, pytest.approx(2 / 3)), ("a.jsonl", 1, 1)]
+    assert list_scores(label) == [("no", 2, 0.5), ("yes", 2, 1)]
+    assert [group["deltas"]["tuned"]["value"] for group in label["groups"]] == [-0.5, 1]
+    assert "(missing)" in "".join(render_groups_section(tmp_path))
+    assert not list_foreign_files([GROUPS_FILE, f"earlier-{GROUPS_FILE}"])
+
+
+def test_macro_f1_is_shown_as_accuracy_and_bleu_as_a_mean_of_rows(tmp_path):
+    rows = [{"label": "one two three four five", "team": "a"}, {"label": "six seven eight nine", "team": "a"}]
+    answers = ["one two three four five", "six ten"]
+    (table,) = save(tmp_path, make_job(["macro_f1"]), rows, tuned=answers)["groups"]
+    assert table["metric"] == "eval.accuracy"
+    (table,) = save(tmp_path, make_job(["bleu"], group_by=["team"]), rows, tuned=answers)["groups"]
+    assert not table["is_exact"]
+
+
+def test_many_values_are_bounded_and_no_group_is_resampled(tmp_path, monkeypatch):
+    calls = []
+    aggregate = Accuracy.aggregate
+    monkeypatch.setattr(Accuracy, "aggregate", lambda task, scored: calls.append(1) or aggregate(task, scored))
+    rows = [{"label": f"l{number % 77}", "user": min(number, 149)} for number in range(160)]
+    users, labels = save(tmp_path, make_job(group_by=["user"]), rows, base=["l0"] * 160, tuned=["l1"] * 160)["groups"]
+    assert len(calls) == 2
+    assert (users["num_groups"], len(users["groups"]), labels["num_groups"]) == (150, 10, 77)
+    page = "".join(render_groups_section(tmp_path))
+    assert "<td>149</td>" in page and "the other 50, with 50 of the 160 rows" in page
+
+
+def test_names_stay_text(tmp_path):
+    rows = [{"label": "yes", "<i>": "<script>\x1b[2J\n\ud800"}]
+    details = save(tmp_path, make_job(group_by=["<i>"]), rows, tuned=["yes"])
+    page = "".join(render_groups_section(tmp_path))
+    assert "&lt;script&gt;" in page and "<script>" not in page and "<i>" not in page
+    assert details["groups"][0]["groups"][0]["name"] == "<script>\\x1b[2J\\n\\ud800"
+
+
+def test_a_failure_is_named_and_replaces_the_earlier_tables(tmp_path, monkeypatch):
+    save(tmp_path, make_job(), [{"label": "yes"}], tuned=["yes"])
+    monkeypatch.setattr(Accuracy, "aggregate", lambda task, scored: 1 / 0)
+    details = save(tmp_path, make_job(), [{"label": "yes"}], tuned=["yes"])
+    assert details["groups"] == [] and "ZeroDivisionError" in details["group_problems"][0]
+    assert "ZeroDivisionError" in "".join(render_groups_section(tmp_path))
+
+    assert save(tmp_path, make_job(["f1"]), [{"label": "yes"}], tuned=["yes"]) == {}
+    assert not list(render_groups_section(tmp_path))
+
+
+def test_a_column_must_be_in_some_row_and_a_task_must_score_rows():
+    examples = make_examples([{"label": "yes"}, {"label": "no", "language": "de"}])
+    check_group_columns(make_job(group_by=["language"]), examples)
+    with pytest.raises(ConfigError, match="`langauge`") as refusal:
+        check_group_columns(make_job(group_by=["langauge"]), examples)
+    assert refusal.value.allowed == "label, language"
+    with pytest.raises(ConfigError, match="one by one"):
+        check_group_columns(make_job(["decode_speed"], group_by=["language"]), examples)
+
+
+def test_a_job_without_columns_keeps_its_dumps():
+    assert "group_by" not in dump(EvaluateArgs()) | dump_for_run_key(EvaluateArgs())
+
+
+@pytest.mark.integration
+def test_the_loss_of_a_group_is_that_of_its_rows_alone(tiny_model, tmp_path):
+    rows = [{"prompt": f"Row {n}", "completion": "ab " * (1 + n * 7 % 5), "team": "xyz"[n % 3]} for n in range(12)]
+    data = tmp_path / "rows.csv"
+    with data.open("w", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]))
+        writer.writeheader()
+        writer.writerows(rows)
+    job = tiny_job(tiny_model, data, tmp_path / "store", output={"artifact": "teams"})
+    changes = {"data.eval": {"sources": [{"source": str(data)}]}, "train.max_steps": 1, "evaluate.tasks": []}
+    job = job.changed(changes)
+    first = run_in_process(job)
+    assert "groups" not in first.details
+    with pytest.raises(ConfigError, match="`taem`"):
+        run_in_process(job.changed({"evaluate.group_by": ["taem"]}))
+
+    job = job.changed({"evaluate.group_by": ["team"]})
+    trained = run_in_process(job)
+    record = read_record(Path(trained.run))
+    assert trained.artifact == first.artifact and record.attempts[-1].after_step == 1
+    assert trained.details["origin"]["score_digests"] == first.details["origin"]["score_digests"]
+    assert not record.plan.data.findings["unused_columns"]
+    assert "loss by column team" in Path(trained.run, "report.html").read_text()
+    assert any("by column team, the worst is" in line for line in format_summary(trained, None, width=200))
+
+    def evaluate(source, **args):
+        sources = [{"source": str(source)}]
+        tree = {"name": "test", "storage": job.storage, "model": dump(job.model)}
+        tree["data"] = {"train": sources, "eval": {"sources": sources}}
+        tree["targets"] = [{"label": "base"}, {"label": "tuned", "adapter": trained.artifact}]
+        return run_in_process(EvaluateJob.model_validate(tree | {"evaluate": {"tasks": ["loss"], **args}}))
+
+    packed = evaluate(data, group_by=["team"])
+    assert "loss by column team" in Path(packed.run, "comparison.html").read_text()
+    alone = evaluate(write_jsonl(tmp_path / "y.jsonl", rows[1::3])).metrics["eval.loss"]
+    for result in (trained, packed):
+        scores = list_scores(result.details["groups"][0])
+        assert ("y", 4, pytest.approx(alone, rel=1e-5)) in scores
+        assert [loss for _, _, loss in scores] == sorted((loss for _, _, loss in scores), reverse=True)
+
+    # The run key does not cover the column, so only the ending can notice that its cells have changed.
+    assert run_in_process(job).status == "already-done"
+    data.write_text(data.read_text().replace(",y", ",w"))
+    assert '"w"' in json.dumps(run_in_process(job).details["groups"])
