@@ -122,7 +122,8 @@ class Step(Config):
     """Writes an artifact to a folder, for use outside lmray."""
     gate: tuple[str, ...] = ()
     """Conditions on the job's metrics, or the pipeline fails: `eval.loss <= 1.2`, or against the production version,
-    `eval.exact_match >= production.eval.exact_match`."""
+    `eval.exact_match >= production.eval.exact_match`. With `in every group` at its end, a comparison fails if a source,
+    a label or a value of `evaluate.group_by` is significantly worse."""
     after: tuple[str, ...] = ()
     """Dependencies besides the steps that this one refers to."""
 

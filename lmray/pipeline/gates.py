@@ -22,6 +22,7 @@ from lmray.job import EvaluateJob, FederateJob, Job, PipelineJob, SweepJob, Synt
 from lmray.job.evaluate import UNSEEN_BY
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of
+from lmray.pipeline.group_gates import GroupGates, check_group_gate
 from lmray.pipeline.record import GateResult
 from lmray.pipeline.rescoring import (
     can_score_again,
@@ -66,6 +67,8 @@ class _Comparison:
     """Whether the problem is that a model did not fit."""
     lacks_rows: bool = False
     """Whether the problem is that too few rows are unseen."""
+    by_group: frozenset[str] = frozenset()
+    """The metrics that are compared row by row. The registry has only totals, so no stored score counts for them."""
 
 
 def evaluate_gates(
@@ -86,8 +89,14 @@ def evaluate_gates(
     parsed = [Gate.parse(gate) for gate in gates]
     wanted = {gate.production for gate in parsed if gate.production}
     production = find_production_version(job.storage, artifact) if artifact and wanted else None
+    groups = GroupGates(job, metrics, run)
+
+    def check_own(gate: Gate) -> GateResult:
+        verdict = _check_gate(gate, metrics, None, _name_base(job))
+        return groups.check(gate, verdict) if gate.in_every_group else verdict
+
     if production is None:
-        return tuple(_check_gate(gate, metrics, None, _name_base(job)) for gate in parsed)
+        return tuple(map(check_own, parsed))
 
     candidate = Scores(metrics, digests or {})
     measurable = {name for name in wanted if can_score_again(job, name)}
@@ -112,9 +121,16 @@ def evaluate_gates(
     elif of_rows:
         found = f"{production.ref} in production has no fingerprints of its training rows"
         logger.warning(f"{found}, so the gate may score it on rows that it has seen, which would favor it")
-    stored = {name: value for name, value in stored.items() if name not in unfair}
+    by_group = frozenset(gate.production for gate in parsed if gate.production and gate.in_every_group)
+    stored = {name: value for name, value in stored.items() if name not in unfair | by_group}
 
-    comparison = _Comparison(candidate, stored)
+    if by_group and run is not None:
+        run = groups.run
+        # Without its digest, a score of the step is measured again, and then has its rows.
+        lacking = {name for name in by_group if not groups.has_rows(name)}
+        candidate = Scores(metrics, {name: one for name, one in candidate.digests.items() if name not in lacking})
+
+    comparison = _Comparison(candidate, stored, by_group=by_group)
     if isinstance(job, EvaluateJob):
         comparison = _complete(job, None, production, comparison, measurable, run)
     elif version:
@@ -125,7 +141,7 @@ def evaluate_gates(
     verdicts = []
     for gate in parsed:
         if gate.production is None:
-            verdicts.append(_check_gate(gate, metrics, None, _name_base(job)))
+            verdicts.append(check_own(gate))
             continue
         verdict = _check_gate(gate, comparison.candidate.metrics, (production.ref, comparison.production))
         if verdict.bound is not None:
@@ -138,6 +154,8 @@ def evaluate_gates(
             verdict = replace(verdict, problem=_describe_unfair(metrics, production, seen_hint))
         elif is_score(gate.production):
             verdict = replace(verdict, problem=f"{NO_SCORE}; hint: {NO_SCORE_HINT}")
+        if gate.in_every_group:
+            verdict = groups.check(gate, verdict)
         verdicts.append(verdict)
     return tuple(verdicts)
 
@@ -206,7 +224,7 @@ def _align_method_scores(made: Artifact, production: Artifact, stored: _Comparis
             logger.warning(f"only training measures {name}, so the gate compares it on {of_made or of_production}")
         else:
             _warn_of_bases(f"only training measures {name}", made, production, of_production)
-    return _Comparison(Scores(metrics, stored.candidate.digests), bounds)
+    return replace(stored, candidate=Scores(metrics, stored.candidate.digests), production=bounds)
 
 
 def _complete_on_one_base(
@@ -291,7 +309,7 @@ def _score_again(
     candidate = stored.candidate
     found = dict(stored.production)
     if not evaluation.unseen_by or SEEN_ROWS not in candidate.metrics:
-        found |= _find_evaluated(of_production, production, candidate.digests, only=wanted)
+        found |= _find_evaluated(of_production, production, candidate.digests, only=wanted - stored.by_group)
     if wanted <= found.keys():
         return _Comparison(candidate, found)
 
@@ -416,9 +434,13 @@ def record_evaluation(
 
 def check_gates(job: PipelineJob, tree: Mapping[str, Any], names: Sequence[str]) -> None:
     """Raises ConfigError if a gate of the steps `names` compares with a metric that the production version lacks, and
-    that cannot be measured again."""
+    that cannot be measured again, or if a gate on groups cannot be evaluated."""
     for name in names:
         step = job.steps[name]
+        for gate in map(Gate.parse, step.gate):
+            if gate.in_every_group and step.job is not None:
+                check_group_gate(step.job, gate, name)
+
         artifact = artifact_of(tree, name)
         if step.job is None or artifact is None or isinstance(step.job, EvaluateJob):
             continue

@@ -19,6 +19,8 @@ RUNNING = "running"
 SUCCEEDED = "succeeded"
 FAILED = "failed"
 STOPPED = "stopped"
+GROUP_NAMES = "; worse: "
+"""What precedes the names of groups in a verdict."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +38,8 @@ class GateResult:
     digest: str | None = None
     """The digest that the step's score shares with that of production."""
     problem: str = ""
-    """Why the score cannot be compared with that of production, and what to do."""
+    """Why the score cannot be compared with that of production, and what to do. For a gate on groups, also what the
+    comparison has found: earlier releases read these records, and would refuse another field."""
 
     def describe(self) -> str:
         """The outcome as a sentence, with the numbers."""
@@ -47,6 +50,10 @@ class GateResult:
         elif self.bound is None:
             numbers = f"{self.version} has no such metric" if self.version else "nothing is in production yet"
         return f"{'passes' if self.passed else 'does not pass'} `{self.gate}`: {numbers}"
+
+    def describe_without_groups(self) -> str:
+        """`describe` for the registry and the audit log. They outlast the run, so they get no text of its rows."""
+        return self.describe().partition(GROUP_NAMES)[0]
 
 
 def _format_number(value: float | None) -> str:

@@ -262,7 +262,7 @@ def _record_gates(step: ReadyStep, checked: StepRecord) -> None:
     evaluated = last and (last.adapter or (last.model or "").removeprefix("artifact:"))
     target = checked.gives.get("artifact") or checked.version or evaluated or step.pipeline.name
     action = "gate.fail" if checked.failed_gate else "gate.pass"
-    verdicts = [one.describe() for one in checked.verdicts]
+    verdicts = [one.describe_without_groups() for one in checked.verdicts]
     store = open_store(step.pipeline.storage)
     if ref := checked.gives.get("artifact") or checked.version:
         record_verdict(store, ref, Verdict(step.pipeline.name, step.name, not checked.failed_gate, tuple(verdicts)))
