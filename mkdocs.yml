@@ -70,6 +70,7 @@ nav:
       - quantization.md
   - Evaluate:
       - evaluation.md
+      - groups.md
       - hosted.md
       - generation.md
   - Serve:
