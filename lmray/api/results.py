@@ -10,17 +10,21 @@ from dataclasses import dataclass, fields
 from html import escape
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from lmray.api.location import Location
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes, human_seconds
 from lmray.context import Result
-from lmray.errors import LmrayError
+from lmray.errors import ArtifactError, ConfigError, LmrayError
+from lmray.evaluate.error_table import ERROR_SHEETS, name_table_file, parse_error_table
 from lmray.store.metrics.events import read_events
 from lmray.store.runs.event_segments import EVENTS, read_event_log
 from lmray.store.storage.store import open_store
+
+if TYPE_CHECKING:
+    import pandas
 
 CURVE_COLORS = {"train.loss": "#1f4e8c", "eval.loss": "#c8502d"}
 MAX_POINTS = 300
@@ -88,6 +92,50 @@ class JobResult(Result):
         if self._history is None:
             self._history = self._read_history()
         return self._history
+
+    def read_errors(self, target: str | None = None) -> pandas.DataFrame:
+        """Reads all scored validation rows of a training or an evaluation from the store, the worst rows first.
+
+        Args:
+            target: The label of one of an evaluation's targets. The default is the last target, whose `metrics` the
+                result has.
+
+        Returns:
+            The columns `file`, `row`, `prompt` and `expected`, then those of `answer`, `rejected` and `confidence` that
+            the run has, and a column for each score. Text is exactly as it was, never parsed as a number.
+
+        Raises:
+            ArtifactError: The run has no scores of single rows, or the store has lost them.
+            ConfigError: The evaluation has no such target, or pandas is not installed.
+        """
+        try:
+            import pandas
+        except ImportError:
+            raise ConfigError("read_errors", "needs the package `pandas`", hint="pip install pandas") from None
+
+        sheets = self.details.get(ERROR_SHEETS, {})
+        if not sheets:
+            allowed = "finished trainings and evaluations of this release, except those of embedders and rerankers"
+            hint = f"`lmray evaluate {self.artifact or 'ARTIFACT'} --data FILE` lists a model's errors"
+            raise ArtifactError(f"run `{Path(self.run).name}`", "has no table of errors", allowed=allowed, hint=hint)
+        label = target or list(self.details.get("targets", sheets))[-1]
+        if label not in sheets:
+            raise ConfigError("target", f"the run has no table of errors for `{label}`", allowed=", ".join(sheets))
+
+        name = name_table_file(label)
+        table = parse_error_table(self._read_run_file(name), f"{self.run}/{name}")
+        return pandas.DataFrame(table.to_columns()).astype({"row": "Int64"})
+
+    def _read_run_file(self, name: str) -> bytes | None:
+        run = Path(self.run).name
+        if self.location.address is None:
+            return open_store(self.location.store).get(f"runs/{run}/{name}")
+
+        from lmray.api.runner.downloads import download_run_files
+
+        with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
+            download_run_files(run, [name], Path(scratch), address=self.location.address, store=self.location.store)
+            return Path(scratch, name).read_bytes()
 
     def _read_history(self) -> list[dict[str, Any]]:
         if not self.run:

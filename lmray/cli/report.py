@@ -120,4 +120,5 @@ def _format_comparison(comparison: RunComparison) -> str:
         text += f"\n\n* best\n\n{table}"
         if comparison.incomparable:
             text += f"\n\n{comparison.describe_incomparable()}"
+        text += "\n\n" + "\n".join(comparison.describe_row_changes())
     return text

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from lmray.cli.output import format_table
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes, human_count, human_seconds
+from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.evaluate.group_scores import describe_worst_groups
 from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.hosted.usage import describe_usage
@@ -420,6 +421,11 @@ def _list_outputs(result: Result, access: StoreAccess | None) -> list[tuple[str,
         if access is not None and access.is_remote:
             name = result.run.rpartition("/")[2]
             outputs.append(("download", access.format_command("report", name, "--out", page)))
+    if sheets := list(details.get(ERROR_SHEETS, {}).values()):
+        outputs += [("errors", f"{result.run}/{sheet}") for sheet in sheets]
+        if access is not None and access.is_remote:
+            name = result.run.rpartition("/")[2]
+            outputs.append(("download", access.format_command("runs", "download", name, *sheets, "--out", name)))
 
     if access is not None and result.artifact and result.status != "failed":
         if "steps" in details:  # a pipeline promotes by its own steps, behind its gates

@@ -9,6 +9,8 @@ from typing import Any
 from lmray.common.units import human_seconds
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.error_page import render_target_errors
+from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.judge_report import render_judge_section
@@ -31,6 +33,8 @@ def write_comparison(
     summary = render_paragraph(f"{num_targets} target(s) in {human_seconds(result.seconds)}", "quiet")
     body = [render_heading(name, 1), summary, *_render_metrics(result.details), *render_judge_section(path.parent)]
     body += render_groups_section(path.parent)
+    sheets = result.details.get(ERROR_SHEETS, {})
+    body += render_target_errors(Path(result.run), result.details["reference"], sheets, completions)
     body += [*render_confusions(completions), *_render_completions(completions, Path(result.run))]
     write_atomic(path, render_page(name, body))
 

@@ -27,6 +27,8 @@ from lmray.evaluate.completions import completions_path, sample_evenly, save_com
 from lmray.evaluate.confidence import reference_label, summarize_uncertainty
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
 from lmray.evaluate.engine import EngineRunner
+from lmray.evaluate.error_ranking import save_target_errors
+from lmray.evaluate.error_table import ERROR_SHEETS, remove_error_tables
 from lmray.evaluate.evaluator import (
     LOSSES,
     EvalData,
@@ -106,6 +108,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
     for old in (ctx.folder / RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
         old.unlink(missing_ok=True)
+    remove_error_tables(ctx.folder)
     write_atomic(ctx.folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     pinned = pin_versions(job, artifact_versions)
     results = _evaluate_targets(pinned, prepared, ctx, ctx.folder)
@@ -121,6 +124,11 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         **summarize_uncertainty({label: target.task_scores for label, target in results.items()}),
         "score_digests": _hash_results(pinned, prepared, results),
     }
+    warnings: list[str] = []
+    if error_sheets := save_target_errors(results, prepared.held_out, job.evaluate, ctx.folder, warnings):
+        details[ERROR_SHEETS] = error_sheets
+    if warnings:
+        details["warnings"] = redact_urls(warnings)
     if servers := {label: target.usage for label, target in results.items() if target.usage}:
         details["servers"] = servers
     if ctx.has_report:  # a trial has no reader, and the values of a site's rows stay at the site

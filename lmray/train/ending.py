@@ -16,6 +16,7 @@ from pathlib import Path
 from lmray.context import Result, RunContext
 from lmray.data.tokenization.decisions import pose_question
 from lmray.errors import LmrayError
+from lmray.evaluate.error_table import ERROR_FILES
 from lmray.evaluate.group_scores import GROUPS_FILE
 from lmray.evaluate.judge_report import SUMMARY as JUDGE_SUMMARY
 from lmray.evaluate.scores import SCORES_FILE
@@ -39,7 +40,7 @@ from lmray.train.sharded_evaluation import evaluate_saved_on_shards
 from lmray.train.trained import TrainedModel
 from lmray.train.watchdog import watch_for_hangs
 
-SCORE_FILES = ("answers-*", SCORES_FILE, JUDGE_SUMMARY, GROUPS_FILE)
+SCORE_FILES = ("answers-*", *ERROR_FILES, SCORES_FILE, JUDGE_SUMMARY, GROUPS_FILE)
 """What an ending writes only for some tasks, so that an earlier ending's files might outlast the next ending."""
 REPORT = "report.html"
 EARLIER = "earlier-"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.errors import ArtifactError
+from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.store.metrics.events import Attempt, extract_metrics, read_attempts, read_events
 from lmray.store.storage.files import write_atomic
 
@@ -70,6 +71,11 @@ class RunRecord:
     @property
     def step(self) -> int:
         return self.events[-1]["step"] if self.events else 0
+
+    @property
+    def error_sheets(self) -> Mapping[str, str]:
+        """The CSV files of the worst validation rows, by target. An unfinished run or an earlier release's has none."""
+        return self.result.details.get(ERROR_SHEETS, {}) if self.result else {}
 
     @property
     def status(self) -> str:

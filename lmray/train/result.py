@@ -19,6 +19,7 @@ from lmray.data.fingerprints import encode_fingerprints
 from lmray.errors import ArtifactError
 from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json, estimate_interval_from_sums, summarize_uncertainty
+from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.evaluate.score_digests import hash_loss, hash_scores
@@ -54,6 +55,7 @@ from lmray.train.reporting.report import write_report
 from lmray.train.result_validation import drops_quantization, is_qlora, must_validate_again
 from lmray.train.trained import TrainedModel
 from lmray.train.validation_digests import hash_validation
+from lmray.train.validation_errors import save_validation_errors
 
 BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", "prompts", *RECORDED_FIELDS)
 """The plan's facts about the base model that an artifact records."""
@@ -263,7 +265,10 @@ def _save_result(
         cost = compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size)
         metrics["run.cost"] = round(cost, 6)
 
+    error_sheets = save_validation_errors(trainer, evaluations, metrics)  # it may add a warning to the details
     details = _collect_details(trainer, evaluations, peaks)
+    if error_sheets:
+        details[ERROR_SHEETS] = error_sheets
     if trainer.ctx.has_report:
         details |= save_training_groups(trainer, evaluations, metrics)
         _add_validation_intervals(details, folder, metrics)

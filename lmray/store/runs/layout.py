@@ -36,6 +36,7 @@ _RECORD = _match_any(
     r"(job|best)\.yaml|(report|comparison|sheet|summary)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
     r"earlier-((result|scores|judge)\.json|report\.html|answers-[^/]+\.(jsonl|confidences\.json))",
     r"(earlier-)?groups\.json",
+    r"(earlier-)?errors-[^/]+\.(csv|json)",
     r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
 )
 _IN_SUBFOLDER = _match_any(

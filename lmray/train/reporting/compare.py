@@ -12,8 +12,11 @@ from typing import Any
 
 import yaml
 
+from lmray.errors import ArtifactError
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.error_page import load_errors, render_changes
 from lmray.evaluate.page import render_completions
+from lmray.evaluate.row_changes import RowChanges, compare_rows
 from lmray.store.artifacts.evaluations import is_score
 from lmray.store.metrics.names import METRICS, get_metric
 from lmray.store.metrics.page import (
@@ -33,6 +36,15 @@ from lmray.train.reporting.report import MAX_SHOWN_PROMPTS, format_with_unit
 NOT_COMPARED = ("name", "storage")
 SCORE_SETTINGS = ("data", "evaluate", "method", "model digest", "model.chat_template", "model.add_tokens")
 """Prefixes of the settings that can change what a score measures."""
+ROW_SCORE_SETTINGS = {
+    "loss": ("model digest", "model.chat_template", "model.add_tokens"),
+    "reward": ("method.rewards",),
+    "greedy_reward": ("method.rewards",),
+    "episode_reward": ("evaluate.tasks", "method.rewards"),
+    "judge_score": ("evaluate.tasks",),
+    "judge_win_rate": ("evaluate.tasks", "model digest"),
+}
+"""By metric, the prefixes of the settings that must be equal for two runs' scores of one row to be compared."""
 
 
 @dataclass(frozen=True)
@@ -83,6 +95,22 @@ class RunComparison:
         return (
             f"Not ranked, as their rows or settings differ: {names}. `lmray evaluate` scores models on the same rows."
         )
+
+    @cached_property
+    def row_changes(self) -> list[RowChanges | str]:
+        """For each run after the first, its rows against those of the first, or why they are not compared."""
+        return [_compare_validation_rows(self.runs[0], run) for run in self.runs[1:]]
+
+    def describe_row_changes(self) -> list[str]:
+        """For each run after the first, how many rows it has fixed and broken."""
+        first, *others = self.labels
+        lines = []
+        for label, changes in zip(others, self.row_changes, strict=True):
+            if isinstance(changes, str):
+                lines.append(f"From {first} to {label}, the rows are not compared: {changes}.")
+            else:
+                lines.append(changes.describe(first, label))
+        return lines
 
     def best(self, name: str) -> frozenset[int]:
         """Indices of the runs with the best value of metric `name`; empty if no value is better than another."""
@@ -142,11 +170,43 @@ def write_comparison(comparison: RunComparison, path: Path) -> None:
         render_heading("Metrics"),
         render_paragraph(f"The best value of each metric is green. {comparison.describe_incomparable()}", "quiet"),
         render_table(marked, ("", *map(number_cell, labels))),
+        *_changes_section(comparison),
         render_heading("Loss curves"),
         *_curves_section(comparison),
         *_completions_section(comparison),
     ]
     write_atomic(path, render_page(title, body))
+
+
+def _compare_validation_rows(before: RunRecord, after: RunRecord) -> RowChanges | str:
+    """The changes from `before` to `after`, or the reason why there is no comparison."""
+    tables = []
+    for run in (before, after):
+        try:
+            table = load_errors(run.folder, "tuned", run.error_sheets, run.completions)
+        except ArtifactError as error:
+            return f"{error.where} {error.found}"
+        if table is None:
+            return f"{run.name} has no scores of single rows"
+        tables.append(table)
+
+    changes = compare_rows(tables[0], tables[1])
+    if changes is None:
+        return f"one is scored by {tables[0].metric}, and the other by {tables[1].metric}"
+    for key in RunComparison([before, after]).differences:
+        if key.startswith(ROW_SCORE_SETTINGS.get(changes.metric, ())):
+            return f"their {changes.metric} depends on {key}, which differs"
+    return changes
+
+
+def _changes_section(comparison: RunComparison) -> Iterator[str]:
+    first, *others = comparison.labels
+    if others:
+        yield render_heading("Fixed and broken rows")
+    for label, changes, text in zip(others, comparison.row_changes, comparison.describe_row_changes(), strict=True):
+        yield render_paragraph(text)
+        if isinstance(changes, RowChanges):
+            yield from render_changes(changes, first, label)
 
 
 def _curves_section(comparison: RunComparison) -> Iterator[str]:

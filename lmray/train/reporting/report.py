@@ -12,6 +12,7 @@ from typing import Any
 from lmray.common.units import human_bytes, human_count, human_seconds
 from lmray.context import Result
 from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.error_page import render_worst_rows
 from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.headline import choose_headline_metric, render_headline
 from lmray.evaluate.judge_report import render_judge_section
@@ -75,6 +76,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *render_confusions(dict(reversed([*run.completions.items()]))),  # `tuned` first
         *render_groups_section(folder),
         *render_judge_section(folder),
+        *render_worst_rows(folder, "tuned", run.error_sheets, run.completions),
         *render_call_section(folder, run.result and run.result.artifact, run.metrics),
         render_heading("Training curves"),
         render_cards(_list_training_figures(run)),
@@ -88,7 +90,6 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *_data_section(run.data),
         *_bad_rows_section(run.plan.data.bad_rows),
         *_rollouts_section(run.rollouts, folder),
-        *render_completions_section(run.completions, run=folder),
         render_heading("Metrics"),
         render_metrics_table(run.metrics),
         render_heading("Plan"),

@@ -6,6 +6,8 @@ import json
 
 import pytest
 
+from lmray.api.location import Location
+from lmray.api.results import JobResult
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError, DataError
@@ -63,6 +65,14 @@ def test_run_writes_completions_comparison_and_result(job, tmp_path):
     assert deltas["v1.0"]["eval.f1"]["num_examples"] == 3
     assert result.metrics["eval.loss"] == targets["v1.0"]["eval.loss"]
 
+    stored = JobResult.from_result(result, Location.here(job().storage))
+    assert stored.read_errors().equals(stored.read_errors("v1.0"))
+    for label, records in read_completions(folder).items():
+        frame = stored.read_errors(label)
+        assert sorted(frame["answer"]) == sorted(record.answer for record in records)
+        assert frame["chrf"].is_monotonic_increasing and (folder / f"errors-{label}.csv").is_file()
+    assert "From base to v1.0, by chrf" in (folder / "comparison.html").read_text(encoding="utf-8")
+
 
 def test_decoded_job_is_saved(job, tmp_path):
     run(job(), tmp_path)
@@ -76,6 +86,7 @@ def test_base_model_is_evaluated_with_the_adapter_disabled(job, tmp_path):
     assert alone.metrics["eval.loss"] == pytest.approx(both["base"]["eval.loss"], abs=1e-6)
     assert alone.details["deltas"] == {}
     assert not (run_folder(job()) / "answers-v1.0.jsonl").exists(), "an earlier run's completions are gone"
+    assert not list(run_folder(job()).glob("errors-v1.0.*"))
 
 
 def test_full_model_is_evaluated_next_to_the_base_model(job, tiny_model, tmp_path):

@@ -69,6 +69,7 @@ def test_model_is_trained_on_stays_at_its_endpoint_and_is_deleted_with_its_rows(
 
         save_log(endpoint.app.state.teams.store, JobRecord(f"{first.id}-2", 0.0), f"a bad row: {MARKER}")
         assert len(find_marker(store)) > 2 and not find_marker(cache_root())
+        assert {"errors-tuned.csv", "errors-tuned.json"} <= {path.name for path in find_marker(store)}
         client.files.delete(file)
         assert find_marker(store, cache_root()) == [] and not [*store.rglob("tokenised")]
         assert endpoint.call("GET", f"/console/api/jobs/{first.id}/held-out").json()["rows"] == []

@@ -1,0 +1,196 @@
+"""Joins a model's scores with the validation rows, and ranks the rows from the worst to the best."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
+from lmray.config.uploaded import UPLOADS_FOLDER
+from lmray.data.base import Example
+from lmray.data.chat.contents import list_images
+from lmray.evaluate.completions import CompletionRecord, sample_evenly
+from lmray.evaluate.error_table import ErrorRow, ErrorTable, save_error_table
+from lmray.evaluate.evaluator import EvalData, TargetResult
+from lmray.evaluate.scored_rows import list_tokenized_indices
+from lmray.job import EvaluateArgs
+from lmray.store.artifacts.overview import MAIN_METRICS
+from lmray.store.metrics.names import get_metric
+from lmray.store.runs.layout import UPLOAD_FOLDER
+from lmray.store.storage.files import sha256_json
+
+RowValues = Mapping[str, Mapping[int, float]]
+"""By metric, without `eval.`, the value of each row that has one, by the row's index among the held-out examples."""
+_COPY_FOLDERS = re.compile(rf"(.*/{UPLOADS_FOLDER}/[^/]+/)?((.*/)?{UPLOAD_FOLDER}/)?")
+"""The start of the path of a file that was sent to a cluster. The user's own path follows it."""
+_LOCATION = re.compile(r"(?P<file>.*?):(?P<row>[0-9]+)(: column `.*`)?", re.DOTALL)
+logger = get_logger(__name__)
+
+
+def save_target_errors(
+    results: Mapping[str, TargetResult], held_out: EvalData, args: EvaluateArgs, folder: Path, warnings: list[str]
+) -> dict[str, str]:
+    """Writes the table of each target of an evaluation, and returns the names of the CSV files by label."""
+    sheets = {}
+    for label, result in results.items():
+        sheets |= save_errors(partial(rank_rows, result, held_out, args), folder, label, warnings)
+    return sheets
+
+
+def save_errors(rank: Callable[[], ErrorTable | None], folder: Path, label: str, warnings: list[str]) -> dict[str, str]:
+    """Writes the table that `rank` returns for target `label`, and returns the name of its CSV file by that label.
+
+    The table is not worth a run's result, so a failure is logged and added to `warnings`. Only an OSError is raised:
+    it is of the run's folder, to which the result could not be written either.
+    """
+    try:
+        table = rank()
+        return {} if table is None else {label: save_error_table(table, folder, label)}
+    except OSError:
+        raise
+    except Exception as error:
+        warning = f"the worst rows of `{label}` could not be listed: {type(error).__name__}: {error}"
+        logger.warning(warning)
+        warnings.append(warning)
+        return {}
+
+
+def rank_rows(
+    result: TargetResult,
+    held_out: EvalData,
+    args: EvaluateArgs,
+    *,
+    values: RowValues | None = None,
+    preferred: str | None = None,
+) -> ErrorTable | None:
+    """The rows that a target was scored on, worst first. None if no score is of single rows.
+
+    Args:
+        result: The target's completions and losses.
+        held_out: The rows that `result` is of.
+        args: The settings that `result` was measured with.
+        values: Further scores of the rows, such as those of a training's validation.
+        preferred: The metric, without `eval.`, that orders the rows if they have it.
+    """
+    values = {**(values or {}), **_collect_losses(result, held_out)}
+    if result.completions:
+        indices = sample_evenly(range(len(held_out.examples)), args.max_examples)
+        records = result.completions
+    else:
+        indices = sorted({index for by_index in values.values() for index in by_index})
+        records = [None] * len(indices)
+
+    rows = []
+    for position, (index, record) in enumerate(zip(indices, records, strict=True)):
+        row = _describe_example(held_out.examples[index])
+        scores = {name: by_index[index] for name, by_index in values.items() if index in by_index}
+        if record is not None:
+            row = _add_completion(row, record, position)
+        rows.append(replace(row, scores=_keep_finite({**scores, **row.scores})))
+
+    # A task's score says more than a method's score or a loss, also if it is a plug-in's, which has no rank.
+    names = {name for record in result.completions for name in record.scores} or values.keys()
+    return _sort_rows(_restore_file_names(rows), names, preferred)
+
+
+def rank_completions(records: Sequence[CompletionRecord]) -> ErrorTable | None:
+    """The table of a run that has stored none, such as a sweep's trial. Its rows have no file and no number."""
+    rows = []
+    for position, record in enumerate(records):
+        row = ErrorRow("", None, record.prompt, record.expected, images=record.images)
+        rows.append(_add_completion(row, record, position))
+    return _sort_rows(rows, {name for record in records for name in record.scores}, None)
+
+
+def average_by_row(indices: Sequence[int], sums: Iterable[Sequence[float]]) -> dict[int, float]:
+    """The mean value of each row. `sums` has a sum and a count for each of `indices`, in which a row may repeat."""
+    totals = defaultdict[int, float](float)
+    counts = defaultdict[int, float](float)
+    for index, (total, count) in zip(indices, sums, strict=True):
+        totals[index] += total
+        counts[index] += count
+    return {index: totals[index] / count for index, count in counts.items() if count}
+
+
+def _collect_losses(result: TargetResult, held_out: EvalData) -> RowValues:
+    """The loss per token of each row, if the task `loss` was run."""
+    for task, scored in result.task_scores:
+        if task.name == "loss":
+            indices = list_tokenized_indices(held_out)
+            if indices is not None and len(indices) == len(scored):
+                return {"loss": average_by_row(indices, (item.statistics for item in scored))}
+    return {}
+
+
+def _describe_example(example: Example) -> ErrorRow:
+    """The row of `example`, without scores."""
+    match = _LOCATION.fullmatch(example.where)
+    file = redact_urls(match["file"] if match else example.where)
+    number = int(match["row"]) if match else None
+    if not example.messages:
+        return ErrorRow(file, number, example.text or "", "", input_digest=sha256_json(example.text))
+
+    record = CompletionRecord.from_example(example)
+    turns = [[turn["role"], turn["content"], turn.get("tool_calls")] for turn in example.prompt]
+    digest = sha256_json([turns, example.tools, [image.digest for image in list_images(example.prompt)]])
+    row = ErrorRow(file, number, record.prompt, record.expected, images=record.images, input_digest=digest)
+    if example.rejected is not None:
+        return replace(row, rejected=replace(example, messages=example.rejected).completion)
+    if example.label is False:
+        return replace(row, expected="", rejected=record.expected)
+    return row
+
+
+def _add_completion(row: ErrorRow, record: CompletionRecord, position: int) -> ErrorRow:
+    return replace(
+        row,
+        answer=record.answer or record.transcript,
+        scores=_keep_finite(record.scores),
+        confidence=record.confidence,
+        completion_index=position,
+    )
+
+
+def _keep_finite(scores: Mapping[str, float]) -> dict[str, float]:
+    return {name: float(value) for name, value in scores.items() if math.isfinite(value)}
+
+
+def _restore_file_names(rows: Sequence[ErrorRow]) -> list[ErrorRow]:
+    """Names the files as their user knows them, and not by a cluster's copies, unless two would get the same name."""
+    names = {file: _COPY_FOLDERS.sub("", file, count=1) for file in {row.file for row in rows}}
+    counts = Counter(names.values())
+    for file, name in names.items():
+        if counts[name] > 1:
+            names[file] = re.sub(rf"^.*/{UPLOADS_FOLDER}/[^/]+/", "", file)
+    return [replace(row, file=names[row.file]) for row in rows]
+
+
+def _sort_rows(rows: Sequence[ErrorRow], names: Collection[str], preferred: str | None) -> ErrorTable | None:
+    """`rows` as a table, ordered by `preferred` or else by the main one of the scores `names`."""
+    if not rows or not names:
+        return None
+    main_names = (name.removeprefix("eval.") for name in MAIN_METRICS)
+    metric = next((name for name in (preferred, *main_names) if name is not None and name in names), min(names))
+    better = "min" if get_metric(f"eval.{metric}").better == "min" else "max"
+
+    def rank(row: ErrorRow) -> tuple[float, ...]:
+        score = row.scores.get(metric)
+        if score is None:
+            return (math.inf,)
+
+        # Most rows tie if an answer is either right or wrong. Then confidently wrong is worst, and unsure comes next.
+        confidence = row.confidence or 0.0
+        return (
+            score if better == "max" else -score,
+            confidence if score else -confidence,
+            row.scores.get("preference_margin", 0.0),
+            -row.scores.get("loss", 0.0),
+        )
+
+    return ErrorTable(metric, better, sorted(rows, key=rank))
