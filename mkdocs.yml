@@ -71,6 +71,7 @@ nav:
   - Evaluate:
       - evaluation.md
       - groups.md
+      - errors.md
       - hosted.md
       - generation.md
   - Serve:

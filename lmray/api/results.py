@@ -101,8 +101,8 @@ class JobResult(Result):
                 result has.
 
         Returns:
-            The columns `file`, `row`, `prompt` and `expected`, then those of `answer`, `rejected` and `confidence` that
-            the run has, and a column for each score. Text is exactly as it was, never parsed as a number.
+            The columns `file`, `row`, `prompt` and `expected`; those of `sheet_row`, `answer`, `rejected` and
+            `confidence` that the run has; and a column for each score. Text is exactly as it was.
 
         Raises:
             ArtifactError: The run has no scores of single rows, or the store has lost them.
@@ -124,7 +124,8 @@ class JobResult(Result):
 
         name = name_table_file(label)
         table = parse_error_table(self._read_run_file(name), f"{self.run}/{name}")
-        return pandas.DataFrame(table.to_columns()).astype({"row": "Int64"})
+        frame = pandas.DataFrame(table.to_columns())
+        return frame.astype({name: "Int64" for name in ("row", "sheet_row") if name in frame})
 
     def _read_run_file(self, name: str) -> bytes | None:
         run = Path(self.run).name

@@ -93,7 +93,8 @@ def _render_worst(
 
     names = _shorten_files(table.rows)
     for row in rows:
-        place = _locate(row, names).text
+        cell = _locate(row, names)
+        place = f"{cell.text} ({cell.note})" if cell.note else cell.text
         yield render_heading(f"{place}: {_format_score(row, table.metric)}", 3)
         index = row.completion_index
         answers = [(name, own[index]) for name, own in completions.items() if index is not None and index < len(own)]
@@ -119,8 +120,8 @@ def _describe_table(table: ErrorTable, sheet: str | None) -> str:
         sentences.append("This run has not recorded their files and rows; lmray evaluate does.")
     else:
         sentences.append(f"All are in {sheet}, in the run's folder.")
-    if any(row.file.lower().endswith((".csv", ".tsv")) for row in rows):
-        sentences.append("A row's number is its line; a spreadsheet counts fewer if cells above it have line breaks.")
+    if any(row.sheet_row is not None for row in rows):
+        sentences.append("Cells have line breaks, so each row has its line in an editor, and its row in a spreadsheet.")
     return render_paragraph(" ".join(sentences), "quiet")
 
 
@@ -202,7 +203,8 @@ def _locate(row: ErrorRow, names: Mapping[str, str]) -> Cell:
     """`file:row`, with the whole path as its tooltip."""
     name = names[row.file] or "a row"
     text = name if row.row is None else f"{name}:{row.row}"
-    return Cell(text, "place" if len(name) <= MAX_FILE_CHARS else "text", title=row.file)
+    note = "" if row.sheet_row is None else f"sheet row {row.sheet_row}"
+    return Cell(text, "place" if len(name) <= MAX_FILE_CHARS else "text", title=row.file, note=note)
 
 
 def _label_score(metric: str) -> str:

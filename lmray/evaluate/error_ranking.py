@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import math
 import re
 from collections import Counter, defaultdict
@@ -15,6 +16,9 @@ from lmray.common.redaction import redact_urls
 from lmray.config.uploaded import UPLOADS_FOLDER
 from lmray.data.base import Example
 from lmray.data.chat.contents import list_images
+from lmray.data.readers.csv_files import find_sheet_rows
+from lmray.data.readers.data_file import DataFile
+from lmray.errors import DataError
 from lmray.evaluate.completions import CompletionRecord, sample_evenly
 from lmray.evaluate.error_table import ErrorRow, ErrorTable, save_error_table
 from lmray.evaluate.evaluator import EvalData, TargetResult
@@ -27,6 +31,8 @@ from lmray.store.storage.files import sha256_json
 
 RowValues = Mapping[str, Mapping[int, float]]
 """By metric, without `eval.`, the value of each row that has one, by the row's index among the held-out examples."""
+MAX_SHEET_BYTES = 128 * 2**20
+"""A larger CSV file is not read again for the numbers that a spreadsheet gives its rows."""
 _COPY_FOLDERS = re.compile(rf"(.*/{UPLOADS_FOLDER}/[^/]+/)?((.*/)?{UPLOAD_FOLDER}/)?")
 """The start of the path of a file that was sent to a cluster. The user's own path follows it."""
 _LOCATION = re.compile(r"(?P<file>.*?):(?P<row>[0-9]+)(: column `.*`)?", re.DOTALL)
@@ -96,7 +102,7 @@ def rank_rows(
 
     # A task's score says more than a method's score or a loss, also if it is a plug-in's, which has no rank.
     names = {name for record in result.completions for name in record.scores} or values.keys()
-    return _sort_rows(_restore_file_names(rows), names, preferred)
+    return _sort_rows(_restore_file_names(_add_sheet_rows(rows)), names, preferred)
 
 
 def rank_completions(records: Sequence[CompletionRecord]) -> ErrorTable | None:
@@ -159,6 +165,32 @@ def _add_completion(row: ErrorRow, record: CompletionRecord, position: int) -> E
 
 def _keep_finite(scores: Mapping[str, float]) -> dict[str, float]:
     return {name: float(value) for name, value in scores.items() if math.isfinite(value)}
+
+
+def _add_sheet_rows(rows: Sequence[ErrorRow]) -> list[ErrorRow]:
+    """Adds the spreadsheet's numbers to the rows of each local CSV file in which they differ from the lines."""
+    lines_by_file = defaultdict[str, set[int]](set)
+    for row in rows:
+        if row.row is not None and row.file.lower().endswith((".csv", ".tsv")):
+            lines_by_file[row.file].add(row.row)
+
+    sheet_rows: dict[tuple[str, int | None], int] = {}
+    for file, lines in lines_by_file.items():
+        path = Path(file)
+        try:
+            if not path.is_file() or path.stat().st_size > MAX_SHEET_BYTES:
+                continue
+            # Only quotes, delimiters and line breaks matter here, so any encoding that keeps ASCII will do.
+            numbers = find_sheet_rows(DataFile(path, file, encoding="latin-1"), lines)
+        except (DataError, csv.Error, OSError) as error:
+            logger.warning(f"{file}: its worst rows get only their line numbers, and none for a spreadsheet: {error}")
+            continue
+
+        if numbers.keys() != lines:
+            logger.warning(f"{file} has changed since the job read it; its worst rows have their earlier line numbers")
+        elif any(line != number for line, number in numbers.items()):
+            sheet_rows |= {(file, line): number for line, number in numbers.items()}
+    return [replace(row, sheet_row=sheet_rows.get((row.file, row.row))) for row in rows]
 
 
 def _restore_file_names(rows: Sequence[ErrorRow]) -> list[ErrorRow]:

@@ -48,6 +48,8 @@ class ErrorRow:
     """The digest of all that the model was given, earlier turns included. Empty if the run has not recorded it."""
     completion_index: int | None = None
     """The row's position in the `answers-*.jsonl` files of the same run."""
+    sheet_row: int | None = None
+    """For a CSV file whose cells have line breaks, the row in which a spreadsheet shows the line `row`."""
 
 
 @dataclass(frozen=True)
@@ -63,11 +65,9 @@ class ErrorTable:
     def to_columns(self) -> dict[str, list[Value]]:
         """The columns of the sheet and of the DataFrame. A column that no row has is left out."""
         columns: dict[str, list[Value]] = {}
-        for name in ("file", "row", "prompt", "expected"):
-            columns[name] = [getattr(row, name) for row in self.rows]
-        for name in ("answer", "rejected", "confidence"):
+        for name in ("file", "row", "sheet_row", "prompt", "expected", "answer", "rejected", "confidence"):
             values = [getattr(row, name) for row in self.rows]
-            if any(value is not None for value in values):
+            if name == "row" or any(value is not None for value in values):
                 columns[name] = values
 
         other_scores = sorted({name for row in self.rows for name in row.scores} - {self.metric})

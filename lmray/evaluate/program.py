@@ -84,7 +84,8 @@ logger = get_logger(__name__)
 
 def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation | None = None) -> Result:
     """Evaluate every target, resuming an interrupted attempt. Writes `job.yaml`, `answers-LABEL.jsonl`,
-    `comparison.html` and finally `result.json` to the run folder. An earlier evaluation with a review is archived.
+    `errors-LABEL.*`, `comparison.html` and finally `result.json` to the run folder. An earlier evaluation with a review
+    is archived.
 
     `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
     that others are compared with), `deltas` (differences with intervals, by label and metric), `intervals` (of each

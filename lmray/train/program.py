@@ -1,7 +1,8 @@
 """The training program: from a job to a saved adapter or model. Runs on every rank; rank 0 writes the run folder.
 
 The run folder holds `job.yaml`, `plan.json`, `data.json`, `events.jsonl`, `progress.json`, `attempts.json`,
-checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `loss.png`, `report.html` and, written last, `result.json`.
+checkpoints, `adapter/` or `model/`, `answers-*.jsonl`, `errors-*`, `loss.png`, `report.html` and, written last,
+`result.json`.
 The last step adds `probe.json`, `trained.json`, `call.json` and, for a decision model, `decision.json`.
 Rewards, tools and artifacts add `inputs.json`.
 Validation adds `validation.json`, and `losses.json` or `example_metrics.json`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import StringIO
@@ -47,6 +47,26 @@ def read_csv(file: DataFile, dialect: CsvDialect | None = None) -> Iterator[Data
         text = iter_lines(opened, file.name)
         reader = csv.reader(text, delimiter=dialect.delimiter, skipinitialspace=dialect.skip_initial_space, strict=True)
         yield from convert_records(_drop_code_fence(_read_records(reader, file), file), file, dialect.delimiter)
+
+
+def find_sheet_rows(file: DataFile, lines: Collection[int]) -> dict[int, int]:
+    """For each of `lines` on which a record starts, the row in which a spreadsheet shows that record. The two differ
+    below a cell with a line break. Raises DataError, csv.Error or OSError if the file cannot be read."""
+    csv.field_size_limit(MAX_ROW_BYTES)
+    dialect = sniff_dialect(file)
+    last_line = max(lines)
+    rows = {}
+    with file.open() as opened:
+        text = iter_lines(opened, file.name)
+        reader = csv.reader(text, delimiter=dialect.delimiter, skipinitialspace=dialect.skip_initial_space)
+        line = 1
+        for row, _ in enumerate(reader, start=1):
+            if line in lines:
+                rows[line] = row
+            line = reader.line_num + 1
+            if line > last_line:
+                break
+    return rows
 
 
 def sniff_dialect(file: DataFile) -> CsvDialect:

@@ -130,6 +130,15 @@ def test_files_are_named_as_their_user_knows_them(places, expected):
     assert [(row.file, row.row) for row in table.rows] == expected
 
 
+def test_a_csv_file_that_has_changed_gives_no_sheet_rows(tmp_path):
+    path = tmp_path / "rows.csv"
+    examples = [make_example("p", where=f"{path}:{line}") for line in (2, 4)]
+    path.write_bytes('prompt;completion\r\n"é\r\nb";a\r\nc;a\r\n'.encode("cp1252"))
+    assert rank(examples, "aa").to_columns()["sheet_row"] == [2, 3]
+    path.write_text('prompt;completion\n"a\n\nb";a\nc;a\n')
+    assert "sheet_row" not in rank(examples, "aa").to_columns()
+
+
 def test_rows_are_matched_by_content_and_corrected_labels_are_not_compared():
     before = [make_example(prompt) for prompt in ("fixed", "broke", "same", "same", "relabeled", "gone")]
     before.append(make_example("yes", system="one"))

@@ -77,6 +77,10 @@ def test_row_numbers_are_those_of_the_file_also_from_the_cache(name, tiny_model,
         assert len(rows) == 6
         assert [(row.file, row.row) for row in rows] == [(str(path), places[row.prompt]) for row in rows]
 
+        with open(path, newline="", errors="replace") as file:
+            cells = [record[:1] for record in csv.reader(file)] if name == "rows.csv" else None
+        assert [row.sheet_row for row in rows] == [cells and cells.index([row.prompt]) + 1 for row in rows]
+
 
 def test_a_run_without_tasks_lists_each_rows_own_loss_until_it_is_removed(tiny_model, tmp_path):
     rows = tiny_rows()
@@ -136,6 +140,7 @@ def test_preference_rows_are_ranked_by_their_margin(method, tiny_model, tmp_path
 def test_decisions_are_compared_after_labels_were_corrected(tiny_model, tmp_path):
     teams = ("cards", "loans", "payroll")
     mapping = {"name": "decision", "input": "ticket", "label": "team", "instructions": "Team?", "choices": teams}
+    mapping["list_choices"] = False
     rows = [{"ticket": f"{index} " + "xyz"[index % 3] * 12, "team": teams[index % 3]} for index in range(36)]
     source = {"source": str(write_jsonl(tmp_path / "train.jsonl", rows[:24])), "mapping": mapping}
     validation = tmp_path / "validation.jsonl"
@@ -144,10 +149,11 @@ def test_decisions_are_compared_after_labels_were_corrected(tiny_model, tmp_path
         write_jsonl(validation, held_out)
         data = {"train": [source], "eval": {"sources": [source | {"source": str(validation)}]}}
         changes = {"evaluate": {"tasks": ["decision"]}, "train": {"max_steps": steps, "learning_rate": 0.02}}
-        return run(tiny_job(tiny_model, validation, tmp_path / "store", name=name, data=data, **changes), tmp_path)
+        job = tiny_job(tiny_model, validation, tmp_path / "store", name=name, **changes)
+        return run(job.changed({"data": data}), tmp_path)
 
     first = run_on("first", [{**rows[24], "team": "loans"}, *rows[25:]], 1)
-    second = run_on("second", rows[24:35][::-1], 25)
+    second = run_on("second", rows[24:35][::-1], 30)
     before, after = first.read_errors(), second.read_errors()
     wrong = before[before["accuracy"] == 0]
     assert wrong.index.tolist() == list(range(len(wrong))) and wrong["confidence"].is_monotonic_decreasing
@@ -175,7 +181,7 @@ def test_losses_of_different_base_models_are_not_compared(tiny_model, wide_model
 
 
 def test_prompts_of_an_online_method_are_ranked_by_their_reward(tiny_model, tiny_data, tmp_path):
-    method = {"name": "grpo", "rewards": ["f1"], "num_generations": 2, "max_completion_length": 2}
+    method = {"name": "grpo", "rewards": ["exact_match"], "num_generations": 2, "max_completion_length": 2}
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", method=method, train__max_steps=1)
     result = run(job.changed({"evaluate.max_examples": 3}), tmp_path)
     table = read_error_table(Path(result.run), "tuned")
