@@ -21,6 +21,8 @@ MAX_CHANGED_ROWS = 50
 MAX_CELL_CHARS = 300
 MAX_CARD_CHARS = 4000
 MAX_FILE_CHARS = 40
+MAX_UNWRAPPED_CHARS = 24
+"""A text of up to this length, such as a label, stays on one line."""
 Completions = Mapping[str, Sequence[CompletionRecord]]
 
 
@@ -126,7 +128,7 @@ def _describe_table(table: ErrorTable, sheet: str | None) -> str:
 
 
 def _tabulate_worst(table: ErrorTable, base: Sequence[CompletionRecord] = ()) -> str:
-    """`base` holds the base model's completions, which then get a column."""
+    """`base` holds the base model's completions, which get a column if the score is graded."""
     rows = table.rows[:MAX_WORST_ROWS]
     names = _shorten_files(table.rows)
     is_binary = table.better == "max" and is_right_or_wrong(table.rows, table.metric)
@@ -135,7 +137,7 @@ def _tabulate_worst(table: ErrorTable, base: Sequence[CompletionRecord] = ()) ->
     if any(row.answer is not None for row in rows):
         styles = {0.0: "bad", 1.0: "good"} if is_binary else {}
         columns["given"] = [_make_cell(row.answer, styles.get(row.scores.get(table.metric, -1.0), "")) for row in rows]
-    if base:
+    if base and not is_binary:  # beside a wrong answer, the expected answer says all
         indices = [row.completion_index for row in rows]
         answers = [base[index].answer if index is not None and index < len(base) else "" for index in indices]
         columns["base model"] = [_make_cell(answer, "quiet") for answer in answers]
@@ -184,7 +186,9 @@ def _make_outcome_cell(row: ErrorRow, metric: str, style: str) -> Cell:
 
 
 def _make_cell(text: str | None, style: str = "") -> Cell:
-    return Cell(_cut(text or "", MAX_CELL_CHARS), f"text {style}".strip())
+    text = text or ""
+    wrapping = "unwrapped" if len(text) <= MAX_UNWRAPPED_CHARS else "text"
+    return Cell(_cut(text, MAX_CELL_CHARS), f"{wrapping} {style}".strip())
 
 
 def _fits_cells(row: ErrorRow) -> bool:
@@ -204,7 +208,7 @@ def _locate(row: ErrorRow, names: Mapping[str, str]) -> Cell:
     name = names[row.file] or "a row"
     text = name if row.row is None else f"{name}:{row.row}"
     note = "" if row.sheet_row is None else f"sheet row {row.sheet_row}"
-    return Cell(text, "place" if len(name) <= MAX_FILE_CHARS else "text", title=row.file, note=note)
+    return Cell(text, "unwrapped" if len(name) <= MAX_FILE_CHARS else "text", title=row.file, note=note)
 
 
 def _label_score(metric: str) -> str:

@@ -19,7 +19,7 @@ h3 { font-size: 1rem; margin: 1.2rem 0 .4rem }
 table { border-collapse: collapse; font-size: .94rem }
 td, th { padding: .3rem .9rem .3rem 0; border-bottom: 1px solid var(--line); text-align: left; vertical-align: top }
 td.number, th.number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap }
-td.text { white-space: pre-wrap; overflow-wrap: anywhere; min-width: 9rem } td.place { white-space: nowrap }
+td.text { white-space: pre-wrap; overflow-wrap: anywhere; min-width: 9rem } td.unwrapped { white-space: pre }
 pre { background: var(--soft); border-radius: 6px; padding: .7rem .9rem; font-size: .84rem; line-height: 1.5; margin: 0;
   white-space: pre-wrap; overflow-wrap: anywhere }
 img { width: 100%; height: auto; display: block }

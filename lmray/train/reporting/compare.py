@@ -38,6 +38,7 @@ SCORE_SETTINGS = ("data", "evaluate", "method", "model digest", "model.chat_temp
 """Prefixes of the settings that can change what a score measures."""
 ROW_SCORE_SETTINGS = {
     "loss": ("model digest", "model.chat_template", "model.add_tokens"),
+    "preference_margin": ("method", "model digest"),
     "reward": ("method.rewards",),
     "greedy_reward": ("method.rewards",),
     "episode_reward": ("evaluate.tasks", "method.rewards"),
