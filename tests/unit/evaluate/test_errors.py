@@ -116,7 +116,7 @@ def test_rows_without_a_verdict_come_last_and_are_not_compared():
     [
         (["/ray/working_dir_files/_ray_pkg_1/data/a.csv:3"], [("data/a.csv", 3)]),
         (["/ray/working_dir_files/_ray_pkg_1/uploads/0123456789abcdef/a.csv:3"], [("a.csv", 3)]),
-        (["uploads/0123456789abcdef/a.csv:3", "/home/uploads/a.csv:4"], [("a.csv", 3), ("/home/uploads/a.csv", 4)]),
+        (["uploads/0123456789abcdef/a.csv:3", "/data/uploads/a.csv:4"], [("a.csv", 3), ("/data/uploads/a.csv", 4)]),
         (
             [f"/ray/working_dir_files/_ray_pkg_1/uploads/{digit * 16}/a.csv:3" for digit in "01"],
             [(f"uploads/{digit * 16}/a.csv", 3) for digit in "01"],
