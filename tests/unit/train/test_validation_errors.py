@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import shutil
 from pathlib import Path
 
 import openpyxl
@@ -187,3 +188,10 @@ def test_prompts_of_an_online_method_are_ranked_by_their_reward(tiny_model, tiny
     table = read_error_table(Path(result.run), "tuned")
     assert table.metric == "greedy_reward" and len(table.rows) == 3
     assert all(row.prompt == read_line(row.file, row.row)["prompt"] for row in table.rows)
+
+
+def test_another_machine_reads_the_table_from_a_bucket(tiny_model, tiny_data, bucket, tmp_path):
+    result = run(tiny_job(tiny_model, tiny_data, bucket, train__max_steps=1), tmp_path)
+    shutil.rmtree(result.run)  # this machine's mirror of the run
+    assert len(result.read_errors()) == 8
+    assert open_store(bucket).get("runs/tiny/errors-tuned.csv").count(b"\n") == 1 + 8
