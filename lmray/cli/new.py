@@ -154,13 +154,15 @@ def sweep(
     compress: Annotated[
         bool, typer.Option("--compress", help="Search for the smallest model instead: quantization, base and pruning.")
     ] = False,
-    base: Annotated[list[str] | None, typer.Option(help="With --compress: another base model to try.")] = None,
+    base: Annotated[
+        list[str] | None, typer.Option(help="Another base model to compare with the job's own, by the task's score.")
+    ] = None,
     budget: Annotated[
         str | None,
         typer.Option(help="A number of trials, or a time on this machine or at --address, such as 90m or 2h."),
     ] = None,
 ) -> None:
-    """Generate a sweep over the learning rate, rank and alpha of a training job.
+    """Generate a sweep over the learning rate, rank and alpha of a training job, or over base models.
 
     Example: lmray new sweep job.yaml > sweep.yaml
     """
@@ -169,7 +171,7 @@ def sweep(
         from lmray.job import TrainJob, load
         from lmray.on_ray.auto_gpus import resolve_auto_gpus
         from lmray.on_ray.preflight import find_cluster_nodes
-        from lmray.sweep.scaffold import scaffold_compression, scaffold_sweep
+        from lmray.sweep.scaffold import scaffold_base_models, scaffold_compression, scaffold_sweep
 
         on_cluster = CLIENT.get() is not None
 
@@ -184,13 +186,18 @@ def sweep(
         path = os.environ[JOB_PATH_VARIABLE] if on_cluster else find_path_from_stdout(file)
         if compress and budget:
             raise ConfigError("--budget", "does not apply to the grid of `--compress`", hint="leave it out")
-        if base and not compress:
-            raise ConfigError("--base", "applies only with `--compress`", hint="add `--compress`")
+        if base and prune and not compress:
+            hint = "leave out `--prune`, or replace it with `--compress`, which also prunes each base model"
+            raise ConfigError("--base", "does not apply with `--prune`, which prunes one tuned model", hint=hint)
 
         job = resolve_auto_gpus(job, on_cluster=on_cluster)
         nodes = find_cluster_nodes() if on_cluster else ()
         if compress:
             scaffold = scaffold_compression(job, path, name=name, bases=base or ())
+        elif base:
+            scaffold = scaffold_base_models(
+                job, path, name=name, bases=base, budget=budget, time=estimate_seconds, nodes=nodes
+            )
         else:
             scaffold = scaffold_sweep(
                 job, path, name=name, prune=prune, budget=budget, time=estimate_seconds, nodes=nodes

@@ -15,6 +15,8 @@ from lmray.job.train import TrainJob
 RATIO = "adapter.alpha_over_r"
 """A virtual key: `lora_alpha` as a multiple of `r`, so that the two are searched independently."""
 CALIBRATION_KEY = "method.calibration_rows"
+MODEL_KEY = "model"
+"""Its values are changes to the job's `model` section, so that a base model comes with its own settings."""
 MAX_VALIDATED = 256
 """Maximum number of combinations that are validated."""
 
@@ -22,9 +24,10 @@ Values = Mapping[str, Any]
 
 
 def with_values(job: TrainJob, values: Values) -> TrainJob:
-    """`job` with dotted keys set to `values`. Setting a component's `name` resets its other fields to their defaults.
-    Raises ConfigError."""
-    changes: dict[str, Any] = {}
+    """`job` with dotted keys set to `values`. Setting a component's `name` resets its other fields to their defaults,
+    and an empty mapping within the value of `model` empties its field. Raises ConfigError."""
+    # A mapping is merged into the job's mapping, unless that field has been cleared before.
+    changes: dict[str, Any] = dict.fromkeys(_list_emptied(MODEL_KEY, values.get(MODEL_KEY)))
     for key, value in values.items():
         owner, _, last = key.rpartition(".")
         changes |= {owner: {"name": value}} if owner and last == "name" else {key: value}
@@ -37,6 +40,29 @@ def with_values(job: TrainJob, values: Values) -> TrainJob:
         hint = "vary it `when: {adapter.name: lora}`, or remove it from `space`"
         raise ConfigError(RATIO, f"adapter `{changed.adapter.name}` has no rank", hint=hint)
     return changed.changed({"adapter.lora_alpha": ratio * rank})
+
+
+def _list_emptied(key: str, section: object) -> Iterator[str]:
+    """Yields the dotted keys of the empty mappings within `section`, which is the value at `key`."""
+    if not isinstance(section, Mapping):
+        return
+    for name, value in section.items():
+        if value == {}:
+            yield f"{key}.{name}"
+        yield from _list_emptied(f"{key}.{name}", value)
+
+
+def is_own_value(job: TrainJob, key: str, value: object) -> bool:
+    """Whether setting `key` to `value` leaves `job` as it is."""
+    own = value_of(job, key, {})
+    if key == MODEL_KEY and isinstance(value, Mapping):
+        return all(own.get(name) == setting for name, setting in value.items())
+    return value == own
+
+
+def find_own_value(job: TrainJob, key: str, space: Space) -> Any:
+    """The job's value at `key`, in the form in which `space` lists it, if it does."""
+    return next((one for one in space.choice or () if is_own_value(job, key, one)), value_of(job, key, {}))
 
 
 def value_of(job: TrainJob, key: str, values: Values) -> Any:

@@ -26,7 +26,7 @@ from lmray.errors import ConfigError, did_you_mean
 from lmray.job.base import Job
 from lmray.job.gate import Gate
 from lmray.job.graph import list_metrics
-from lmray.job.space import list_combinations, with_values
+from lmray.job.space import MODEL_KEY, list_combinations, with_values
 from lmray.job.train import TrainJob
 from lmray.scheduling.queue import ResourceRequest
 from lmray.store.metrics.names import METRICS, get_metric, is_metric
@@ -138,6 +138,19 @@ class SweepJob(Job):
         has_loss_task = self.job.method.is_generative and get_data_kind(self.job.method) != "prompts"
         has_its_tasks = bool(self.job.evaluate.tasks) or not has_loss_task  # a curve adds that task where it can
         return self.space[FRACTION_KEY].choice == sizes and has_its_tasks and not selects
+
+    @property
+    def base_model_key(self) -> str | None:
+        """The key of `space` that varies the base model, if there is one."""
+        if SOURCE_KEY in self.space:
+            return SOURCE_KEY
+        sections = self.space[MODEL_KEY].choice if MODEL_KEY in self.space else None
+        return MODEL_KEY if any(isinstance(one, Mapping) and "source" in one for one in sections or ()) else None
+
+    @property
+    def compares_base_models(self) -> bool:
+        """Whether the sweep varies the base model, and does not compress it."""
+        return self.base_model_key is not None and self.space.keys().isdisjoint((QUANTIZE_KEY, *PRUNING_KEYS))
 
     @property
     def num_trials(self) -> int:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lmray.job import SweepJob
-from lmray.job.space import is_varied, value_of
+from lmray.job.space import find_own_value, is_own_value, is_varied
 from lmray.sweep.formatting import find_task_score, format_value
 from lmray.sweep.pareto import get_mean_metrics, list_contenders, pick_best, sort_by_score
 from lmray.sweep.record import Trial
@@ -16,7 +16,7 @@ from lmray.sweep.record import Trial
 
 def is_baseline(job: SweepJob, trial: Trial) -> bool:
     """Whether the trial has the job's own values."""
-    return all(value == value_of(job.job, key, {}) for key, value in trial.values.items())
+    return all(is_own_value(job.job, key, value) for key, value in trial.values.items())
 
 
 def find_baseline(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
@@ -39,7 +39,7 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
         return None
     if baseline is None:
         varied = [key for key, space in job.tuning_sweep.space.items() if is_varied(job.job, space, {})]
-        defaults = {key: value_of(job.job, key, {}) for key in varied}
+        defaults = {key: find_own_value(job.job, key, job.space[key]) for key in varied}
         outside = {key: value for key, value in defaults.items() if not job.space[key].contains(value)}
         listed = ", ".join(f"{key}={format_value(value)}" for key, value in outside.items())
         return f"No baseline: the job's own {listed} is outside the search space." if outside else None

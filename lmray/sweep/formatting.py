@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from lmray.common.redaction import redact_urls
 from lmray.job import SweepJob
@@ -49,7 +49,10 @@ def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], 
 
 
 def format_value(value: object) -> str:
-    """A value for display: short numbers, and `-` for None."""
+    """A value for display: short numbers, `-` for None, and a model's source before the settings that it sets."""
+    if isinstance(value, Mapping) and "source" in value:
+        settings = [f"{name}={format_value(one)}" for name, one in value.items() if name != "source" and one]
+        return format_value(value["source"]) + (f" ({', '.join(settings)})" if settings else "")
     if isinstance(value, float):
         return f"{value:,.0f}" if value.is_integer() and abs(value) >= 1000 else f"{value:.4g}"
     if isinstance(value, int):

@@ -24,7 +24,7 @@ from lmray.store.runs.storage import make_run_storage
 from lmray.store.storage.files import write_atomic
 from lmray.store.storage.store import open_store
 from lmray.sweep.record import RESULT_FILE, Trial, read_trials
-from lmray.sweep.trial_jobs import get_train_job, make_trial_job, produces_any, resolve_trial_job
+from lmray.sweep.trial_jobs import apply_values, get_train_job, make_trial_job, produces_any, resolve_trial_job
 from lmray.sweep.trials import TrialStore
 
 PLACEMENT_FIELDS = (
@@ -211,7 +211,7 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
         return None
     kind = trial.details["kind"]
     job = get_train_job(sweep)
-    model = job.model
+    model = apply_values(sweep, trial.values).model  # an adapter is timed on the base model of its own trial
     if kind == "model":
         overrides = {"source": trial.details["model"], "revision": None, "rope_scaling": None}
         overrides |= {"chat_template": None, "add_tokens": ()}

@@ -24,7 +24,7 @@ from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.sweep.answer import describe_answer, describe_recorded_answer
-from lmray.sweep.formatting import list_shown_metrics
+from lmray.sweep.formatting import format_value, list_shown_metrics
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
@@ -225,5 +225,7 @@ def _read_job(folder: Path) -> SweepJob:
 
 
 def _to_cell(value: object) -> object:
+    if isinstance(value, Mapping) and "source" in value:
+        return format_value(value)
     leaves = dict(flatten(value))
     return leaves[""] if "" in leaves else ", ".join(f"{key}: {leaf}" for key, leaf in leaves.items())

@@ -72,6 +72,8 @@ class Trial:
     the score is not the quality metric."""
     cause: FailureCause | None = None
     """Why the trial failed: `oom`, `diverged`, or `failed` for any other error. None if the trial has not failed."""
+    own_interval: tuple[float, float] | None = None
+    """The confidence interval of the trial's own quality metric. Only a sweep over base models computes it."""
 
     @property
     def scored_on(self) -> str | None:

@@ -97,6 +97,8 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial], summary: 
     name, lines = _read_loss_curves(job, folder, trials)
     if any(lines):
         yield page.render_heading("Validation curves" if job.job.validation_task else "Loss curves")
+        if job.base_model_key is not None and "nats/token" in name:
+            yield page.render_paragraph("Losses per token do not compare between different tokenizers.", "quiet")
         yield draw_curves(list(zip(marks, lines, strict=True)), label=name)
     yield page.render_heading("Trials")
     yield _render_table(job, trials)

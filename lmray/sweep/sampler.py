@@ -19,11 +19,21 @@ from optuna.trial import FrozenTrial, TrialState, create_trial
 from scipy.stats.qmc import Halton
 
 from lmray.config.search import Space
+from lmray.errors import LmrayError
 from lmray.job import SweepJob
-from lmray.job.space import enumerate_combinations, is_varied, list_combinations, value_of
+from lmray.job.space import (
+    enumerate_combinations,
+    find_own_value,
+    is_own_value,
+    is_varied,
+    list_combinations,
+    value_of,
+    with_values,
+)
 from lmray.sweep.pareto import compute_violation, get_costs
 from lmray.sweep.record import Trial
-from lmray.sweep.staged import find_nearest, is_numeric, propose_staged
+from lmray.sweep.staged import RATE, find_nearest, is_numeric, propose_staged
+from lmray.sweep.trial_jobs import get_train_job
 
 MAX_SAMPLES = 32
 """Number of samples drawn before the sampler gives up on finding an untried point."""
@@ -43,7 +53,10 @@ def sample_next_values(job: SweepJob, trials: Sequence[Trial], *, num_seeded: in
     job = _drop_late_metrics(job, trials)
     if job.search.name == "staged":
         start = get_first_values(job, fixed)
-        if not any(all(trial.values.get(key) == value for key, value in fixed.items()) for trial in trials):
+        earlier = [trial for trial in trials if all(trial.values.get(key) == value for key, value in fixed.items())]
+        if _needs_own_rate(job, fixed, start):
+            start[RATE] = _choose_first_rate(job, start, earlier)
+        if not earlier:
             return start
         if (values := propose_staged(job, trials, start, num_seeded=num_seeded)) is not None:
             return values
@@ -58,6 +71,33 @@ def sample_next_values(job: SweepJob, trials: Sequence[Trial], *, num_seeded: in
         if values not in tried:
             return values
     return next((point for point in list_combinations(job.job, job.space) or () if point not in tried), None)
+
+
+def _needs_own_rate(job: SweepJob, fixed: Mapping[str, Any], start: Mapping[str, Any]) -> bool:
+    """Whether the grid point `fixed` has another base model than the job, and the learning rate is searched."""
+    key = job.base_model_key
+    if key is None or key not in fixed or is_own_value(job.job, key, fixed[key]):
+        return False
+    return RATE in start and RATE not in fixed and is_numeric(job.space[RATE])
+
+
+def _choose_first_rate(job: SweepJob, start: Mapping[str, Any], earlier: Sequence[Trial]) -> float:
+    """The learning rate at which the search for another base model starts. The job's rate was chosen for the size of
+    the job's model, so the other model gets the rate that is usual for its own size.
+
+    Args:
+        start: The values of the model's first trial, with the job's rate.
+        earlier: The trials that the model has had.
+    """
+    from lmray.sweep.base_models import find_usual_rate
+
+    if earlier:
+        return find_nearest(job.space[RATE], value_of(job.job, RATE, earlier[0].values))
+    try:
+        rate = find_usual_rate(with_values(get_train_job(job), start))
+    except LmrayError:  # the trial fails with this error, and the other models' trials go on
+        return start[RATE]
+    return find_nearest(job.space[RATE], rate)
 
 
 def compute_importances(job: SweepJob, trials: Sequence[Trial]) -> dict[str, dict[str, float]]:
@@ -100,7 +140,7 @@ def get_first_values(job: SweepJob, fixed: Mapping[str, Any] | None = None) -> d
     for (key, space), point in zip(job.space.items(), points, strict=True):
         if not is_varied(job.job, space, values):
             continue
-        own = value_of(job.job, key, fixed or {})
+        own = fixed[key] if fixed and key in fixed else find_own_value(job.job, key, space)
         if space.contains(own):
             values[key] = space.nearest(own)
         elif job.search.name == "staged" and is_numeric(space) and isinstance(own, int | float) and own > 0:

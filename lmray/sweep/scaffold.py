@@ -3,46 +3,56 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from lmray.common.units import human_seconds
+from lmray.common.units import human_count, human_seconds
 from lmray.components.methods._pruning import PruningMethod
 from lmray.components.methods.base import list_validation_metrics
 from lmray.components.methods.prune import Prune
 from lmray.components.pruning.depth import count_retained_layers
 from lmray.config import dump
 from lmray.config.writer import Scaffold, to_inline_yaml
-from lmray.errors import ConfigError
+from lmray.errors import CapacityError, ConfigError
 from lmray.job import TrainJob
 from lmray.job.graph import list_metrics
-from lmray.job.hyperparameters import compute_rate_limit, knows_rate
-from lmray.job.space import value_of, with_values
+from lmray.job.hyperparameters import MIN_ACCURACY_EXAMPLES, compute_rate_limit, knows_rate
+from lmray.job.space import MODEL_KEY, value_of, with_values
 from lmray.job.sweep import BEST_METRIC_KEY, QUANTIZE_KEY, SPEED_METRIC
 from lmray.models.loading.load import load_config
 from lmray.models.loading.source import find_job_model
-from lmray.models.shape import read_shape
 from lmray.scheduling.queue import NodeSpec
 from lmray.scheduling.resources.hardware import get_local_machine
 from lmray.store.metrics.names import get_metric
+from lmray.sweep.base_models import (
+    ModelSection,
+    choose_score,
+    choose_section,
+    choose_shared_data,
+    choose_shared_limits,
+    count_cut_rows,
+    find_usual_rate,
+    measure_workload,
+)
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
 from lmray.sweep.objective import Objective, choose_objective
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.sweep.trial_jobs import produces_any
-from lmray.train.planning.data_facts import summarize_data
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.pruning import find_reason_to_keep_heads
 from lmray.train.planning.quantization import check_scheme
-from lmray.train.planning.schedule import count_steps, describe_workload, recommend_rate
-from lmray.train.planning.shape import make_config_options
+from lmray.train.planning.schedule import count_steps, recommend_rate
 
 NUM_TRIALS = 8
 NUM_PRUNING_TRIALS = 12
 NUM_DENSE_TRIALS = 5
 """The number of trials before pruning. On published grids, `staged` is then within 0.5 % of the best loss, which is
 less than any pruning costs."""
+NUM_BASE_TRIALS = 3
+"""The trials of each base model: its usual rate, and two steps of a factor of two."""
 MAX_TRIALS = 64
 MAX_CONCURRENT_TRIALS = NUM_TRIALS // 2
 LORA_RATES = (1e-4, 4e-3)
@@ -175,6 +185,187 @@ def _choose_scheduler(job: TrainJob, objective: Objective) -> Line:
     if objective.obstacle is not None:
         return "scheduler", "none", f"{objective.metric} is known only at the end: {objective.obstacle}"
     return "scheduler", {"name": "asha", "grace_steps": max(2, count_steps(job) // 4)}, "at 1/4 and 1/2 of the steps"
+
+
+def scaffold_base_models(
+    job: TrainJob,
+    path: str,
+    *,
+    name: str | None,
+    bases: Sequence[str],
+    budget: str | None,
+    time: Callable[[TrainJob], float],
+    nodes: Sequence[NodeSpec] = (),
+) -> Scaffold:
+    """Generates the file of a sweep that ranks the model of `job` and the `bases` by the task's score.
+
+    The other arguments are those of `scaffold_sweep`.
+
+    Raises:
+        ConfigError: If there is no other model or no score, or if the budget has no trial for some model.
+    """
+    others = [base for base in dict.fromkeys(bases) if base != job.model.source]
+    if not others:
+        raise ConfigError("--base", "names only the job's own model", hint="name another model, or leave it out")
+
+    changes = _JobChanges(job)
+    if job.data.eval is None:
+        changes.add("data", {"eval": {"split": 0.1}}, "trials are compared on a validation set")
+    sections = [choose_section(changes.job, base) for base in others]
+    changes.add("data", choose_shared_data(changes.job, sections), "so that all models train on the same rows")
+    sections = [{"source": job.model.source}, *(_drop_needless_quantization(changes.job, one) for one in sections)]
+
+    changes.add("train", _free_memory_settings(job), "the same batch, in micro-batches that suit each model")
+    if job.resources.on_oom != "halve":
+        changes.add("resources", {"on_oom": "halve"}, "a larger model takes smaller micro-batches")
+    metric = _add_score(changes, sections)
+    job = changes.job
+
+    trial_job = _keep_trial_tasks(job, Objective(metric, ""))
+    findings, round_s = _describe_base_models(trial_job, sections, time)
+    findings += _warn_of_few_rows(job, metric)
+    count, seconds = _count_base_trials(budget, len(sections), round_s, _estimate_concurrency(job, nodes))
+
+    ranges = [_choose_rate_range(with_values(job, {MODEL_KEY: section})) for section in sections]
+    rates = [min(low for low, _ in ranges), max(high for _, high in ranges)]
+    objectives = {metric: get_metric(metric).better, "model.parameters": "min"}
+    lines: list[Line] = [
+        *_list_header(job, name or f"{job.name[:58]}-bases"),
+        ("  extends", path, "its own values are the first trial, the baseline"),
+        *changes.list_lines(),
+        ("space", None, ""),
+        (f"  {MODEL_KEY}", _grid(sections), "each with its own changes to the job's `model`"),
+        (f"  {RATE}", {"loguniform": rates}, "another model starts at the usual rate for its size"),
+        ("objectives", objectives, "a score of the same rows; losses depend on the tokenizer"),
+        ("pick", "tied", "the smallest that is shown to be within `pick.margin` of the best"),
+        ("search", {"name": "staged", "num_trials": count}, f"{count // len(sections)} for each model"),
+        ("scheduler", "none", "a model that starts slowly may still win"),
+        CONCURRENCY,
+        ("confirm_seeds", 0, "2 repeats the finalists with two more seeds: up to six more runs"),
+    ]
+    if seconds is not None:
+        lines.append(("time_budget_s", seconds, "then running trials are saved, and the best is picked"))
+    return Scaffold(_render(lines), tuple(findings))
+
+
+class _JobChanges:
+    """Collects what a sweep's file changes in its job. A section gets one line, however often it is changed."""
+
+    def __init__(self, job: TrainJob):
+        self.job = job
+        """The job with all changes so far."""
+        self._values = defaultdict[str, dict[str, object]](dict)
+        self._reasons = defaultdict[str, list[str]](list)
+
+    def add(self, section: str, values: Mapping[str, object], reason: str) -> None:
+        if not values:
+            return
+        self.job = self.job.changed({section: dict(values)})
+        self._values[section].update(values)
+        self._reasons[section].append(reason)
+
+    def list_lines(self) -> list[Line]:
+        return [(f"  {name}", values, "; ".join(self._reasons[name])) for name, values in self._values.items()]
+
+
+def _add_score(changes: _JobChanges, sections: Sequence[ModelSection]) -> str:
+    """Returns the score that ranks the models of `sections`, and adds to `changes` what it takes to measure it."""
+    job = changes.job
+    choice = choose_score(job, sections)
+    if choice is None:
+        found = "has no score to compare models by: losses depend on the tokenizer, and the rows have no answers"
+        hint = "leave out `--base`, to tune the job's own model by its loss"
+        raise ConfigError("--base", found, allowed="validation rows with a prompt and an answer", hint=hint)
+
+    metric, tasks = choice
+    if tasks:
+        all_tasks = [*map(dump, job.evaluate.tasks), *tasks]
+        changes.add("evaluate", {"tasks": all_tasks}, "the losses of these models do not compare")
+    has_limits = any(task.needs == "answers" for task in job.evaluate.tasks)
+    limits = choose_shared_limits(changes.job, sections, is_new=not has_limits)
+    changes.add("evaluate", limits, "room for the answers in each model's tokens")
+    return metric
+
+
+def _free_memory_settings(job: TrainJob) -> dict[str, int | None]:
+    """The changes to `train` that leave the micro-batch size and gradient checkpointing to each trial's plan."""
+    values: dict[str, int | None] = {}
+    is_fixed = job.train.global_batch_size is None or job.train.gradient_accumulation_steps > 1
+    if is_fixed and job.method.rollout_config is None:  # an online method derives its batch from its rollouts
+        values["global_batch_size"] = job.global_batch_size
+        values["gradient_accumulation_steps"] = 1
+    if job.train.gradient_checkpointing is False:
+        values["gradient_checkpointing"] = None
+    return values
+
+
+def _drop_needless_quantization(job: TrainJob, section: ModelSection) -> ModelSection:
+    """`section` without the job's quantization if its model is at most a quarter as large as the job's model. Its
+    weights then take no more memory than the job's do in four bits, and quantization would only cost it accuracy."""
+    if job.model.quantization is None:
+        return section
+    num_parameters = measure_workload(with_values(job, {MODEL_KEY: section})).num_parameters
+    if 4 * num_parameters > measure_workload(job).num_parameters:
+        return section
+    return section | {"quantization": None}
+
+
+def _describe_base_models(
+    job: TrainJob, sections: Sequence[ModelSection], time: Callable[[TrainJob], float]
+) -> tuple[list[str], float | None]:
+    """Plans a trial of each model. Returns the findings, and the seconds that one trial of each model takes together.
+    The seconds are None if a model does not fit these machines."""
+    findings = []
+    times = []
+    num_cut = count_cut_rows(prepare_training(job))
+    for section in sections:
+        source = section["source"]
+        trial = with_values(job, {MODEL_KEY: section})
+        rate = job.train.learning_rate if section is sections[0] else find_usual_rate(trial)
+        facts = f"{human_count(measure_workload(trial).num_parameters)} parameters, starts at the rate {rate:g}"
+        try:
+            times.append(time(trial.changed({RATE: rate})))
+        except CapacityError as error:  # the file may be meant for larger machines
+            findings.append(f"base       {source}: {facts}")
+            findings.append(f"warning    {source} cannot be trained on these machines: {error.found}")
+        except ConfigError as error:
+            hint = "; ".join(filter(None, (error.hint, "or leave that model out")))
+            found = f"the job does not suit {source}: {error.where}: {error.found}"
+            raise ConfigError("--base", found, allowed=error.allowed, hint=hint) from None
+        else:
+            findings.append(f"base       {source}: {facts}, about {human_seconds(times[-1])} a trial")
+
+        if (num_more := count_cut_rows(prepare_training(trial)) - num_cut) > 0:
+            found = f"{num_more} more training row(s) exceed {job.data.max_length} of its tokens"
+            findings.append(f"warning    {source} is at a disadvantage: {found}")
+    return findings, sum(times) if len(times) == len(sections) else None
+
+
+def _warn_of_few_rows(job: TrainJob, metric: str) -> list[str]:
+    num_rows = len(prepare_training(job).scored_examples)
+    num_rows = min(num_rows, job.evaluate.max_examples or num_rows)
+    if num_rows >= MIN_ACCURACY_EXAMPLES:
+        return []
+    return [f"warning    {metric} on {num_rows} scored rows shows only large differences between the models"]
+
+
+def _count_base_trials(
+    budget: str | None, num_models: int, round_s: float | None, workers: int
+) -> tuple[int, float | None]:
+    """Returns a number of trials that all models get equal shares of, and the seconds if `budget` is a time.
+
+    Args:
+        round_s: The seconds of one trial of each model together, if they are known.
+        workers: The number of trials that run at once.
+    """
+    count, seconds = _parse_budget(budget, NUM_BASE_TRIALS * num_models)
+    num_rounds = count // num_models
+    if seconds is not None and round_s is not None:
+        num_rounds = min(int(seconds * workers / round_s), max(1, MAX_TRIALS // num_models))
+    if not num_rounds:
+        found = f"{budget} is too little for one trial of each of {num_models} models"
+        raise ConfigError("--budget", found, hint=f"use `--budget {num_models}`, or more")
+    return num_rounds * num_models, seconds
 
 
 def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: Sequence[str]) -> Scaffold:
@@ -379,10 +570,7 @@ def _choose_rate_range(job: TrainJob) -> tuple[float, float]:
             return min(rate / 4, LORA_RATES[0]), max(rate * 4, LORA_RATES[1])
         return rate / 8, rate * 8
 
-    prepared = prepare_training(job)
-    data = summarize_data(prepared, max_length=job.data.max_length)
-    data["joined"] = job.method.concat_mode
-    workload = describe_workload(job, data, read_shape(prepared.model.folder, **make_config_options(job)).base)
+    workload = measure_workload(job)
     recommended = recommend_rate(job, workload)
 
     # The range ends where a plan would warn of the rate, but the search can always double the job's own rate.

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from lmray.job import SweepJob
 from lmray.job.task_scores import list_task_scores
 from lmray.sweep.answer import explain_pick, judge_difference, list_caveats, list_findings
+from lmray.sweep.base_summary import judge_base_models, select_best_trials, tabulate_base_models
 from lmray.sweep.baseline import describe_baseline, describe_gain, find_baseline
 from lmray.sweep.failures import describe_failures
 from lmray.sweep.formatting import find_task_score, format_value, list_shown_metrics
@@ -22,7 +23,8 @@ class Summary:
 
     head: Sequence[str] = ()
     rows: Sequence[Sequence[str]] = ()
-    """One row for each metric and each varied key, so that the table stays narrow however many there are."""
+    """One row for each metric and each varied key, so that the table stays narrow however many there are. A sweep over
+    base models has one row for each model instead."""
     sentence: str = ""
     notes: Sequence[str] = ()
 
@@ -58,8 +60,15 @@ def summarize_sweep(
         notes.append(f"Trial {winner.id} was picked by the rule of the release that finished this sweep.")
         notes += describe_failures(job, trials)
 
+    verb = "wins" if is_over else "leads so far"
+    if job.compares_base_models and len(best := select_best_trials(job, trials, winner)) > 1:
+        if baseline is not None and winner is picked and (gain := describe_gain(job, trials)):
+            notes.insert(0, gain)
+        head, rows = tabulate_base_models(job, best)
+        return Summary(head, rows, judge_base_models(job, best, verb), notes)
+
     head, rows = _tabulate(job, trials, baseline, winner)
-    sentence = _conclude(job, trials, baseline, winner, "wins" if is_over else "leads so far")
+    sentence = _conclude(job, trials, baseline, winner, verb)
     return Summary(head, rows, sentence, notes)
 
 

@@ -137,10 +137,19 @@ def compare_trials(
             resampled[trial.id] = replace(parts[0], draws=np.mean([part.draws for part in parts], 0), seeds=scores)
         seconds = trial.seconds + sum(run.seconds for run in repeats)
         compared.append(replace(trial, seconds=seconds, seed_scores=scores if len(scores) > 1 else ()))
+    if job.compares_base_models:
+        compared = [_add_own_interval(trial, resampled.get(trial.id), metric) for trial in compared]
     compared = add_verdicts(job, compared, resampled)
     winner = next((trial for trial in compared if trial.id == winner_id), None)
     winner = winner or pick_best(job, compared)
     return _add_score_interval(job, folder, _add_intervals(compared, resampled, winner, metric), winner)
+
+
+def _add_own_interval(trial: Trial, resampled: Resampled | None, metric: str) -> Trial:
+    if resampled is None:
+        return trial
+    interval = estimate_interval(metric, fmean(resampled.seeds), resampled.draws, resampled.num_examples)
+    return trial if interval is None else replace(trial, own_interval=(interval.low, interval.high))
 
 
 def add_verdicts(job: SweepJob, trials: Sequence[Trial], resampled: Mapping[str, Resampled]) -> list[Trial]:

@@ -27,7 +27,7 @@ from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import MANIFEST, read_json, write_json
 from lmray.store.storage.store import Store, open_store
 from lmray.sweep.formatting import format_value
-from lmray.sweep.jobs import get_train_job, make_timing_job
+from lmray.sweep.jobs import make_timing_job
 from lmray.sweep.record import (
     REMOVED_FILE,
     REPEAT_INFIX,
@@ -38,6 +38,7 @@ from lmray.sweep.record import (
     read_trial,
 )
 from lmray.sweep.retention import Kept, plan_retention
+from lmray.sweep.trial_jobs import apply_values
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.uncertainty import get_margin
 from lmray.train.record import RESULT_DIGESTS
@@ -118,7 +119,7 @@ def verify_trial(job: SweepJob, run_id: str) -> Verification:
         return NOT_COMPARED
 
     candidate = replace(Candidate.from_details(run.details), folder=storage.localize(folder))
-    train_job = get_train_job(job)
+    train_job = apply_values(job, run.values)
     try:
         return verify_model(candidate, storage=train_job.storage, trust_remote_code=train_job.model.trust_remote_code)
     except ArtifactError as error:  # its hint names a folder on this node, and would leave the sweep unfinished

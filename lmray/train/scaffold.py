@@ -302,7 +302,7 @@ def draft_data(
     notes += [*_describe_held_out(candidates, held_out), *_describe_decision(labeled[0]), *labels.notes]
     if not labels.choices and data.question is None:
         notes += [note for index, one in enumerate(labeled) for note in describe_ratings(one, index, validation)]
-    section, resolved = _resolve_model(examples, model, found, on_gpu=on_gpu)
+    section, resolved = choose_model_section(examples, model, found, on_gpu=on_gpu)
     notes += [f"template   {reason}" for reason in describe_remedy(section)]
     values: dict[str, Any] = {"model": section, "sources": list(map(format_source, specs))}
     values["method"] = "sft" if examples.has_chats else "pretrain"
@@ -537,7 +537,7 @@ def choose_schedule(num_sequences: int, max_micro_batch: int | None, *, on_gpu: 
     return {"epochs": epochs, "rows": micro_batch, "accumulation": BATCH_SIZE // micro_batch}
 
 
-def _resolve_model(
+def choose_model_section(
     examples: DatasetSplits, source: str, model: ResolvedModel, *, on_gpu: bool
 ) -> tuple[dict[str, Any], ResolvedModel]:
     """The job's `model` section and the resolved model, with a chat template added if one is needed. On a CPU, images
