@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Any
@@ -13,13 +13,14 @@ from lmray.config.search import SchedulerConfig, Space
 from lmray.job import SweepJob, TrainJob
 from lmray.job.space import enumerate_combinations, with_values
 from lmray.job.sweep import NUM_EXPECTED_RECOVERIES, QUANTIZE_KEY, SIZE_METRICS
-from lmray.scheduling.resources.hardware import Machine
+from lmray.scheduling.resources.hardware import Machine, get_local_machine
 from lmray.store.runs.checkpoints import MAX_CHECKPOINTS
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.store import open_store
 from lmray.sweep.jobs import get_timed_metrics, get_train_job
 from lmray.sweep.rungs import get_next_rung
 from lmray.sweep.sizes import NEUTRAL_KEYS
+from lmray.sweep.staged import RATE
 from lmray.train.planning.plan import make_plan
 
 MAX_PLANS = 8
@@ -38,14 +39,36 @@ class SweepDisk:
 
 
 def find_largest_trial(job: SweepJob, machines: tuple[Machine, ...] = ()) -> dict[str, Any]:
-    """The values of the trial that needs the most memory. Numeric hyperparameters are taken at their maximum. For the
-    other hyperparameters, the first `MAX_PLANS` combinations are planned and compared."""
-    ends = {key: _list_largest_values(space) for key, space in job.space.items()}
-    candidates = list(islice(enumerate_combinations(job.job, job.space, ends), MAX_PLANS))
+    """The values of the trial among `list_large_trials` that needs the most memory on `machines`, by default on this
+    machine."""
+    candidates = list_large_trials(job)
     if len(candidates) == 1:
         return candidates[0]
-    plans = [make_plan(with_values(get_train_job(job), values), machines=machines) for values in candidates]
-    return candidates[max(range(len(candidates)), key=lambda index: plans[index].memory_bytes["total"])]
+
+    # A plan shrinks a trial that does not fit its GPU, by smaller micro-batches, checkpointing or sharding. That trial
+    # may then take less memory than a smaller trial, so the trials are compared on GPUs without a limit.
+    unlimited = [replace(machine, gpu_memory_bytes=None) for machine in machines or (get_local_machine(),)]
+
+    def estimate_bytes(values: Mapping[str, Any]) -> int:
+        return make_plan(with_values(get_train_job(job), values), machines=unlimited).required_bytes
+
+    return max(candidates, key=estimate_bytes)
+
+
+def list_large_trials(job: SweepJob) -> list[dict[str, Any]]:
+    """The values of the trials that may need the most memory. Numeric hyperparameters are taken at their maximum. Of
+    the other hyperparameters, each base model gets the first `MAX_PLANS` combinations."""
+    ends = {key: _list_largest_values(space) for key, space in job.space.items()}
+    key = job.base_model_key
+    if key is None:
+        return list(islice(enumerate_combinations(job.job, job.space, ends), MAX_PLANS))
+
+    # The rate needs no memory, and the highest rate may be meant for a smaller model, so the plan would warn of it.
+    ends.pop(RATE, None)
+    candidates = []
+    for model in ends[key]:
+        candidates += islice(enumerate_combinations(job.job, job.space, ends | {key: [model]}), MAX_PLANS)
+    return candidates
 
 
 def _list_largest_values(space: Space) -> list[Any]:

@@ -130,6 +130,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         estimate_sweep_disk,
         estimate_total_steps,
         find_largest_trial,
+        list_large_trials,
     )
     from lmray.sweep.formatting import format_value
     from lmray.sweep.jobs import check_sweep as check_folder
@@ -141,7 +142,11 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
 
         check_searcher(job)
     check_run_writable(job)
-    values = find_largest_trial(job)
+    machines = ()
+    resources = job.job.resources
+    if cluster and resources.num_gpus and len(list_large_trials(job)) > 1:  # this node may have no GPU to plan for
+        machines = find_cluster_machines(on_gpu=True, speed_in=None, resources=resources)
+    values = find_largest_trial(job, machines)
     largest_job = _drop_unused_generation(with_values(get_train_job(job), values), job, values)
     largest = check_train(largest_job, cluster=cluster, examples=examples, trial=True)
     _prefix_limit_hint(largest, "job")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,11 +12,14 @@ import torch
 from safetensors.torch import save_file
 
 import lmray
+from lmray.api.runner.checks import check_sweep
+from lmray.config import Document, decode, dump
+from lmray.job import SweepJob
 from lmray.job.space import with_values
 from lmray.scheduling.resources.hardware import Machine
 from lmray.sweep.estimate import find_largest_trial
-from lmray.testing.jobs import tiny_rows, write_jsonl
-from lmray.testing.tiny import tiny_tokenizer
+from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
+from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 
 pytestmark = pytest.mark.integration
@@ -76,3 +81,31 @@ def test_the_largest_trial_of_the_sweep_fits_its_gpu(model, tmp_path):
     values = find_largest_trial(sweep, (NODE,))
     plan = make_plan(with_values(sweep.job, values), machines=(NODE,))
     assert values["adapter.r"] == 64 and 15 * GIB < plan.memory_bytes["total"] < 72 * GIB
+
+
+def test_the_largest_trial_is_found_although_its_plan_saves_memory(model, tmp_path):
+    smaller = tmp_path / "smaller"
+    shutil.copytree(model, smaller)
+    (smaller / "config.json").write_text(json.dumps(QWEN3_8B | {"num_hidden_layers": 21}), encoding="utf-8")
+    rows = [{"prompt": f"{index}", "completion": "x" * 1000, "topic": index % 6} for index in range(48)]
+    changes = {"model__dtype": "auto", "data__max_length": 2048, "resources": {"gpus_per_worker": 1, "on_oom": "halve"}}
+    changes |= {"train__global_batch_size": 16, "train__per_device_train_batch_size": 16}
+    job = tiny_job(model, write_jsonl(tmp_path / "rows.jsonl", rows), tmp_path / "store", **changes)
+    space = {"model.source": {"choice": [str(smaller), str(model)], "grid": True}}
+    sweep = decode(SweepJob, Document("sweep", {"name": "bases", "job": dump(job), "space": space}))
+
+    small, large = (make_plan(job.changed({"model.source": str(one)}), machines=(NODE,)) for one in (smaller, model))
+    assert large.settings and large.memory_bytes["total"] < small.memory_bytes["total"], "this is what misleads"
+    assert find_largest_trial(sweep, (NODE,)) == {"model.source": str(model)}
+
+
+def test_a_head_without_gpus_compares_the_trials_for_the_clusters_gpus(tiny_model, tiny_data, tmp_path, monkeypatch):
+    node = replace(NODE, flops_per_s={"float32": 1e13})
+    monkeypatch.setattr("lmray.api.runner.checks.find_cluster_machines", lambda **_: (node,))
+    larger = tiny_model_folder(tmp_path / "larger", num_hidden_layers=4)
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store", resources__gpus_per_worker=1)
+    space = {"model.source": {"choice": [str(tiny_model), str(larger)], "grid": True}}
+    sweep = decode(
+        SweepJob, Document("sweep", {"name": "bases", "storage": job.storage, "job": dump(job), "space": space})
+    )
+    assert check_sweep(sweep, cluster=True, examples=0).value["sweep"]["largest"] == {"model.source": str(larger)}
