@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -91,6 +92,16 @@ class BadRowCollector:
         self.count += 1
         if len(self.errors) < MAX_LISTED:
             self.errors.append(error)
+
+    @contextmanager
+    def discarding_new(self) -> Iterator[None]:
+        """Forgets the bad rows that are added within the block, unless the block raises. It is for rows that are read a
+        second time, and have been counted."""
+        count = self.count
+        errors = self.errors.copy()
+        yield
+        self.count = count
+        self.errors = errors
 
     def export(self) -> dict[str, Any]:
         """The bad rows as JSON, for `merge`."""

@@ -274,16 +274,15 @@ class _DatasetReader:
 
     def _read_validation(self) -> list[SourceStats]:
         """An evaluation names its data as both parts, and a bad row of it must count once."""
-        train, validation = self.opened[: len(self.train)], self.opened[len(self.train) :]
+        train = self.opened[: len(self.train)]
+        validation = self.opened[len(self.train) :]
         has_same_files = [one.inputs for one in train] == [one.inputs for one in validation]
         if not has_same_files or tuple(self.train) != tuple(self.eval_sources):
             return self._read_part(validation, self.eval_sources)
 
         self.bad_rows.check(num_good=len(self.mapper.writer))
-        count, errors = self.bad_rows.count, self.bad_rows.errors.copy()
-        counts = self._read_part(validation, self.eval_sources)
-        self.bad_rows.count, self.bad_rows.errors = count, errors
-        return counts
+        with self.bad_rows.discarding_new():
+            return self._read_part(validation, self.eval_sources)
 
     def _read_source(self, opened: OpenedSource, source: DataSource) -> SourceStats:
         num_bad_before = self.bad_rows.count

@@ -352,7 +352,8 @@ def find_group(sources: Sequence[DataSource], read: Collection[str]) -> tuple[st
 
 def describe_date_notations(sources: Sequence[GuessedSource]) -> list[str]:
     """A warning for each column that one of `sources` writes as days, and another with a time of day."""
-    days, times = dict[str, str](), dict[str, str]()
+    days = dict[str, str]()
+    times = dict[str, str]()
     for one in sources:
         read = find_roles(one.mapping, one.rows)
         for column in _list_fields(one.rows):

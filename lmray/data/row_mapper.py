@@ -284,9 +284,11 @@ def _lacks_input(row: DataRow, example: Example, mapping: RowMapping) -> bool:
 def _check_null_contents(row: DataRow, mapping: RowMapping) -> None:
     """Raises DataError for a turn with a null content, since stored runs have skipped such rows before the split."""
     if isinstance(mapping, Messages):
-        column, dialect = mapping.column, CHAT
+        column = mapping.column
+        dialect = CHAT
     elif isinstance(mapping, Sharegpt):
-        column, dialect = mapping.conversations, mapping.dialect
+        column = mapping.conversations
+        dialect = mapping.dialect
     else:
         return
     where = row.locate(column)

@@ -669,22 +669,23 @@ def _plan_with_free_name(
 
 def _summarize(plan: TrainPlan, chosen: Hyperparameters) -> list[str]:
     data = plan.data
+    steps = f"steps      {plan.steps} in {chosen.num_train_epochs:g} epoch(s), {data.eval_examples} examples held out"
+    if chosen.early_stopping_patience:
+        steps += ", with early stopping"
     return [
         f"lengths    {data.tokens_median} (median), {data.tokens_max} (longest) tokens per example, "
         f"{data.dropped} longer ones dropped",
         *describe_images(data),
         *describe_labels(data),
         *describe_unread(data.findings),
-        f"steps      {plan.steps} in {chosen.num_train_epochs:g} epoch(s), {data.eval_examples} examples held out"
-        + ", with early stopping" * bool(chosen.early_stopping_patience),
+        steps,
         *([f"workers    {plan.reasons['scaling']}"] if "scaling" in plan.reasons else []),
     ]
 
 
 def _describe_estimates(estimates: Preflight, chosen: Hyperparameters, place: str) -> list[str]:
     times = [human_seconds(seconds) for seconds in estimates.total_seconds]
-    return [
-        f"time       about {times[1]} {place}, likely between {times[0]} and {times[2]}"
-        + "; less if it stops early" * bool(chosen.early_stopping_patience),
-        *(f"warning    {line}" for line in estimates.warnings),
-    ]
+    duration = f"time       about {times[1]} {place}, likely between {times[0]} and {times[2]}"
+    if chosen.early_stopping_patience:
+        duration += "; less if it stops early"
+    return [duration, *(f"warning    {line}" for line in estimates.warnings)]
