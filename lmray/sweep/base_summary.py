@@ -37,7 +37,15 @@ def select_best_trials(job: SweepJob, trials: Sequence[Trial], winner: Trial) ->
 def tabulate_base_models(job: SweepJob, best: Mapping[str, Trial]) -> tuple[list[str], list[list[str]]]:
     """Header and rows of the table of `best`, which comes from `select_best_trials`."""
     metric = job.quality_metric
-    head = ["base model", "trial", "rate", f"{metric} (95 % interval)", "minus the winner's", "parameters", "time"]
+    head = [
+        "base model",
+        "trial",
+        "rate",
+        f"{metric} (95 % interval)",
+        "minus the winner's",
+        "parameters",
+        "worker time",
+    ]
     winner = next(iter(best.values()))
 
     rows = []
