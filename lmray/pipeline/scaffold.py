@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from lmray.components.methods.base import get_data_kind
 from lmray.components.recipes.base import RecipeInput
 from lmray.components.recipes.document_qa import DocumentQa
 from lmray.config import Document, decode
@@ -19,7 +20,7 @@ from lmray.data.guess import guess_prompt_source, has_images
 from lmray.data.prompts import read_prompts
 from lmray.data.retrieval import keep_positives, map_source
 from lmray.data.spec import DataSource, DataSpec, DocumentSource, PromptSource, PromptSpec
-from lmray.errors import ArtifactError, DataError
+from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.generate.teacher import describe_skipped
 from lmray.job import TrainJob, decode_job
 from lmray.job.hyperparameters import Workload
@@ -37,6 +38,7 @@ from lmray.train.scaffold import (
     DataDraft,
     choose_for_draft,
     draft_data,
+    find_method,
     format_source,
     measure_max_length,
     render_eval,
@@ -155,6 +157,7 @@ def scaffold_pipeline(inputs: PipelineInputs, *, model: str, teacher: str, name:
     """A pipeline file that trains `model` on the labeled rows and on those that `teacher` writes. If there are real
     rows to validate on, it promotes the adapter to production behind a gate, else to staging. Raises DataError for
     unusable data and ArtifactError for an unusable model."""
+    _check_method(inputs)
     real = _draft_labeled(inputs.labeled, model, inputs.options, inputs.eval, inputs.overrides)
     data_overrides = [override for override in inputs.overrides if override.startswith("data.")]
     row_overrides = [override for override in data_overrides if re.split(r"[.=]", override)[1] in RealData.model_fields]
@@ -221,6 +224,22 @@ def scaffold_embed_pipeline(inputs: PipelineInputs, *, model: str, teacher: str,
     notes = [*draft.notes, f"teacher    {teacher} writes up to {draft.num_rows} questions"]
     notes += [] if real else ["warning    nothing is evaluated; name a file of real queries with passages as DATA"]
     return Scaffold(text, tuple(notes))
+
+
+def _check_method(inputs: PipelineInputs) -> None:
+    """Raises ConfigError for a method that cannot train on the rows that a teacher writes."""
+    method = find_method(inputs.overrides)
+    if get_data_kind(method) not in ("pairs", "unpaired"):
+        return
+    flags = "`--unlabeled`" if inputs.unlabeled else "`--documents`"
+    if inputs.unlabeled and inputs.documents:
+        flags += " and `--documents`"
+
+    hint = "leave out the override of `method`, to train on the teacher's answers with `sft`"
+    if inputs.labeled:
+        hint = f"leave out {flags}, to train on your preferences alone; or {hint}"
+    found = f"`{method.name}` needs preferences, but the teacher of {flags} writes one answer for each prompt"
+    raise ConfigError("method", found, allowed="a method that trains on answers", hint=hint)
 
 
 def _decode_training(values: Mapping[str, Any]) -> TrainJob:

@@ -204,7 +204,7 @@ def scaffold_train_job(
         values["rows"] = _choose_micro_batch(max_micro_batch, chosen.global_batch_size, on_gpu=on_gpu)
 
     job, plan = _plan_with_free_name(values, chosen, prepared, machines)
-    summary = _summarize(plan, chosen)
+    summary = _summarize(job, plan, chosen)
     try:
         estimates = estimate(job.model_copy(update={"resources": first.resources}), plan)
         summary += _describe_estimates(estimates, chosen, place)
@@ -271,7 +271,7 @@ def draft_data(
         for one in make_data_spec(own.train, filters).train  # a column that selects the rows gets no other role
     ]
     candidates = [inspect_held_out(source, guesses, is_named=bool(eval)) for source in own.held_out]
-    method = _find_method(overrides)
+    method = find_method(overrides)
     has_preferences = get_data_kind(method) in ("pairs", "unpaired")
     if has_preferences:
         guesses = list(map(_use_both_sides, guesses))
@@ -343,7 +343,7 @@ def _find_model(source: str, overrides: Sequence[str]) -> ResolvedModel:
     return find_model(spec.source, weights=False).with_chat(spec.chat)
 
 
-def _find_method(overrides: Sequence[str]) -> Method:
+def find_method(overrides: Sequence[str]) -> Method:
     """The method that `overrides` name, which decides how preference rows are read; else SFT."""
     own = [override for override in overrides if re.match(r"method[.=]", override)]
     document = with_overrides(Document("the draft", {"method": {}}), own)
@@ -667,9 +667,14 @@ def _plan_with_free_name(
     raise AssertionError("unreachable")
 
 
-def _summarize(plan: TrainPlan, chosen: Hyperparameters) -> list[str]:
+def _summarize(job: TrainJob, plan: TrainPlan, chosen: Hyperparameters) -> list[str]:
     data = plan.data
-    steps = f"steps      {plan.steps} in {chosen.num_train_epochs:g} epoch(s), {data.eval_examples} examples held out"
+    workload = describe_workload(job, data, count_base_parameters(job, plan.model))  # it counts a pair once
+    epochs = chosen.num_train_epochs
+    if job.train.max_steps is not None:  # the steps override the epochs
+        epochs = float(f"{plan.samples / workload.num_sequences:.3g}")
+
+    steps = f"steps      {plan.steps} in {epochs:g} epoch(s), {workload.num_eval} examples held out"
     if chosen.early_stopping_patience:
         steps += ", with early stopping"
     return [

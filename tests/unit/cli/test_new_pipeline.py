@@ -131,3 +131,13 @@ def test_embedder_learns_to_find_the_passage_of_each_question(new, tiny_model, t
     write_jsonl(Path("qa.jsonl"), [{"messages": turns, "provenance": make_provenance([]) | {"passage": "The hall."}}])
     (example,) = read_retrieval_examples(DataSpec(train=[{"source": "qa.jsonl"}])).train
     assert [turn["content"] for turn in example.messages] == ["Where?", "The hall."]
+
+
+@pytest.mark.integration
+def test_a_teacher_writes_no_preferences_and_both_hints_work(cli, new, tiny_model):
+    write_jsonl(Path("pairs.jsonl"), [{"prompt": f"{one}?", "chosen": "yes", "rejected": "no"} for one in range(20)])
+    result = cli("new", "train", "--model", tiny_model, "pairs.jsonl", "method=dpo", "--unlabeled", "tickets.csv")
+    assert result.code != 0 and "leave out `--unlabeled`" in result.err and "use `method: dpo`" not in result.err
+
+    assert new("pairs.jsonl", "method=dpo").method.name == "dpo"
+    assert new("pairs.jsonl", "--unlabeled", "tickets.csv").steps["train"].job.method.name == "sft"

@@ -142,3 +142,18 @@ def test_an_online_method_has_room_for_its_completions(tmp_path, tiny_model):
     job = load(path)
     assert job.data.max_length >= make_plan(job).data.tokens_max + 100
     assert job.evaluate.max_new_tokens == 100
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [(["method=dpo"], ", 10 examples held out"), (["train.max_steps=2"], " 2 in 0.5 epoch(s), 10 examples")],
+)
+def test_the_summary_counts_rows_and_the_epochs_that_are_trained(tmp_path, tiny_model, overrides, expected):
+    rows = [{"prompt": f"{one}?", "chosen": "yes", "rejected": "no"} for one in range(42)]
+    train = write_jsonl(tmp_path / "rows.jsonl", rows[:32])
+    held_out = write_jsonl(tmp_path / "held_out.jsonl", rows[32:])
+    scaffold = scaffold_train_job(
+        [str(train)], model=str(tiny_model), name="a", eval=[str(held_out)], overrides=overrides
+    )
+    assert expected in next(line for line in scaffold.findings if line.startswith("steps"))
