@@ -84,7 +84,8 @@ def choose_section(job: TrainJob, source: str) -> ModelSection:
 
     # Every other field returns to its default: a revision, or the trust in a model's code, is for one model only.
     wanted = dump(ModelSpec.model_validate(fields))
-    return {"source": source} | {name: value for name, value in wanted.items() if value != own[name]}
+    differences = {name: value for name, value in wanted.items() if value != own[name]}
+    return {"source": source, **differences}
 
 
 def _select_used_tokens(tokens: Sequence[str], examples: DatasetSplits) -> tuple[str, ...]:
