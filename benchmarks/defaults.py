@@ -1,4 +1,4 @@
-"""How good generated jobs are on test rows, beside half and twice their learning rate and TRL's LoRA recipe.
+"""How good generated jobs are on test rows, beside half and twice their learning rate, TRL's recipe and baselines.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench defaults [--tasks labels,text,json,pairs] [--work FOLDER]
 
@@ -6,6 +6,10 @@
 the fine-tuning API drafts for DPO. Only its name, its store and its threads are changed. `lmray evaluate` then scores
 all arms on the test rows. Its 95 % intervals are paired over those rows, and leave out the variance between seeds.
 TRL's recipe is that of its page "PEFT Integration", trained by lmray.
+
+The last lines of a table are the baselines of a run's report, fitted on the generated job's own training rows. They
+give answers and no probabilities, so they have no loss. `pairs` has none: its score is which of two given calls is the
+likelier, and a baseline that writes a call of its own chooses neither.
 
 The same command resumes. A run is named by its settings, so one `--work` folder serves several checkouts, and trains
 only the jobs that differ; after a change to the trainer, take a new folder. Nothing is timed, so two commands with
@@ -21,19 +25,25 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import lmray
 from lmray.api.runner.scaffold import DEFAULT_MODEL
 from lmray.config import dump
 from lmray.config.places import cache_root
-from lmray.job import TrainJob
+from lmray.data.examples import read_examples
+from lmray.data.reasoning import split_reasoning
+from lmray.evaluate.baselines import compare_with_baselines, score_baseline_answer, scores_answers
+from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
+from lmray.job import EvaluateJob, TrainJob, load
 from lmray.serve.fine_tuning_plan import DEFAULTS
 from lmray.store.metrics.names import get_metric
 from lmray.store.storage.files import sha256_json, write_atomic, write_json
 from lmray.teams.fine_tuning.record import FineTuningRecord
 from lmray.teams.fine_tuning.request import parse_fine_tuning_request
 from lmray.teams.programs.draft import draft_job
+from lmray.train.planning.prepare import read_job_examples
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from defaults_data import Splits, read_calls, split_json, split_labels, split_pairs, split_text
@@ -127,8 +137,7 @@ class Bench:
 
     def score(self, task: Task, artifacts: Sequence[str], rows: Path) -> dict[str, dict[str, Score]]:
         """Each artifact's scores by metric. The others are compared with the first."""
-        arguments = [*artifacts, "--data", str(rows), "--tasks", task.scorers, "--max-examples", str(task.num_test)]
-        name = f"scores-{sha256_json(arguments)[:10]}"
+        name, arguments = _describe_evaluation(task, artifacts, rows)
         result = json.loads(self._run_once(name, ["evaluate", *arguments, "--name", name]))
 
         scores = dict[str, dict[str, Score]]()
@@ -138,6 +147,47 @@ class Bench:
                 delta = result["details"]["deltas"].get(artifact, {}).get(f"eval.{metric}")
                 value = result["details"]["targets"][artifact][f"eval.{metric}"]
                 scores[artifact][metric] = Score(value, delta and (delta["low"], delta["high"]))
+        return scores
+
+    def score_baselines(
+        self, task: Task, job: TrainJob, artifacts: Sequence[str], rows: Path
+    ) -> dict[str, dict[str, Score]]:
+        """Each baseline's scores by metric. They are fitted on the training rows of `job`, and compared with the first
+        of `artifacts`, whose answers `score` has left in the store."""
+        name, _ = _describe_evaluation(task, artifacts, rows)
+        run = self.work / "store" / "runs" / name
+        evaluation = load(run / "job.yaml")
+        assert isinstance(evaluation, EvaluateJob) and evaluation.data is not None
+        scorers = [scorer for scorer in evaluation.evaluate.tasks if scores_answers(scorer)]
+        if not scorers:
+            return {}
+
+        test = read_examples(evaluation.data).eval
+        scored = sample_evenly(test, evaluation.evaluate.max_examples)
+        records = read_completions(run)[artifacts[0]]
+        if [record.example_key for record in records] != [
+            CompletionRecord.from_example(one).example_key for one in scored
+        ]:
+            raise SystemExit(f"the answers in {run} are not those of the test rows; take a new `--work` folder")
+
+        answers = [split_reasoning(record.answer)[1] for record in records]
+        generated = []
+        for scorer in scorers:
+            scorer = scorer.for_examples(test)
+            generated.append((scorer, list(map(partial(score_baseline_answer, scorer), scored, answers))))
+
+        outcome = compare_with_baselines(read_job_examples(job).train, scored, {GENERATED: generated})
+        assert outcome is not None
+        if outcome.details["failed"]:
+            raise SystemExit(f"a baseline failed: {outcome.details['failed']}")
+
+        scores = dict[str, dict[str, Score]]()
+        for baseline, own in outcome.details["scores"].items():
+            scores[baseline] = {}
+            for metric, lead in own["deltas"][GENERATED].items():  # the table has the baseline's lead instead
+                scores[baseline][metric.removeprefix("eval.")] = Score(
+                    own["metrics"][metric], (-lead["high"], -lead["low"])
+                )
         return scores
 
     def _run_once(self, name: str, arguments: list[str]) -> str:
@@ -152,6 +202,12 @@ class Bench:
                 raise SystemExit(f"{found}; the same benchmark command resumes")
             write_atomic(path, done.stdout)
         return path.read_text(encoding="utf-8")
+
+
+def _describe_evaluation(task: Task, artifacts: Sequence[str], rows: Path) -> tuple[str, list[str]]:
+    """The name of the evaluation's run, and the other arguments of `lmray evaluate`."""
+    arguments = [*artifacts, "--data", str(rows), "--tasks", task.scorers, "--max-examples", str(task.num_test)]
+    return f"scores-{sha256_json(arguments)[:10]}", arguments
 
 
 def list_arms(job: TrainJob) -> dict[str, TrainJob]:
@@ -185,7 +241,8 @@ def measure_task(bench: Bench, name: str, splits: Splits) -> str:
     arms = list_arms(bench.generate_job(task, bench.write_rows(name, splits.train)))
     runs = {label: bench.train(name, job) for label, job in arms.items()}
     test_rows = bench.write_rows(f"{name}-test", splits.test)
-    scores = bench.score(task, [artifact for artifact, _ in runs.values()], test_rows)
+    artifacts = [artifact for artifact, _ in runs.values()]
+    scores = bench.score(task, artifacts, test_rows)
 
     title = f"{name}: {len(splits.train)} rows, {len(splits.test)} test rows"
     lines = [[title, "rate", "steps", *task.metrics]]
@@ -193,6 +250,9 @@ def measure_task(bench: Bench, name: str, splits: Splits) -> str:
     for label, (artifact, steps) in runs.items():
         cells = [format_score(metric, score) for metric, score in scores[artifact].items()]
         lines.append([label, f"{arms[label].train.learning_rate:g}", str(steps), *cells])
+    for label, own in bench.score_baselines(task, arms[GENERATED], artifacts, test_rows).items():
+        cells = [format_score(metric, own[metric]) if metric in own else "-" for metric in task.metrics]
+        lines.append([label, "-", "-", *cells])
     return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 

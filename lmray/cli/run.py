@@ -112,7 +112,8 @@ def run_job_file(
             print_stderr(f"error: {error}")
         if getattr(job, "superlink", None) is not None and result.status == "already-done":
             print_stderr(f"note: {describe_finished_federation(job, command)}")
-    print_result_and_exit(result, as_json=as_json, access=_find_store_access(job.storage))
+    access = replace(_find_store_access(job.storage), command=command)
+    print_result_and_exit(result, as_json=as_json, access=access)
 
 
 def _find_store_access(storage: str | None) -> StoreAccess:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
@@ -64,14 +65,16 @@ def submit(
     typed = [flag for flag, is_set in flags.items() if is_set]
     if retries is not None:
         typed.append(f"--retries={retries}")
-    with submit_as(make_submit_command(config, overrides or (), address, typed)):
+    command = make_submit_command(config, overrides or (), address, typed)
+    with submit_as(command):
         run = submit_job(job, address=address, **options)
     print_submitted(run, address)
     warn_of_other_version(run.client)
     if follow:
-        follow_and_exit(run, find_cluster_access(address, job.storage), as_json=as_json)
+        follow_and_exit(run, replace(find_cluster_access(address, job.storage), command=command), as_json=as_json)
     if wait:
-        print_result_and_exit(run.result(), as_json=as_json, access=find_cluster_access(address, job.storage))
+        access = replace(find_cluster_access(address, job.storage), command=command)
+        print_result_and_exit(run.result(), as_json=as_json, access=access)
     emit({"id": run.id, "status": run.status()}, run.id, as_json=as_json)
 
 

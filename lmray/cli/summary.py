@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from lmray.cli.output import format_table
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes, human_count, human_seconds
+from lmray.evaluate.baseline_report import format_next_run, list_baseline_facts
 from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.evaluate.group_scores import describe_worst_groups
 from lmray.evaluate.headline import choose_headline_metric
@@ -23,6 +24,7 @@ from lmray.store.metrics.names import ANSWER_SHARES, SEEN_ROWS, get_metric
 
 if TYPE_CHECKING:
     from lmray.context import Result
+    from lmray.launcher.command_line import CommandLine
 
 LABEL_WIDTH = 10
 MAX_SCORES = 5
@@ -62,6 +64,8 @@ class StoreAccess:
     """Whether the run's paths are on a cluster, and not on the user's machine."""
     comment: str = ""
     """What the user may have to add to `options`."""
+    command: CommandLine | None = None
+    """The user's command that has started the run, if it is known."""
 
     def format_command(self, *words: str) -> str:
         command = redact_urls(shlex.join(["lmray", *words, *self.options]))
@@ -78,13 +82,32 @@ def format_summary(result: Result, access: StoreAccess | None, *, width: int) ->
     status = format_status(result) if result.seconds else result.status
     blocks = [[status], _tabulate_answer(result, width)]
 
-    facts = []
+    facts = _format_baselines(result, access, width)
     for label, text in [*_list_facts(result), *_list_problems(result)]:
         facts += _wrap(label, text, width)
     facts += _format_warnings(result, width)
     facts += [f"{label:<{LABEL_WIDTH}}{text}" for label, text in _list_outputs(result, access)]
     blocks.append(facts)
     return "\n\n".join("\n".join(block) for block in blocks if block).splitlines()
+
+
+def _format_baselines(result: Result, access: StoreAccess | None, width: int) -> list[str]:
+    """The comparison with the baselines, and the command to try if the model does not beat them."""
+    lines = [line for label, text in list_baseline_facts(result) for line in _wrap(label, text, width)]
+    baselines = result.details.get("baselines", {})
+    if access is None or not baselines.get("scores") or "next" not in baselines:
+        return lines
+
+    next_run = baselines["next"]
+    purpose = f"to {next_run['purpose']}"
+    if access.command is not None:
+        command = redact_urls(access.command.format(next_run["overrides"]))
+    elif access.is_remote:
+        purpose += ", submit the job again with"
+        command = shlex.join(f"{key}={value}" for key, value in next_run["overrides"].items())
+    else:
+        command = format_next_run(result.run, next_run)
+    return [*lines, *_wrap("try", f"{purpose}:\n{command}", width)]
 
 
 def _wrap(label: str, text: str, width: int, max_lines: int | None = None) -> list[str]:

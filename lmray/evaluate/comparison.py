@@ -8,6 +8,7 @@ from typing import Any
 
 from lmray.common.units import human_seconds
 from lmray.context import Result
+from lmray.evaluate.baseline_report import render_evaluation_baselines
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.error_page import render_target_errors
 from lmray.evaluate.error_table import ERROR_SHEETS
@@ -32,6 +33,7 @@ def write_comparison(
     num_targets = len(result.details["targets"])
     summary = render_paragraph(f"{num_targets} target(s) in {human_seconds(result.seconds)}", "quiet")
     body = [render_heading(name, 1), summary, *_render_metrics(result.details), *render_judge_section(path.parent)]
+    body += render_evaluation_baselines(result)
     body += render_groups_section(path.parent)
     sheets = result.details.get(ERROR_SHEETS, {})
     body += render_target_errors(Path(result.run), result.details["reference"], sheets, completions)

@@ -22,6 +22,7 @@ from lmray.config import dump, dump_for_run_key
 from lmray.context import Result, RunContext
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer
+from lmray.evaluate.baselines import score_evaluation_baselines
 from lmray.evaluate.comparison import write_comparison
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import reference_label, summarize_uncertainty
@@ -130,6 +131,8 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         details[ERROR_SHEETS] = error_sheets
     if warnings:
         details["warnings"] = redact_urls(warnings)
+    if ctx.has_report and (baselines := score_evaluation_baselines(job, prepared, results)):
+        details["baselines"] = baselines
     if servers := {label: target.usage for label, target in results.items() if target.usage}:
         details["servers"] = servers
     if ctx.has_report:  # a trial has no reader, and the values of a site's rows stay at the site

@@ -20,6 +20,7 @@ from lmray.evaluate.error_table import ERROR_FILES
 from lmray.evaluate.group_scores import GROUPS_FILE
 from lmray.evaluate.judge_report import SUMMARY as JUDGE_SUMMARY
 from lmray.evaluate.scores import SCORES_FILE
+from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.job import TrainJob
 from lmray.job.ending import has_sharded_tasks
 from lmray.models.call import DECISION_ROUTE
@@ -40,7 +41,7 @@ from lmray.train.sharded_evaluation import evaluate_saved_on_shards
 from lmray.train.trained import TrainedModel
 from lmray.train.watchdog import watch_for_hangs
 
-SCORE_FILES = ("answers-*", *ERROR_FILES, SCORES_FILE, JUDGE_SUMMARY, GROUPS_FILE)
+SCORE_FILES = ("answers-*", *ERROR_FILES, SCORES_FILE, JUDGE_SUMMARY, GROUPS_FILE, SUSPECTS_FILE)
 """What an ending writes only for some tasks, so that an earlier ending's files might outlast the next ending."""
 REPORT = "report.html"
 EARLIER = "earlier-"

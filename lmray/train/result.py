@@ -17,6 +17,7 @@ from lmray.context import Result, RunContext
 from lmray.data.chat.template import SYSTEM
 from lmray.data.fingerprints import encode_fingerprints
 from lmray.errors import ArtifactError
+from lmray.evaluate.baseline_report import Baselines
 from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json, estimate_interval_from_sums, summarize_uncertainty
 from lmray.evaluate.error_table import ERROR_SHEETS
@@ -35,6 +36,7 @@ from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.names import SEEN_ROWS, rename_scores
 from lmray.store.storage.files import MANIFEST, folder_digests, write_atomic, write_json
 from lmray.store.storage.store import open_store, run_folder
+from lmray.train.baselines import score_baselines
 from lmray.train.example_values import read_example_values
 from lmray.train.final_evaluation import (
     check_stop,
@@ -116,6 +118,7 @@ def evaluate_and_register(
         evaluations = evaluate_as_served(trainer, trained, saved)
     else:
         evaluations = evaluate_final_model(trainer, trained)
+    baselines = score_baselines(trainer, evaluations)
 
     verify_s = sum(verification.seconds for verification in verifications.values())
     events = EventLog(ctx.folder / "events.jsonl").read()
@@ -133,6 +136,7 @@ def evaluate_and_register(
         trainer,
         trained,
         evaluations=evaluations,
+        baselines=baselines,
         verifications=verifications,
         peaks=peaks,
         times=times,
@@ -243,6 +247,7 @@ def _save_result(
     trained: TrainedModel,
     *,
     evaluations: Mapping[str, TargetResult],
+    baselines: Baselines | None,
     verifications: Mapping[str, Verification],
     peaks: Sequence[float],
     times: dict[str, float],
@@ -273,6 +278,8 @@ def _save_result(
         details |= save_training_groups(trainer, evaluations, metrics)
         _add_validation_intervals(details, folder, metrics)
     details["origin"]["score_digests"] = _hash_scores(trainer, metrics, evaluations)
+    if baselines is not None:
+        details["baselines"] = baselines
     if drops_quantization(job) and trained.load_quantized is None:
         details["has_quantized_scores"] = True
     if "quantization" in details["origin"]:

@@ -38,6 +38,7 @@ _RECORD = _match_any(
     r"(earlier-)?groups\.json",
     r"(earlier-)?errors-[^/]+\.(csv|json)",
     r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
+    r"(earlier-)?suspect-labels\.csv",
 )
 _IN_SUBFOLDER = _match_any(
     # The base model of an exported adapter has the files that its authors have named.

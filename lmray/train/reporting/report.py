@@ -11,6 +11,7 @@ from typing import Any
 
 from lmray.common.units import human_bytes, human_count, human_seconds
 from lmray.context import Result
+from lmray.evaluate.baseline_report import render_training_baselines
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.error_page import render_worst_rows
 from lmray.evaluate.group_report import render_groups_section
@@ -72,6 +73,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *_scored_base_section(run),
         *_attempts_section(run),
         *_oom_section(run),
+        *render_training_baselines(run.result, folder),
         *render_base_vs_tuned(run.metrics, run.deltas),
         *render_confusions(dict(reversed([*run.completions.items()]))),  # `tuned` first
         *render_groups_section(folder),

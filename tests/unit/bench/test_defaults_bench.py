@@ -15,7 +15,8 @@ from lmray.testing.jobs import write_jsonl
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 import defaults
-from defaults_data import split_json, split_pairs, split_text
+import defaults_suspects
+from defaults_data import Splits, split_json, split_pairs, split_text
 
 
 def make_calls(count: int) -> list[Example]:
@@ -80,3 +81,24 @@ def test_a_task_is_trained_scored_and_resumed(tmp_path, tiny_model, monkeypatch)
 
     monkeypatch.setattr(defaults.subprocess, "run", lambda *_, **__: pytest.fail("a command was run again"))
     assert defaults.measure_task(bench, "pairs", splits) == table
+
+
+@pytest.mark.slow
+def test_the_baselines_stand_below_the_arms_with_their_own_lead(tmp_path, tiny_model, monkeypatch):
+    monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "store"))
+    monkeypatch.setattr(defaults, "list_arms", lambda job: {defaults.GENERATED: job.changed({"train.max_steps": 1})})
+    rows = [{"text": f"{'xyz'[n % 3] * 9} number {n}", "category": "abc"[n % 3] * 3} for n in range(90)]
+    bench = defaults.Bench(tmp_path, str(tiny_model), threads=1, seed=0)
+
+    table = defaults.measure_task(bench, "labels", Splits(rows[:60], rows[60:]))
+    generated, frequent, linear = [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
+    assert float(generated[3]) < 0.7
+    assert frequent[0] == "most frequent label" and frequent[3].startswith("0.333")
+    assert linear[3].startswith("1.000 (+") and linear[3].endswith("better") and linear[4] == "-"
+
+
+def test_the_benchmark_of_suspects_finds_changed_labels_only_if_the_texts_tell_them():
+    labels = ["abc"[number % 3] for number in range(60)]
+    telling = [f"{label * 9} {number}" for number, label in enumerate(labels)]
+    assert defaults_suspects.measure_draw(telling, labels, seed=0) == defaults_suspects.Draw(6, 6, 6)
+    assert defaults_suspects.measure_draw([chr(0x4E00 + number) for number in range(60)], labels, seed=0).num_found < 4

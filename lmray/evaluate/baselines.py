@@ -1,0 +1,285 @@
+"""Scores cheap baselines beside the models: with the same tasks, on the same rows, and with a paired interval.
+
+For labels, they are the most frequent label and a linear classifier. For text and JSON, the baseline is the answer of
+the nearest training row. They download nothing, and their work is bounded.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from lmray.common.logs import get_logger
+from lmray.common.redaction import redact_urls
+from lmray.components.tasks._labels import LabelTask
+from lmray.components.tasks.base import ScoredExample, Task
+from lmray.components.tasks.decision import Decision
+from lmray.data.base import Example
+from lmray.evaluate.baseline_report import (
+    LINEAR_CLASSIFIER,
+    MOST_FREQUENT_LABEL,
+    NEAREST_ROW,
+    Baselines,
+    BaselineScores,
+    judge_difference,
+)
+from lmray.evaluate.baseline_rows import (
+    MAX_INPUT_CHARS,
+    BaselineRows,
+    TrainingRow,
+    clip_text,
+    read_baseline_rows,
+)
+from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.confidence import TaskScores, summarize_uncertainty
+from lmray.evaluate.evaluator import TargetResult
+from lmray.evaluate.headline import choose_headline_metric
+from lmray.evaluate.prepare import PreparedEvaluation
+from lmray.evaluate.suspect_labels import SuspectLabel, rank_suspects
+from lmray.job import EvaluateJob
+
+MAX_CHARS = 2_000_000
+"""The characters of all inputs that a baseline is fitted on."""
+MAX_CHARS_TIMES_LABELS = 200_000_000
+"""The classifier makes a pass over the inputs for each label, so its time grows with this product."""
+SHORT_INPUT_CHARS = 500
+"""What the inputs are cut to if not all rows fit these limits. More rows are worth more than longer ones."""
+MAX_LABELS = 1000
+logger = get_logger(__name__)
+
+
+@dataclass
+class BaselineOutcome:
+    """The comparison, and what its classifier has found among the training rows."""
+
+    details: Baselines = field(default_factory=lambda: Baselines(scores={}, failed={}, notes=[]))
+    suspects: list[SuspectLabel] | None = None
+    """None if no classifier was fitted."""
+
+
+class _NotApplicableError(Exception):
+    """The rows do not suit a baseline. The message says why."""
+
+
+def scores_answers(task: Task) -> bool:
+    """Whether `task` can score an answer that no model gave. A judge could, but each verdict has a price."""
+    return isinstance(task, Decision) or (task.needs == "answers" and not task.is_deferred)
+
+
+def compare_with_baselines(
+    train: Sequence[Example],
+    scored: Sequence[Example],
+    targets: Mapping[str, TaskScores],
+    *,
+    preferred_metric: str | None = None,
+    check_stop: Callable[[], None] = lambda: None,
+) -> BaselineOutcome | None:
+    """Fits the baselines, and compares each target with them. An error of a baseline is named in the outcome.
+
+    Args:
+        train: The training rows. Those with the input of a scored row are left out.
+        scored: The rows behind the targets' scores, in their order.
+        targets: Each target's tasks with their per-example scores, by label.
+        preferred_metric: The metric that decides the verdicts, if the baselines have it.
+        check_stop: Is called between the steps. Once it has raised an error, it must raise one at every call.
+
+    Returns:
+        None if no task scores answers.
+    """
+    targets = {label: [pair for pair in scores if scores_answers(pair[0])] for label, scores in targets.items()}
+    tasks = [task for task, _ in next(iter(targets.values()))]
+    if not tasks or not scored:
+        return None
+
+    outcome = BaselineOutcome()
+    details = outcome.details
+    try:
+        rows = read_baseline_rows(train, scored)
+        answerers = _choose_baselines(rows, tasks, scored, outcome, check_stop)
+    except Exception as error:
+        details["failed"]["baselines"] = describe_failure("the baselines", error)
+        return outcome
+
+    for name, answer in answerers.items():
+        try:
+            answers, num_fitted = answer()
+            own = [(task, tuple(map(partial(score_baseline_answer, task), scored, answers))) for task in tasks]
+            details["scores"][name] = _compare(own, targets, num_fitted, preferred_metric)
+        except _NotApplicableError as reason:
+            details["notes"].append(f"There is no {name}, because {reason}.")
+        except Exception as error:
+            check_stop()  # a request to stop is no failure of the baseline
+            details["failed"][name] = describe_failure(f"the {name}", error)
+    return outcome
+
+
+def score_evaluation_baselines(
+    job: EvaluateJob, prepared: PreparedEvaluation, results: Mapping[str, TargetResult]
+) -> Baselines | None:
+    """The entry `baselines` of an evaluation's details. None if the job has no training rows."""
+    # `lmray evaluate --data FILE` names its test file as the training data too.
+    if job.data is None or job.data.eval is None or job.data.eval.sources == job.data.train:
+        return None
+    scored = sample_evenly(prepared.held_out.examples, job.evaluate.max_examples)
+    targets = {label: result.task_scores for label, result in results.items()}
+    outcome = compare_with_baselines(prepared.few_shot_pool, scored, targets)
+    return outcome.details if outcome else None
+
+
+def describe_failure(subject: str, error: Exception) -> str:
+    """Logs that `subject` has failed, and returns the error as text."""
+    text = redact_urls(f"{type(error).__name__}: {error}")
+    logger.info(f"baseline   {subject} failed, which leaves the model's own scores as they are: {text}")
+    return text
+
+
+def _choose_baselines(
+    rows: BaselineRows,
+    tasks: Sequence[Task],
+    scored: Sequence[Example],
+    outcome: BaselineOutcome,
+    check_stop: Callable[[], None],
+) -> dict[str, Callable[[], tuple[list[str], int]]]:
+    """For each baseline, a function that returns its answers and the number of rows that it was fitted on."""
+    notes = outcome.details["notes"]
+    if rows.num_scored_inputs:
+        notes.append(f"Left out: {rows.num_scored_inputs:,} training rows with the input of a scored row.")
+    if rows.num_read < rows.num_rows:
+        notes.append(f"The baselines read a sample of {rows.num_read:,} of the {rows.num_rows:,} training rows.")
+
+    labels = _list_labels(tasks, scored)
+    if not labels:
+        return {NEAREST_ROW: partial(_answer_by_nearest_row, rows, notes, check_stop)}
+
+    labeled = _select_labeled(rows.train, labels, is_closed=scored[0].question is not None)
+    if len(labeled) < len(rows.train):
+        notes.append(f"Left out: {len(rows.train) - len(labeled):,} training rows whose answer is not a label.")
+    return {
+        MOST_FREQUENT_LABEL: partial(_answer_by_frequency, labeled, len(scored)),
+        LINEAR_CLASSIFIER: partial(_answer_by_classifier, rows, labeled, outcome, check_stop),
+    }
+
+
+def _list_labels(tasks: Sequence[Task], scored: Sequence[Example]) -> set[str]:
+    """The labels that `tasks` know; empty if they score text."""
+    labels = {label for task in tasks if isinstance(task, LabelTask) for label in task.labels}
+    if (question := scored[0].question) is not None:
+        labels.update(question.labels)
+    return labels
+
+
+def _select_labeled(rows: Sequence[TrainingRow], labels: set[str], *, is_closed: bool) -> list[TrainingRow]:
+    """The rows whose answer is a label, since a job may mix them with other conversations.
+
+    Unless the `labels` are a question's, they may be only those of the scored rows. A classifier that knew no others
+    would have an advantage over the model, so every answer that is repeated or short counts as a label too.
+    """
+    known = set(labels)
+    if not is_closed:
+        max_chars = max(map(len, labels))
+        for answer, count in Counter(row.answer for row in rows).most_common():
+            if len(known) < MAX_LABELS and (count > 1 or len(answer) <= max_chars):
+                known.add(answer)
+    return [row for row in rows if row.answer in known]
+
+
+def _answer_by_frequency(rows: Sequence[TrainingRow], num_queries: int) -> tuple[list[str], int]:
+    _require_rows(rows)
+    counts = Counter(row.answer for row in rows)
+    return [max(sorted(counts), key=lambda label: counts[label])] * num_queries, len(rows)
+
+
+def _answer_by_classifier(
+    rows: BaselineRows, labeled: Sequence[TrainingRow], outcome: BaselineOutcome, check_stop: Callable[[], None]
+) -> tuple[list[str], int]:
+    """Also ranks the suspect labels, into `outcome`."""
+    _require_rows(labeled)
+    max_chars = min(MAX_CHARS, MAX_CHARS_TIMES_LABELS // len({row.answer for row in labeled}))
+    fitted, texts, queries = _fit_limit(LINEAR_CLASSIFIER, rows, labeled, max_chars, outcome.details["notes"])
+    answers = [row.answer for row in fitted]
+    if len(set(answers)) < 2:
+        raise _NotApplicableError("all training rows have the same label")
+
+    from lmray.evaluate.ngram_models import fit_classifier
+
+    classifier = fit_classifier(texts, answers, check_stop)
+    outcome.suspects = rank_suspects(fitted, classifier.labels, classifier.held_out_scores_NL)
+    return classifier.predict(queries), len(fitted)
+
+
+def _answer_by_nearest_row(
+    rows: BaselineRows, notes: list[str], check_stop: Callable[[], None]
+) -> tuple[list[str], int]:
+    _require_rows(rows.train)
+    fitted, texts, queries = _fit_limit(NEAREST_ROW, rows, rows.train, MAX_CHARS, notes)
+
+    from lmray.evaluate.ngram_models import find_nearest
+
+    return [fitted[index].answer for index in find_nearest(texts, queries, check_stop)], len(fitted)
+
+
+def _require_rows(rows: Sequence[TrainingRow]) -> None:
+    if not rows:
+        raise _NotApplicableError("no training row has both a good answer and another input than the scored rows")
+
+
+def _fit_limit(
+    name: str, rows: BaselineRows, candidates: Sequence[TrainingRow], max_chars: int, notes: list[str]
+) -> tuple[list[TrainingRow], list[str], list[str]]:
+    """Returns as many `candidates` as have `max_chars` characters in all, their texts, and the scored rows' texts.
+    `notes` is told what the baseline `name` does not get to see."""
+    readable = [row for row in candidates if not row.has_images]
+    if len(readable) < len(candidates) / 2:
+        raise _NotApplicableError("it cannot see the rows' images")
+    if len(readable) < len(candidates):
+        notes.append(f"The {name} leaves out {len(candidates) - len(readable):,} training rows with images.")
+
+    input_chars = MAX_INPUT_CHARS
+    is_clipped = rows.is_clipped
+    if sum(len(row.text) for row in readable) > max_chars:
+        input_chars = SHORT_INPUT_CHARS
+        is_clipped = any(len(row.text) > input_chars for row in readable)
+    if is_clipped:
+        notes.append(f"The {name} reads only the first and last {input_chars // 2:,} characters of a long input.")
+
+    texts = []
+    num_chars = 0
+    for row in readable:
+        text = clip_text(row.text, input_chars)
+        num_chars += len(text)
+        if num_chars > max_chars:
+            notes.append(f"The {name} has a sample of only {len(texts):,} rows, and may do better with all.")
+            break
+        texts.append(text)
+    return readable[: len(texts)], texts, [clip_text(query, input_chars) for query in rows.queries]
+
+
+def score_baseline_answer(task: Task, example: Example, answer: str) -> ScoredExample:
+    """Scores an `answer` that comes without probabilities."""
+    if isinstance(task, Decision):
+        assert example.question is not None
+        return task.score_label(example, answer if answer in example.question.labels else None)
+    return ScoredExample(example.completion, answer, task.score(example, answer), task.statistics(example, answer))
+
+
+def _compare(
+    own: TaskScores, targets: Mapping[str, TaskScores], num_fitted: int, preferred_metric: str | None
+) -> BaselineScores:
+    """The scores `own` of a baseline, and each target's difference from them."""
+    metrics = {f"eval.{name}": value for task, items in own for name, value in task.aggregate(items).items()}
+    metric = choose_headline_metric(metrics, preferred_metric) or next(iter(metrics))
+
+    # The bootstrap compares with whatever is called `base`, which may be the label of a target too.
+    keys = {label: f"target {label}" for label in targets}
+    summary = summarize_uncertainty({"base": own} | {keys[label]: scores for label, scores in targets.items()})
+    deltas = {label: summary["deltas"][key] for label, key in keys.items()}
+    return BaselineScores(
+        metrics=metrics,
+        intervals=summary["intervals"]["base"],
+        deltas=deltas,
+        metric=metric,
+        verdicts={label: judge_difference(metric, deltas[label].get(metric)) for label in targets},
+        num_fitted=num_fitted,
+    )

@@ -1,0 +1,134 @@
+"""Compares a run's result with the baselines, writes its suspect labels, and chooses what to try next."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from lmray.common.redaction import redact_urls
+from lmray.config import dump
+from lmray.config.writer import to_inline_yaml
+from lmray.errors import ConfigError
+from lmray.evaluate.baseline_report import LINEAR_CLASSIFIER, Baselines, NextRun, find_unbeaten
+from lmray.evaluate.baseline_rows import has_usable_answer
+from lmray.evaluate.baselines import compare_with_baselines, describe_failure
+from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.evaluator import TargetResult
+from lmray.evaluate.suspect_labels import SUSPECTS_FILE, save_suspect_labels
+from lmray.evaluate.task_choice import SAMPLE_SIZE, choose_tasks
+from lmray.inference.engines._native.slot_core import check_layer_types
+from lmray.job import TrainJob
+from lmray.models.default_models import SMALL_MODEL, SMALL_TEACHER
+from lmray.train.final_evaluation import check_stop
+from lmray.train.finished import FinishedTrainer
+from lmray.train.planning.seen_rows import list_parents
+
+MAX_STEM_CHARS = 52
+"""A name of this length has room for a suffix."""
+
+
+def score_baselines(trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult]) -> Baselines | None:
+    """The entry `baselines` of the result's details. None for a run without a report, such as a sweep's trial, and for
+    rows that have no answers. Raises only EvaluationStoppedError."""
+    if not trainer.ctx.has_report:
+        return None
+    try:
+        return _compare_result(trainer, evaluations.get("tuned"))
+    except Exception as error:
+        check_stop(trainer.ctx)  # a request to stop is no failure of the baselines
+        return Baselines(scores={}, failed={"baselines": describe_failure("the baselines", error)}, notes=[])
+
+
+def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Baselines | None:
+    job = trainer.job
+    ctx = trainer.ctx
+    prepared = trainer.prepared
+    outcome = compare_with_baselines(
+        prepared.examples.train,  # without the rows of `data.replay`
+        sample_evenly(prepared.scored_examples, job.evaluate.max_examples),
+        {"tuned": tuned.task_scores if tuned else ()},
+        preferred_metric=job.train.metric_for_best_model,
+        check_stop=partial(check_stop, ctx),
+    )
+    if outcome is None:
+        return _explain_absence(trainer)
+
+    baselines = outcome.details
+    if baselines["scores"] and (parents := list_parents(job, prepared)):
+        baselines["notes"].append(f"The baselines have this run's rows only, not those of {', '.join(parents)}.")
+    if find_unbeaten(baselines, "tuned") is not None and trainer.plan.steps:
+        has_peaked = trainer.monitor.best_step is not None and trainer.monitor.best_step < trainer.state.step
+        baselines["next"] = choose_next_run(job, has_peaked=has_peaked)
+
+    if outcome.suspects is not None and LINEAR_CLASSIFIER in baselines["scores"]:
+        save = partial(save_suspect_labels, ctx.folder, outcome.suspects)
+        try:
+            ctx.retry(f"writing to {ctx.folder}", save, hint="the run goes on without its suspect labels")
+        except Exception as error:
+            baselines["failed"][f"writing of {SUSPECTS_FILE}"] = describe_failure("the suspect labels", error)
+        else:
+            baselines["suspects"] = {
+                "num_checked": baselines["scores"][LINEAR_CLASSIFIER]["num_fitted"],
+                "num_contradicted": sum(bool(suspect.likelier_label) for suspect in outcome.suspects),
+            }
+    return baselines
+
+
+def choose_next_run(job: TrainJob, *, has_peaked: bool) -> NextRun:
+    """The change that is most likely to help a model that does not beat the baselines, and that fits the same machine.
+    `has_peaked` says that a validation before the last one was the best."""
+    stem = job.name[:MAX_STEM_CHARS]
+    if _can_take_larger_model(job):
+        overrides = {"name": f"{stem}-larger", "model.source": SMALL_TEACHER.source}
+        if job.output is not None:  # an endpoint cannot serve versions of two base models under one name
+            overrides["output.artifact"] = f"{job.output.artifact[:MAX_STEM_CHARS]}-larger"
+        return NextRun(purpose="try a larger model", overrides=overrides)
+
+    if has_peaked:
+        overrides = {"name": f"{stem}-slower", "train.learning_rate": to_inline_yaml(job.train.learning_rate / 2)}
+        return NextRun(purpose="try half the learning rate, since the validation peaked early", overrides=overrides)
+
+    overrides = {"name": f"{stem}-longer"}
+    if job.train.max_steps is not None:
+        overrides["train.max_steps"] = str(2 * job.train.max_steps)
+    else:
+        overrides["train.num_train_epochs"] = to_inline_yaml(2 * job.train.num_train_epochs)
+    return NextRun(purpose="try twice as much training", overrides=overrides)
+
+
+def _can_take_larger_model(job: TrainJob) -> bool:
+    """Whether the job has the default model of CPUs, and nothing that ties it to those weights. On a GPU, the default
+    is already the largest model that fits."""
+    if job.model.source != SMALL_MODEL.source or job.model.revision or job.method.prunes:
+        return False
+    return not getattr(job.adapter, "init_from", None) and not (job.output and job.output.merge_base)
+
+
+def _explain_absence(trainer: FinishedTrainer) -> Baselines | None:
+    """Says how to get baselines, if the validation rows have answers that no task of the job scores."""
+    job = trainer.job
+    prepared = trainer.prepared
+    validation = sample_evenly(prepared.references, SAMPLE_SIZE)
+    if job.method.pooling or not job.method.is_generative or not validation:
+        return None
+    if not all(map(has_usable_answer, validation)):
+        return None
+
+    if job.data.question is not None:
+        names = ["decision"]
+    else:
+        rows = [*filter(has_usable_answer, sample_evenly(prepared.examples.train, SAMPLE_SIZE)), *validation]
+        names = [task if isinstance(task, str) else task["name"] for task in choose_tasks(rows)]
+    own = [redact_urls(dump(task)) for task in job.evaluate.tasks]
+    tasks = [task["name"] if len(task) == 1 else task for task in own]
+    overrides = {"evaluate.tasks": to_inline_yaml([*tasks, *names])}
+
+    if job.data.question is None and job.evaluate.engine is None:
+        try:
+            check_layer_types(prepared.load_config(job), "the model", "evaluate.engine")
+        except ConfigError:
+            overrides["evaluate.engine"] = "vllm"
+
+    note = "There are none, because no task of this job compares an answer with the reference answer."
+    next_run = NextRun(purpose="score this run's answers beside a baseline", overrides=overrides)
+    return Baselines(scores={}, failed={}, notes=[note], next=next_run)

@@ -1,0 +1,105 @@
+"""The baselines and suspect labels of a run, on a tiny model."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from lmray.api.runner.in_process import run_in_process
+from lmray.config.reader import parse_value
+from lmray.evaluate.baseline_report import format_next_run
+from lmray.evaluate.command import EvaluateCommand, make_job
+from lmray.evaluate.suspect_labels import SUSPECTS_FILE, read_suspect_labels
+from lmray.job import TrainJob, load
+from lmray.models.default_models import SMALL_MODEL, SMALL_TEACHER
+from lmray.store.storage.store import open_store, run_folder
+from lmray.testing.jobs import run_here, tiny_job, write_jsonl
+from lmray.train.baselines import choose_next_run
+
+TEAMS = ("card", "loan", "payroll")
+MAPPING = {"name": "decision", "input": "ticket", "label": "team", "instructions": "Team?", "choices": TEAMS}
+
+
+def make_rows(numbers: range) -> list[dict[str, str]]:
+    return [{"ticket": f"{number} " + "yzx"[number % 3] * 12, "team": TEAMS[number % 3]} for number in numbers]
+
+
+@pytest.fixture
+def job(tiny_model, tmp_path) -> TrainJob:
+    rows = make_rows(range(30))
+    rows[6]["team"] = "loan"
+    train = write_jsonl(tmp_path / "train.jsonl", rows)
+    test = write_jsonl(tmp_path / "test.jsonl", make_rows(range(100, 124)))
+    job = tiny_job(tiny_model, train, open_store().location, train={"max_steps": 1}, output={"artifact": "router"})
+    data = {
+        "train": [{"source": str(train), "mapping": MAPPING}],
+        "eval": {"split": None, "sources": [{"source": str(test), "mapping": MAPPING}]},
+        "max_length": 256,
+    }
+    return job.changed({"data": data, "evaluate.tasks": ["decision"]})
+
+
+def load_next_job(result) -> TrainJob:
+    program, verb, *arguments = shlex.split(format_next_run(result.run, result.details["baselines"]["next"]))
+    assert (program, verb) == ("lmray", "run")
+    return load(*arguments)
+
+
+@pytest.mark.integration
+def test_a_run_that_loses_says_so_and_its_next_command_runs(job, tmp_path):
+    result = run_here(job, tmp_path / "scratch")
+    linear = result.details["baselines"]["scores"]["linear classifier"]
+    assert (linear["metrics"]["eval.accuracy"], linear["verdicts"]) == (1.0, {"tuned": "worse"})
+    assert linear["deltas"]["tuned"]["eval.accuracy"]["delta"] == pytest.approx(result.metrics["eval.accuracy"] - 1)
+
+    first = read_suspect_labels(run_folder(job))[0]
+    assert first.file.endswith("train.jsonl")
+    assert (first.row, first.label, first.likelier_label) == (7, "loan", "card")
+    report = (run_folder(job) / "report.html").read_text(encoding="utf-8")
+    assert "is worse than the linear classifier" in report and first.input in report
+
+    assert run_here(load_next_job(result), tmp_path / "next").metrics["train.steps"] == 2
+
+    # Other tasks end the run again, which must not keep the earlier suspects.
+    rescored = run_here(job.changed({"evaluate.tasks": ["loss"]}), tmp_path / "loss")
+    assert not rescored.details["baselines"]["scores"] and not (run_folder(job) / SUSPECTS_FILE).exists()
+    assert run_here(load_next_job(rescored), tmp_path / "again").details["baselines"]["scores"]
+
+
+@pytest.mark.integration
+def test_a_failing_baseline_leaves_the_run_and_an_evaluation_has_baselines_only_with_training_rows(
+    job, tmp_path, monkeypatch
+):
+    with monkeypatch.context() as patch:
+        patch.setattr("lmray.train.baselines.compare_with_baselines", lambda *_, **__: 1 / 0)
+        result = run_here(job, tmp_path / "scratch")
+    assert result.status == "succeeded" and "ZeroDivisionError" in result.details["baselines"]["failed"]["baselines"]
+
+    data = [str(tmp_path / "train.jsonl")]
+    whole = run_in_process(make_job(EvaluateCommand(["router"], "decision", data, max_examples=5)))
+    assert "baselines" not in whole.details
+
+    split = run_in_process(make_job(EvaluateCommand(["router", "base"], "decision", data, split=0.3)))
+    linear = split.details["baselines"]["scores"]["linear classifier"]
+    assert linear["num_fitted"] == 30 - split.details["rows"]
+    for label, metrics in split.details["targets"].items():
+        lead = metrics["eval.accuracy"] - linear["metrics"]["eval.accuracy"]
+        assert linear["deltas"][label]["eval.accuracy"]["delta"] == pytest.approx(lead)
+
+
+def test_the_next_run_is_a_valid_job_that_keeps_the_earlier_run():
+    fields = {"name": "a" * 64, "data": {"train": [{"source": "a.csv"}]}, "output": {"artifact": "router"}}
+    small = TrainJob.model_validate(fields | {"model": {"source": SMALL_MODEL.source}})
+    other = small.changed({"model.source": "other", "train.learning_rate": 2e-5, "train.num_train_epochs": 1.5})
+
+    def follow(job: TrainJob, *, has_peaked: bool) -> TrainJob:
+        overrides = choose_next_run(job, has_peaked=has_peaked)["overrides"]
+        followed = job.changed({key: parse_value(value, key) for key, value in overrides.items()})
+        assert followed.name != job.name
+        return followed
+
+    larger = follow(small, has_peaked=True)
+    assert (larger.model.source, larger.output.artifact) == (SMALL_TEACHER.source, "router-larger")
+    assert follow(other, has_peaked=True).train.learning_rate == 1e-5
+    assert follow(other, has_peaked=False).train.num_train_epochs == 3
