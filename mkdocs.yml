@@ -72,6 +72,7 @@ nav:
       - evaluation.md
       - groups.md
       - errors.md
+      - baselines.md
       - hosted.md
       - generation.md
   - Serve:

@@ -48,6 +48,8 @@ class BaselineScores(TypedDict):
     verdicts: Mapping[str, str]
     """By the label of a model, whether it is `better`, `not distinguishable` or `worse`."""
     num_fitted: int
+    is_sample: bool
+    """Whether the `num_fitted` training rows are only a sample, because the data is large."""
 
 
 class NextRun(TypedDict):
@@ -105,14 +107,18 @@ def describe_verdict(baselines: Baselines, target: str, subject: str) -> str | N
         return None
     name = find_unbeaten(baselines, target)
     if name is None:
-        return f"{subject} beats the {' and the '.join(baselines['scores'])}"
+        verdict = f"{subject} beats the {' and the '.join(baselines['scores'])}"
+        last = list(baselines["scores"].values())[-1]
+        if last["is_sample"]:  # with all rows, the verdict might be another
+            verdict += f", which had a sample of only {last['num_fitted']:,} training rows"
+        return verdict
 
     scores = baselines["scores"][name]
     delta = scores["deltas"][target].get(scores["metric"])
     if scores["verdicts"][target] == WORSE:
         verdict = f"{subject} is worse than the {name}"
     else:
-        verdict = f"{subject} does not clearly beat the {name}, nor lose to it"
+        verdict = f"{subject} is neither clearly better nor worse than the {name}"
     if delta is None:
         return verdict
     difference = f"{label_metric(scores['metric'])} {format_delta(delta)}"

@@ -59,6 +59,26 @@ class BaselineOutcome:
     """None if no classifier was fitted."""
 
 
+@dataclass(frozen=True)
+class _Answers:
+    """A baseline's answer to each scored row."""
+
+    texts: Sequence[str]
+    num_fitted: int
+    is_sample: bool
+
+
+@dataclass(frozen=True)
+class _Inputs:
+    """What a baseline on n-grams gets to see."""
+
+    rows: Sequence[TrainingRow]
+    texts: Sequence[str]
+    """The text of each of `rows`, which may be shortened further."""
+    queries: Sequence[str]
+    is_sample: bool
+
+
 class _NotApplicableError(Exception):
     """The rows do not suit a baseline. The message says why."""
 
@@ -104,9 +124,9 @@ def compare_with_baselines(
 
     for name, answer in answerers.items():
         try:
-            answers, num_fitted = answer()
-            own = [(task, tuple(map(partial(score_baseline_answer, task), scored, answers))) for task in tasks]
-            details["scores"][name] = _compare(own, targets, num_fitted, preferred_metric)
+            answers = answer()
+            own = [(task, tuple(map(partial(score_baseline_answer, task), scored, answers.texts))) for task in tasks]
+            details["scores"][name] = _compare(own, targets, answers, preferred_metric)
         except _NotApplicableError as reason:
             details["notes"].append(f"There is no {name}, because {reason}.")
         except Exception as error:
@@ -141,8 +161,8 @@ def _choose_baselines(
     scored: Sequence[Example],
     outcome: BaselineOutcome,
     check_stop: Callable[[], None],
-) -> dict[str, Callable[[], tuple[list[str], int]]]:
-    """For each baseline, a function that returns its answers and the number of rows that it was fitted on."""
+) -> dict[str, Callable[[], _Answers]]:
+    """For each baseline, a function that returns its answers."""
     notes = outcome.details["notes"]
     if rows.num_scored_inputs:
         notes.append(f"Left out: {rows.num_scored_inputs:,} training rows with the input of a scored row.")
@@ -157,7 +177,7 @@ def _choose_baselines(
     if len(labeled) < len(rows.train):
         notes.append(f"Left out: {len(rows.train) - len(labeled):,} training rows whose answer is not a label.")
     return {
-        MOST_FREQUENT_LABEL: partial(_answer_by_frequency, labeled, len(scored)),
+        MOST_FREQUENT_LABEL: partial(_answer_by_frequency, rows, labeled),
         LINEAR_CLASSIFIER: partial(_answer_by_classifier, rows, labeled, outcome, check_stop),
     }
 
@@ -185,39 +205,39 @@ def _select_labeled(rows: Sequence[TrainingRow], labels: set[str], *, is_closed:
     return [row for row in rows if row.answer in known]
 
 
-def _answer_by_frequency(rows: Sequence[TrainingRow], num_queries: int) -> tuple[list[str], int]:
-    _require_rows(rows)
-    counts = Counter(row.answer for row in rows)
-    return [max(sorted(counts), key=lambda label: counts[label])] * num_queries, len(rows)
+def _answer_by_frequency(rows: BaselineRows, labeled: Sequence[TrainingRow]) -> _Answers:
+    _require_rows(labeled)
+    counts = Counter(row.answer for row in labeled)
+    label = max(sorted(counts), key=lambda label: counts[label])
+    return _Answers([label] * len(rows.queries), len(labeled), rows.num_read < rows.num_rows)
 
 
 def _answer_by_classifier(
     rows: BaselineRows, labeled: Sequence[TrainingRow], outcome: BaselineOutcome, check_stop: Callable[[], None]
-) -> tuple[list[str], int]:
+) -> _Answers:
     """Also ranks the suspect labels, into `outcome`."""
     _require_rows(labeled)
     max_chars = min(MAX_CHARS, MAX_CHARS_TIMES_LABELS // len({row.answer for row in labeled}))
-    fitted, texts, queries = _fit_limit(LINEAR_CLASSIFIER, rows, labeled, max_chars, outcome.details["notes"])
-    answers = [row.answer for row in fitted]
+    inputs = _limit_inputs(LINEAR_CLASSIFIER, rows, labeled, max_chars, outcome.details["notes"])
+    answers = [row.answer for row in inputs.rows]
     if len(set(answers)) < 2:
         raise _NotApplicableError("all training rows have the same label")
 
     from lmray.evaluate.ngram_models import fit_classifier
 
-    classifier = fit_classifier(texts, answers, check_stop)
-    outcome.suspects = rank_suspects(fitted, classifier.labels, classifier.held_out_scores_NL)
-    return classifier.predict(queries), len(fitted)
+    classifier = fit_classifier(inputs.texts, answers, check_stop)
+    outcome.suspects = rank_suspects(inputs.rows, classifier.labels, classifier.held_out_scores_NL)
+    return _Answers(classifier.predict(inputs.queries), len(inputs.rows), inputs.is_sample)
 
 
-def _answer_by_nearest_row(
-    rows: BaselineRows, notes: list[str], check_stop: Callable[[], None]
-) -> tuple[list[str], int]:
+def _answer_by_nearest_row(rows: BaselineRows, notes: list[str], check_stop: Callable[[], None]) -> _Answers:
     _require_rows(rows.train)
-    fitted, texts, queries = _fit_limit(NEAREST_ROW, rows, rows.train, MAX_CHARS, notes)
+    inputs = _limit_inputs(NEAREST_ROW, rows, rows.train, MAX_CHARS, notes)
 
     from lmray.evaluate.ngram_models import find_nearest
 
-    return [fitted[index].answer for index in find_nearest(texts, queries, check_stop)], len(fitted)
+    nearest = find_nearest(inputs.texts, inputs.queries, check_stop)
+    return _Answers([inputs.rows[index].answer for index in nearest], len(inputs.rows), inputs.is_sample)
 
 
 def _require_rows(rows: Sequence[TrainingRow]) -> None:
@@ -225,11 +245,11 @@ def _require_rows(rows: Sequence[TrainingRow]) -> None:
         raise _NotApplicableError("no training row has both a good answer and another input than the scored rows")
 
 
-def _fit_limit(
+def _limit_inputs(
     name: str, rows: BaselineRows, candidates: Sequence[TrainingRow], max_chars: int, notes: list[str]
-) -> tuple[list[TrainingRow], list[str], list[str]]:
-    """Returns as many `candidates` as have `max_chars` characters in all, their texts, and the scored rows' texts.
-    `notes` is told what the baseline `name` does not get to see."""
+) -> _Inputs:
+    """Returns as many `candidates` as have `max_chars` characters in all. `notes` is told what the baseline `name`
+    does not get to see."""
     readable = [row for row in candidates if not row.has_images]
     if len(readable) < len(candidates) / 2:
         raise _NotApplicableError("it cannot see the rows' images")
@@ -253,7 +273,10 @@ def _fit_limit(
             notes.append(f"The {name} has a sample of only {len(texts):,} rows, and may do better with all.")
             break
         texts.append(text)
-    return readable[: len(texts)], texts, [clip_text(query, input_chars) for query in rows.queries]
+
+    queries = [clip_text(query, input_chars) for query in rows.queries]
+    is_sample = len(texts) < len(readable) or rows.num_read < rows.num_rows
+    return _Inputs(readable[: len(texts)], texts, queries, is_sample)
 
 
 def score_baseline_answer(task: Task, example: Example, answer: str) -> ScoredExample:
@@ -265,7 +288,7 @@ def score_baseline_answer(task: Task, example: Example, answer: str) -> ScoredEx
 
 
 def _compare(
-    own: TaskScores, targets: Mapping[str, TaskScores], num_fitted: int, preferred_metric: str | None
+    own: TaskScores, targets: Mapping[str, TaskScores], answers: _Answers, preferred_metric: str | None
 ) -> BaselineScores:
     """The scores `own` of a baseline, and each target's difference from them."""
     metrics = {f"eval.{name}": value for task, items in own for name, value in task.aggregate(items).items()}
@@ -281,5 +304,6 @@ def _compare(
         deltas=deltas,
         metric=metric,
         verdicts={label: judge_difference(metric, deltas[label].get(metric)) for label in targets},
-        num_fitted=num_fitted,
+        num_fitted=answers.num_fitted,
+        is_sample=answers.is_sample,
     )

@@ -28,7 +28,7 @@ def find_version() -> str:
         return version("scikit-learn")
     except PackageNotFoundError:
         found = "needs the library scikit-learn, which is not installed"
-        raise DataError(SOURCE, found, hint="pip install 'lmray[samples]'") from None
+        raise DataError(SOURCE, found, hint="pip install scikit-learn") from None
 
 
 def read_digits() -> Iterator[DataRow]:

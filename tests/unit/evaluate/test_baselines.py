@@ -69,7 +69,7 @@ def test_labels_get_the_most_frequent_label_and_a_classifier_and_the_verdict_fol
     perfect = compare(TRAIN, SCORED)
     assert get_scores(perfect) == {"most frequent label": 0.5, "linear classifier": 1.0}
     assert [one["verdicts"]["tuned"] for one in perfect.details["scores"].values()] == ["better", "not distinguishable"]
-    assert "not clearly beat the linear classifier" in describe_verdict(perfect.details, "tuned", "it")
+    assert "neither clearly better nor worse than the linear classifier" in describe_verdict(perfect.details, "tuned", "it")
 
     constant = compare(TRAIN, SCORED, ["card"] * 40).details
     assert constant["scores"]["linear classifier"]["deltas"]["tuned"]["eval.accuracy"]["delta"] == -0.5
@@ -168,6 +168,8 @@ def test_large_data_is_sampled_and_the_notes_say_so(monkeypatch):
     assert len(set(reads)) == 30
     assert [one["num_fitted"] for one in details["scores"].values()] == [30, 10]
     assert all(fact in " ".join(details["notes"]) for fact in ("30 of the 500,000", "last 250", "only 10 rows"))
+    details["scores"]["linear classifier"]["verdicts"] = {"tuned": "better"}
+    assert "a sample of only 10 training rows" in describe_verdict(details, "tuned", "it")
 
 
 def test_a_failing_baseline_is_named_and_the_other_stays_but_a_stop_is_passed_on(monkeypatch):

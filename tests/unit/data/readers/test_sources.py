@@ -228,7 +228,7 @@ def test_the_digits_are_images_with_their_labels():
     assert all(row.value["image"]["bytes"].startswith(b"\x89PNG") for row in rows)
 
 
-def test_the_digits_name_their_extra_if_it_is_missing(monkeypatch):
+def test_the_digits_name_their_library_if_it_is_missing(monkeypatch):
     monkeypatch.setattr("lmray.data.readers.digits.version", lambda name: metadata.version(f"no-{name}"))
-    with pytest.raises(DataError, match=r"(?s)sklearn:digits.*lmray\[samples\]"):
+    with pytest.raises(DataError, match=r"(?s)sklearn:digits.*pip install scikit-learn"):
         open_source("sklearn:digits", None)

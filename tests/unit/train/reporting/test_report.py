@@ -68,8 +68,8 @@ def test_report_has_all_sections_and_no_external_resources(job, tmp_path):
     result = run_here(config, tmp_path / "scratch")
     folder = run_folder(config)
     text, page = parsed(folder / "report.html")
-    sections = ["Before and after", "Worst validation rows", "How to call it", "Training curves", "Time and memory"]
-    sections += ["Data", "Metrics", "Plan", "Job"]
+    sections = ["Baselines", "Before and after", "Worst validation rows", "How to call it", "Training curves"]
+    sections += ["Time and memory", "Data", "Metrics", "Plan", "Job"]
     assert page.headings == ["実験", *sections]
     assert page.addresses and all(address.startswith("data:image/png;base64,") for address in page.addresses)
     assert len(page.addresses) == 1 + 4 + 1, "loss; rate, norm, speed, memory; lengths"
