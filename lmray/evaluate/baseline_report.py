@@ -166,7 +166,9 @@ def render_training_baselines(result: Result | None, folder: Path) -> Iterator[s
     yield from _render_comparison(baselines, {"tuned": result.metrics}, {"tuned": "The tuned model"})
 
     if (next_run := baselines.get("next")) is not None:
-        elsewhere = "From another machine, add the same overrides to the command that started this run."
+        elsewhere = (
+            "Run it where you started this run. On a cluster, add the overrides to the command that you submitted."
+        )
         yield render_paragraph(f"To {next_run['purpose']}:")
         yield render_preformatted(format_next_run(result.run, next_run))
         yield render_paragraph(elsewhere, "quiet")

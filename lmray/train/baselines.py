@@ -82,18 +82,18 @@ def choose_next_run(job: TrainJob, *, has_peaked: bool) -> NextRun:
         overrides = {"name": f"{stem}-larger", "model.source": SMALL_TEACHER.source}
         if job.output is not None:  # an endpoint cannot serve versions of two base models under one name
             overrides["output.artifact"] = f"{job.output.artifact[:MAX_STEM_CHARS]}-larger"
-        return NextRun(purpose="try a larger model", overrides=overrides)
+        return NextRun(purpose="train a larger model", overrides=overrides)
 
     if has_peaked:
         overrides = {"name": f"{stem}-slower", "train.learning_rate": to_inline_yaml(job.train.learning_rate / 2)}
-        return NextRun(purpose="try half the learning rate, since the validation peaked early", overrides=overrides)
+        return NextRun(purpose="halve the learning rate, since the validation peaked early", overrides=overrides)
 
     overrides = {"name": f"{stem}-longer"}
     if job.train.max_steps is not None:
         overrides["train.max_steps"] = str(2 * job.train.max_steps)
     else:
         overrides["train.num_train_epochs"] = to_inline_yaml(2 * job.train.num_train_epochs)
-    return NextRun(purpose="try twice as much training", overrides=overrides)
+    return NextRun(purpose="train twice as long", overrides=overrides)
 
 
 def _can_take_larger_model(job: TrainJob) -> bool:
