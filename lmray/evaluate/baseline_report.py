@@ -5,6 +5,7 @@ The client prints results with it, so it imports no library.
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -101,6 +102,15 @@ def find_unbeaten(baselines: Baselines, target: str) -> str | None:
     return max(unbeaten, key=rank, default=None)
 
 
+def is_perfect(scores: BaselineScores, target: str) -> bool:
+    """Whether the model `target` has the highest possible score, so that no other training could beat the baseline."""
+    metric = scores["metric"]
+    delta = scores["deltas"][target].get(metric)
+    if delta is None or (get_metric(metric).unit, get_metric(metric).better) != ("fraction", "max"):
+        return False
+    return math.isclose(scores["metrics"][metric] + delta["delta"], 1.0)
+
+
 def describe_verdict(baselines: Baselines, target: str, subject: str) -> str | None:
     """A sentence on whether the model `target`, called `subject`, beats the baselines. None if none has a score."""
     if not baselines["scores"]:
@@ -122,7 +132,10 @@ def describe_verdict(baselines: Baselines, target: str, subject: str) -> str | N
     if delta is None:
         return verdict
     difference = f"{label_metric(scores['metric'])} {format_delta(delta)}"
-    return f"{verdict}: {difference}, on {delta['num_examples']:,} rows"
+    verdict = f"{verdict}: {difference}, on {delta['num_examples']:,} rows"
+    if is_perfect(scores, target):
+        verdict += "; its score is perfect, so only more or harder validation rows can tell them apart"
+    return verdict
 
 
 def format_next_run(run: str, next_run: NextRun) -> str:
@@ -206,7 +219,7 @@ def _render_comparison(
 
 
 def _render_table(by_name: Mapping[str, BaselineScores], targets: Mapping[str, Mapping[str, float]]) -> str:
-    """A row for each model, and for each baseline."""
+    """A row for each model, and for each baseline against each model."""
     first = next(iter(by_name.values()))
     names = sorted(select_table_metrics(first["metrics"]), key=lambda name: name != first["metric"])
 
@@ -215,8 +228,7 @@ def _render_table(by_name: Mapping[str, BaselineScores], targets: Mapping[str, M
         rows.append([label, *(number_cell(format_metric(name, metrics)) for name in names)])
     for baseline, scores in by_name.items():
         for label in targets:
-            title = baseline if len(targets) == 1 else f"{baseline}, against {label}"
-            rows.append([title, *(_make_cell(name, scores, label) for name in names)])
+            rows.append([baseline, *(_make_cell(name, scores, label) for name in names)])
     return render_table(rows, ("", *(number_cell(label_metric(name)) for name in names)))
 
 
@@ -226,4 +238,4 @@ def _make_cell(name: str, scores: BaselineScores, target: str) -> Cell:
     if delta is None:
         return number_cell(text)
     style = {BETTER: "good", WORSE: "bad"}.get(judge_difference(name, delta), "quiet")
-    return number_cell(text, note=format_delta(delta), note_style=style)
+    return number_cell(text, note=f"{target} {format_delta(delta)}", note_style=style)

@@ -42,7 +42,11 @@ class Ngrams:
 
     def __init__(self, texts: Sequence[str], max_ngrams: int = NUM_HASHES):
         self._hasher = HashingVectorizer(
-            analyzer="char", ngram_range=NGRAM_RANGE, n_features=NUM_HASHES, alternate_sign=False, norm=None
+            analyzer="char",
+            ngram_range=NGRAM_RANGE,
+            n_features=NUM_HASHES,
+            alternate_sign=False,
+            norm=None,  # type: ignore[arg-type]
         )
         counts = self._count(texts)
         hashes, num_rows = np.unique(counts.indices, return_counts=True)
@@ -70,9 +74,10 @@ class Classifier:
     """Each training row's score for each label, from a fit without that row and without its duplicates."""
 
     def predict(self, texts: Sequence[str]) -> list[str]:
-        predicted = []
+        predicted: list[int] = []
         for start in range(0, len(texts), BATCH_SIZE):
-            predicted += self.machine.predict(self.ngrams.transform(texts[start : start + BATCH_SIZE])).tolist()
+            features_MF = self.ngrams.transform(texts[start : start + BATCH_SIZE])
+            predicted += np.asarray(self.machine.predict(features_MF)).tolist()
         return [self.labels[index] for index in predicted]
 
 
@@ -147,8 +152,8 @@ def _score_held_out(
 
 
 def _fit(features_NF: csr_matrix, targets_N: np.ndarray, c: float) -> LinearSVC:
-    # The tolerance is LIBLINEAR's own default. scikit-learn's takes several times as long for the same accuracy.
-    machine = LinearSVC(C=c, dual=True, tol=0.1, max_iter=100, random_state=0)
+    # The tolerance is LIBLINEAR's own default, and far looser than scikit-learn's. It bounds the time of a fit.
+    machine = LinearSVC(C=c, dual=True, tol=0.1, max_iter=100, random_state=0)  # type: ignore[arg-type]
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ConvergenceWarning)
         warnings.filterwarnings("ignore", "The number of unique classes")  # it takes rare labels for a regression

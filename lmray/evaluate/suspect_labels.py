@@ -82,7 +82,7 @@ def _split_location(where: str) -> tuple[str, int | None]:
 
 def save_suspect_labels(folder: Path, suspects: Sequence[SuspectLabel]) -> None:
     head = [field.name for field in fields(SuspectLabel)]
-    sheet = format_csv([head, *map(astuple, suspects)])
+    sheet = format_csv([head, *(astuple(suspect) for suspect in suspects)])
     # Excel needs the byte order mark to read UTF-8. A lone surrogate, which JSON can hold, has no UTF-8.
     write_atomic(folder / SUSPECTS_FILE, sheet.encode("utf-8-sig", "replace"))
 

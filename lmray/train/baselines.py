@@ -9,7 +9,7 @@ from lmray.common.redaction import redact_urls
 from lmray.config import dump
 from lmray.config.writer import to_inline_yaml
 from lmray.errors import ConfigError
-from lmray.evaluate.baseline_report import LINEAR_CLASSIFIER, Baselines, NextRun, find_unbeaten
+from lmray.evaluate.baseline_report import LINEAR_CLASSIFIER, Baselines, NextRun, find_unbeaten, is_perfect
 from lmray.evaluate.baseline_rows import has_usable_answer
 from lmray.evaluate.baselines import compare_with_baselines, describe_failure
 from lmray.evaluate.completions import sample_evenly
@@ -56,7 +56,8 @@ def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Bas
     baselines = outcome.details
     if baselines["scores"] and (parents := list_parents(job, prepared)):
         baselines["notes"].append(f"The baselines have this run's rows only, not those of {', '.join(parents)}.")
-    if find_unbeaten(baselines, "tuned") is not None and trainer.plan.steps:
+    unbeaten = find_unbeaten(baselines, "tuned")
+    if unbeaten is not None and trainer.plan.steps and not is_perfect(baselines["scores"][unbeaten], "tuned"):
         has_peaked = trainer.monitor.best_step is not None and trainer.monitor.best_step < trainer.state.step
         baselines["next"] = choose_next_run(job, has_peaked=has_peaked)
 

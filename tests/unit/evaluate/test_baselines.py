@@ -69,11 +69,15 @@ def test_labels_get_the_most_frequent_label_and_a_classifier_and_the_verdict_fol
     perfect = compare(TRAIN, SCORED)
     assert get_scores(perfect) == {"most frequent label": 0.5, "linear classifier": 1.0}
     assert [one["verdicts"]["tuned"] for one in perfect.details["scores"].values()] == ["better", "not distinguishable"]
-    assert "neither clearly better nor worse than the linear classifier" in describe_verdict(perfect.details, "tuned", "it")
+    assert "neither clearly better nor worse than the linear classifier" in describe_verdict(
+        perfect.details, "tuned", "it"
+    )
+    assert "harder validation rows" in describe_verdict(perfect.details, "tuned", "it")
 
     constant = compare(TRAIN, SCORED, ["card"] * 40).details
     assert constant["scores"]["linear classifier"]["deltas"]["tuned"]["eval.accuracy"]["delta"] == -0.5
     assert describe_verdict(constant, "tuned", "it").startswith("it is worse than the linear classifier: accuracy -0.5")
+    assert "perfect" not in describe_verdict(constant, "tuned", "it")
 
 
 @pytest.mark.parametrize(
