@@ -70,6 +70,7 @@ def test_scores_as_the_final_evaluation_does_and_changes_no_curve(tiny_model, tm
         return score(self, example, completion)
 
     monkeypatch.setattr(Chrf, "score", draw_and_score)
+    monkeypatch.setattr("lmray.train.result.score_baselines", lambda *_: None)  # their answers are scored too
     job = make_job(kind, tiny_model, tmp_path).changed(changes)
     plain = job.changed({"name": "plain", FIELD: None})
     expected = run_here(plain, tmp_path / "scratch").metrics
