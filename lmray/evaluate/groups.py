@@ -115,7 +115,8 @@ def save_group_scores(
 
 def _collect(job: TrainJob | EvaluateJob, held_out: EvalData, targets: Mapping[str, TaskScores]) -> GroupScores:
     examples = list(held_out.examples)
-    index_of = {example.where: index for index, example in enumerate(examples)}
+    # A location does not identify a row, since the sheets of a workbook have the same file and the same row numbers.
+    index_of = {id(example): index for index, example in enumerate(examples)}
     held_out = EvalData(examples, held_out.rows)  # stored examples are decoded only once
 
     scores: dict[str, dict[str, RowScores]] = {}
@@ -146,13 +147,13 @@ def _collect(job: TrainJob | EvaluateJob, held_out: EvalData, targets: Mapping[s
 
 
 def _list_rows(
-    task: Task, scored: Sequence[ScoredExample], held_out: EvalData, args: EvaluateArgs, index_of: Mapping[str, int]
+    task: Task, scored: Sequence[ScoredExample], held_out: EvalData, args: EvaluateArgs, index_of: Mapping[int, int]
 ) -> list[int] | None:
     """The index of the validation row behind each of `scored`; None if that is not known."""
     examples = list_scored_examples(task, scored, held_out, args)
     if examples is None:
         return None
-    return [index_of[example.where] for example in examples]
+    return [index_of[id(example)] for example in examples]
 
 
 def _split_metrics(task: Task, scored: Sequence[ScoredExample], rows: Sequence[int]) -> dict[str, RowScores]:

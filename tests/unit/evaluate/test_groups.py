@@ -12,6 +12,7 @@ from lmray.components.tasks.accuracy import Accuracy
 from lmray.components.tasks.base import ScoredExample
 from lmray.config import dump, dump_for_run_key
 from lmray.data.base import Example
+from lmray.data.examples import read_examples
 from lmray.errors import ConfigError
 from lmray.evaluate.evaluator import EvalData
 from lmray.evaluate.group_report import render_groups_section
@@ -21,6 +22,7 @@ from lmray.job import EvaluateArgs, EvaluateJob
 from lmray.store.runs.layout import list_foreign_files
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.record import read_record
+from tests.unit.teams.console.endpoints import make_workbook
 
 
 def make_job(tasks=("accuracy",), sources=("a.jsonl",), **evaluate):
@@ -39,8 +41,11 @@ def make_examples(rows):
 
 
 def save(folder, job, rows, **answers):
+    return save_examples(folder, job, make_examples(rows), **answers)
+
+
+def save_examples(folder, job, examples, **answers):
     """Scores the `answers` of each target, and returns the entries of the result's details."""
-    examples = make_examples(rows)
     task = job.evaluate.tasks[0].for_examples(examples)
     targets = {}
     for target, texts in answers.items():
@@ -50,6 +55,21 @@ def save(folder, job, rows, **answers):
             scored.append(ScoredExample(example.completion, text, scores, task.statistics(example, text)))
         targets[target] = [(task, scored)]
     return save_group_scores(folder, job, EvalData(examples, ()), targets)
+
+
+def save_sources(folder, sources, answers, **evaluate):
+    """Validates on `sources`, and returns the tables."""
+    job = make_job(**evaluate).changed({"data.train": sources[:1], "data.eval": {"sources": sources}})
+    return save_examples(folder, job, read_examples(job.data).eval, tuned=answers)["groups"]
+
+
+@pytest.fixture
+def sheets(tmp_path):
+    """Two sources whose rows have the same file and the same numbers."""
+    head = ("prompt", "completion", "language")
+    book = tmp_path / "book.xlsx"
+    book.write_bytes(make_workbook(en=[head, ("one", "yes", "en")], de=[head, ("eins", "no", "de")]))
+    return [{"source": str(book), "sheet": sheet} for sheet in ("en", "de")]
 
 
 def list_scores(table):
@@ -72,6 +92,11 @@ def test_groups_by_column_source_and_label_come_worst_first(tmp_path):
     assert [group["deltas"]["tuned"]["value"] for group in label["groups"]] == [-0.5, 1]
     assert "(missing)" in "".join(render_groups_section(tmp_path))
     assert not list_foreign_files([GROUPS_FILE, f"earlier-{GROUPS_FILE}"])
+
+
+def test_rows_with_the_same_location_stay_in_their_own_groups(tmp_path, sheets):
+    column, *_ = save_sources(tmp_path, sheets, ["yes", "yes"], group_by=["language"])
+    assert list_scores(column) == [("de", 1, 0), ("en", 1, 1)]
 
 
 def test_macro_f1_is_shown_as_accuracy_and_bleu_as_a_mean_of_rows(tmp_path):
