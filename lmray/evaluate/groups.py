@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 from lmray.common.logs import get_logger
@@ -15,6 +14,7 @@ from lmray.components.tasks.decision import Decision
 from lmray.components.tasks.loss import Loss
 from lmray.components.tasks.macro_f1 import MacroF1
 from lmray.data.base import Example
+from lmray.data.caching.examples import StoredExamples
 from lmray.data.fields import get_field, has_field, list_neighbors
 from lmray.data.images.files import drop_embedded
 from lmray.errors import ArtifactError, ConfigError, did_you_mean
@@ -117,7 +117,7 @@ def _collect(job: TrainJob | EvaluateJob, held_out: EvalData, targets: Mapping[s
     examples = list(held_out.examples)
     # A location does not identify a row, since the sheets of a workbook have the same file and the same row numbers.
     index_of = {id(example): index for index, example in enumerate(examples)}
-    held_out = EvalData(examples, held_out.rows)  # stored examples are decoded only once
+    decoded = EvalData(examples, held_out.rows)  # the tasks share the examples, which are slow to decode
 
     scores: dict[str, dict[str, RowScores]] = {}
     problems: dict[str, None] = {}
@@ -128,12 +128,11 @@ def _collect(job: TrainJob | EvaluateJob, held_out: EvalData, targets: Mapping[s
             if not scored or not scores_rows(task):
                 continue
             if task.name not in rows_by_task:  # all targets have the same rows
-                rows_by_task[task.name] = _list_rows(task, scored, held_out, job.evaluate, index_of)
+                rows_by_task[task.name] = _list_rows(task, scored, decoded, job.evaluate, index_of)
             rows = rows_by_task[task.name]
             if rows is None or len(rows) != len(scored):
-                problems[f"the task `{task.name}` has no scores by group, since its scores are not of single rows"] = (
-                    None
-                )
+                problem = f"the task `{task.name}` has no scores by group, since its scores are not of single rows"
+                problems[problem] = None
                 continue
 
             for name, values in _split_metrics(task, scored, rows).items():
@@ -143,7 +142,7 @@ def _collect(job: TrainJob | EvaluateJob, held_out: EvalData, targets: Mapping[s
                     problems[f"`eval.{name}` of `{target}` has no scores by group, since it is not finite"] = None
 
     own = [*scores.values()][-1] if scores else {}
-    return GroupScores(_list_groupings(job, examples), scores, _choose_shown(own), list(problems))
+    return GroupScores(_list_groupings(job, held_out.examples), scores, _choose_shown(own), list(problems))
 
 
 def _list_rows(
@@ -208,15 +207,22 @@ def _list_groupings(job: TrainJob | EvaluateJob, examples: Sequence[Example]) ->
     """The job's own columns come first, since the user has asked for them."""
     groupings = [_group_by_column(examples, column) for column in job.evaluate.group_by]
 
-    sources = list_validation_sources(job)
-    if len(sources) > 1:
-        files = [example.where.rpartition(":")[0] or example.where for example in examples]
-        source_of = {file: redact_urls(_find_source(file, sources)) for file in set(files)}
-        groupings.append(_make_grouping(SOURCE, [source_of[file] for file in files]))
+    if len(list_validation_sources(job)) > 1:
+        groupings.append(_group_by_source(job, examples))
 
     if has_labels(job):
         groupings.append(_make_grouping(LABEL, [example.completion.strip() for example in examples]))
     return groupings
+
+
+def _group_by_source(job: TrainJob | EvaluateJob, examples: Sequence[Example]) -> Grouping:
+    """A row's file does not tell its source: several entries may name one file, and a pattern may match another's."""
+    assert isinstance(examples, StoredExamples)
+    assert job.data is not None and job.data.eval is not None
+    names = [redact_urls(name) for name in list_validation_sources(job)]
+    first = len(job.data.train) if job.data.eval.sources else 0
+    sources = examples.store.decoder.find_sources(examples.indices) - first
+    return _make_grouping(SOURCE, [names[source] for source in sources.tolist()])
 
 
 def _group_by_column(examples: Sequence[Example], column: str) -> Grouping:
@@ -243,14 +249,3 @@ def _read_cell(example: Example, column: str) -> str | None:
     if whole.isdigit():
         return whole
     return text or None
-
-
-def _find_source(file: str, sources: Sequence[str]) -> str:
-    """The source that names `file`, its folder or a pattern for it. A file of another kind stands for itself."""
-    if file in sources:
-        return file
-    for source in sorted(sources, key=len, reverse=True):
-        path = Path(source).expanduser()
-        if Path(file).is_relative_to(path) or fnmatchcase(file, str(path)):
-            return source
-    return file

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from lmray.components.tasks._labels import LabelTask
 from lmray.components.tasks.base import Task
 from lmray.data.fields import list_parents
@@ -20,11 +22,21 @@ def list_group_columns(job: TrainJob | EvaluateJob) -> set[str]:
 
 
 def list_validation_sources(job: TrainJob | EvaluateJob) -> list[str]:
-    """The distinct sources that the validation rows are taken from."""
+    """A name for each entry of the job that the validation rows are taken from."""
     if job.data is None or job.data.eval is None:
         return []
     sources = job.data.eval.sources or job.data.train
-    return list(dict.fromkeys(source.source for source in sources))
+    counts = Counter(source.source for source in sources)
+
+    names = []
+    for number, source in enumerate(sources, start=1):
+        if counts[source.source] == 1:
+            names.append(source.source)
+        elif source.sheet is None:  # the entries may differ in a filter or a mapping
+            names.append(f"{source.source} (entry {number})")
+        else:
+            names.append(f"{source.source} (entry {number}, sheet {source.sheet})")
+    return names
 
 
 def has_labels(job: TrainJob | EvaluateJob) -> bool:

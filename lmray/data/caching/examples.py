@@ -80,8 +80,12 @@ class RowDecoder:
 
     def list_mappings(self, indices: np.ndarray) -> list[RowMapping]:
         """The mapping, named or detected, of each source that has a row at `indices`."""
-        sources = np.unique(np.searchsorted(self._source_starts, indices, side="right") - 1)
+        sources = np.unique(self.find_sources(indices))
         return [self._mappings[source] for source in sources.tolist()]
+
+    def find_sources(self, indices: np.ndarray) -> np.ndarray:
+        """The index of the source of each row at `indices`. The training sources come before the validation sources."""
+        return np.searchsorted(self._source_starts, indices, side="right") - 1
 
 
 def _get_file(where: str) -> str:

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+import numpy as np
+
 from lmray.components.methods.base import get_data_kind
 from lmray.components.tasks.base import Task
 from lmray.data.base import Example
+from lmray.data.caching.examples import select_examples
 from lmray.evaluate.references import describe_reference, needs_references
 from lmray.job import TrainJob
 
 
 def select_references(job: TrainJob, examples: Sequence[Example]) -> Sequence[Example]:
     """The validation `examples` whose completion the job's method takes for a good answer."""
-    if all(map(job.method.has_reference, examples)):
-        return examples  # they stay on disk
-    return list(filter(job.method.has_reference, examples))
+    has_reference = np.fromiter(map(job.method.has_reference, examples), bool)
+    if has_reference.all():
+        return examples
+    return select_examples(examples, has_reference)
 
 
 def select_scored(job: TrainJob, examples: Sequence[Example], references: Sequence[Example]) -> Sequence[Example]:

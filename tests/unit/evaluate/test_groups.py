@@ -25,18 +25,18 @@ from lmray.train.record import read_record
 from tests.unit.teams.console.endpoints import make_workbook
 
 
-def make_job(tasks=("accuracy",), sources=("a.jsonl",), **evaluate):
-    data = {"train": [{"source": source} for source in sources], "eval": {"split": 0.5}}
+def make_job(tasks=("accuracy",), **evaluate):
+    data = {"train": [{"source": "a.jsonl"}], "eval": {"split": 0.5}}
     tree = {"name": "test", "model": {"source": "x"}, "data": data, "targets": [{"label": "tuned"}]}
     return EvaluateJob.model_validate(tree | {"evaluate": {"tasks": list(tasks), **evaluate}})
 
 
 def make_examples(rows):
-    """Each row has a `label`, and may have a `file`."""
+    """Each row has a `label`."""
     examples = []
     for number, row in enumerate(rows, start=1):
         messages = ({"role": "user", "content": "?"}, {"role": "assistant", "content": row["label"]})
-        examples.append(Example(messages, f"{row.get('file', 'a.jsonl')}:{number}", row))
+        examples.append(Example(messages, f"a.jsonl:{number}", row))
     return examples
 
 
@@ -76,18 +76,26 @@ def list_scores(table):
     return [(group["name"], group["rows"], group["scores"]["tuned"]["value"]) for group in table["groups"]]
 
 
-def test_groups_by_column_source_and_label_come_worst_first(tmp_path):
-    rows = [
-        {"label": "yes", "meta": {"age": 7}, "file": "a.jsonl"},
-        {"label": "yes", "meta": {"age": "7.0"}, "file": "logs/1.jsonl"},
-        {"label": "no", "meta": {"age": " "}, "file": "logs/2.jsonl"},
-        {"label": "no", "file": "logs/2.jsonl"},
-    ]
-    job = make_job(sources=("a.jsonl", "logs"), group_by=["meta.age"])
-    details = save(tmp_path, job, rows, base=["no"] * 4, tuned=["yes", "yes", "yes", "no"])
+def test_groups_by_column_source_and_label_come_worst_first(tmp_path, monkeypatch):
+    monkeypatch.setattr("lmray.evaluate.group_scores.MAX_NAME_CHARS", 1000)
+
+    def write(name, *rows):
+        return str(write_jsonl(tmp_path / name, [{"prompt": name, **row} for row in rows]))
+
+    (tmp_path / "logs").mkdir()
+    file = write("a.jsonl", {"completion": "yes", "meta": {"age": 7}})
+    write("logs/1.jsonl", {"completion": "yes", "meta": {"age": "7.0"}})
+    write("logs/2.jsonl", {"completion": "no", "meta": {"age": " "}}, {"completion": "no"})
+    logs = str(tmp_path / "logs")
+    job = make_job(group_by=["meta.age"])
+    job = job.changed(
+        {"data.train": [{"source": file}], "data.eval": {"sources": [{"source": file}, {"source": logs}]}}
+    )
+    examples = read_examples(job.data).eval
+    details = save_examples(tmp_path, job, examples, base=["no"] * 4, tuned=["yes", "yes", "yes", "no"])
     column, source, label = details["groups"]
     assert list_scores(column) == [(None, 2, 0.5), ("7", 2, 1)]
-    assert list_scores(source) == [("logs", 3, pytest.approx(2 / 3)), ("a.jsonl", 1, 1)]
+    assert list_scores(source) == [(logs, 3, pytest.approx(2 / 3)), (file, 1, 1)]
     assert list_scores(label) == [("no", 2, 0.5), ("yes", 2, 1)]
     assert [group["deltas"]["tuned"]["value"] for group in label["groups"]] == [-0.5, 1]
     assert "(missing)" in "".join(render_groups_section(tmp_path))
@@ -97,6 +105,28 @@ def test_groups_by_column_source_and_label_come_worst_first(tmp_path):
 def test_rows_with_the_same_location_stay_in_their_own_groups(tmp_path, sheets):
     column, *_ = save_sources(tmp_path, sheets, ["yes", "yes"], group_by=["language"])
     assert list_scores(column) == [("de", 1, 0), ("en", 1, 1)]
+
+
+def test_each_entry_of_one_file_is_a_source(tmp_path, sheets):
+    source, _ = save_sources(tmp_path, sheets, ["yes", "yes"])
+    assert [(name.rpartition("/")[2], score) for name, _, score in list_scores(source)] == [
+        ("book.xlsx (entry 2, sheet de)", 0),
+        ("book.xlsx (entry 1, sheet en)", 1),
+    ]
+
+
+@pytest.mark.parametrize("has_split", [False, True])
+def test_a_row_belongs_to_the_source_that_has_read_it(tmp_path, has_split):
+    (tmp_path / "new").mkdir()
+    for name, label in (("old.jsonl", "yes"), ("new/1.jsonl", "no")):
+        write_jsonl(tmp_path / name, [{"prompt": f"{label} {number}", "completion": label} for number in range(4)])
+    sources = [{"source": str(tmp_path / name)} for name in ("*.jsonl", "new")]
+    held_out = {"split": 0.5, "stratify": True} if has_split else {"sources": sources}
+    job = make_job().changed({"data.train": sources, "data.eval": held_out})
+
+    examples = read_examples(job.data).eval
+    source, _ = save_examples(tmp_path, job, examples, tuned=["yes"] * len(examples))["groups"]
+    assert [(name.rpartition("/")[2], score) for name, _, score in list_scores(source)] == [("new", 0), ("*.jsonl", 1)]
 
 
 def test_macro_f1_is_shown_as_accuracy_and_bleu_as_a_mean_of_rows(tmp_path):
