@@ -226,7 +226,26 @@ def _group_by_source(job: TrainJob | EvaluateJob, examples: Sequence[Example]) -
 
 
 def _group_by_column(examples: Sequence[Example], column: str) -> Grouping:
-    return _make_grouping(f"column {column}", [_read_cell(example, column) for example in examples])
+    cells = []
+    for example in examples:
+        value = get_field(example.columns, column)
+        # The cell of a `ClassLabel` is an index, which may stand for another name in each file.
+        if isinstance(examples, StoredExamples):
+            names = examples.store.decoder.get_class_names(example.where).get(column)
+            value = _name_classes(value, names) if names else value
+        cells.append(_format_cell(value))
+    return _make_grouping(f"column {column}", cells)
+
+
+def _name_classes(value: object, names: Sequence[str]) -> object:
+    """`value` with the `names` in place of their indices. A negative index means that the row has no label."""
+    if isinstance(value, list):
+        return [_name_classes(item, names) for item in value]
+    if type(value) is not int or value >= len(names):
+        return value
+    if value < 0:
+        return None
+    return names[value] or value
 
 
 def _make_grouping(by: str, values: Sequence[str | None]) -> Grouping:
@@ -235,9 +254,8 @@ def _make_grouping(by: str, values: Sequence[str | None]) -> Grouping:
     return Grouping(by, list(index_of), groups)
 
 
-def _read_cell(example: Example, column: str) -> str | None:
+def _format_cell(value: object) -> str | None:
     """The cell as text, which is the same in every file format. None if the row has no value."""
-    value = get_field(example.columns, column)
     if value is None or value != value:  # NaN differs from itself
         return None
     if isinstance(value, bool | list | dict):

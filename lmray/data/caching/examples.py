@@ -75,8 +75,12 @@ class RowDecoder:
         source = bisect_right(self._source_starts, index) - 1
         mapping = self._mappings[source]
         make = mapping.to_example if self._require_completion[source] else mapping.to_prompt_example
-        row = DataRow(where, value, self._class_names.get(_get_file(where), {}))
+        row = DataRow(where, value, self.get_class_names(where))
         return set_loss_mask(make(row), assistant_only_loss=self._assistant_only_loss[source])
+
+    def get_class_names(self, where: str) -> ClassNames:
+        """The names of the `ClassLabel` columns in the file of the row at `where`."""
+        return self._class_names.get(_get_file(where), {})
 
     def list_mappings(self, indices: np.ndarray) -> list[RowMapping]:
         """The mapping, named or detected, of each source that has a row at `indices`."""

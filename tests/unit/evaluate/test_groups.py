@@ -4,6 +4,8 @@ import csv
 import json
 from pathlib import Path
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from lmray.api.runner.in_process import run_in_process
@@ -127,6 +129,20 @@ def test_a_row_belongs_to_the_source_that_has_read_it(tmp_path, has_split):
     examples = read_examples(job.data).eval
     source, _ = save_examples(tmp_path, job, examples, tuned=["yes"] * len(examples))["groups"]
     assert [(name.rpartition("/")[2], score) for name, _, score in list_scores(source)] == [("new", 0), ("*.jsonl", 1)]
+
+
+def test_a_class_label_is_grouped_by_the_name_that_its_file_gives_it(tmp_path):
+    sources = []
+    for name, languages in (("a", ["en", "de"]), ("b", ["de", "en"])):
+        features = {"language": {"_type": "ClassLabel", "names": languages}}
+        columns = {"prompt": [f"{name}{number}" for number in range(3)], "completion": ["yes"] * 3}
+        table = pa.table(columns | {"language": [0, 1, -1]})
+        table = table.replace_schema_metadata({"huggingface": json.dumps({"info": {"features": features}})})
+        pq.write_table(table, tmp_path / f"{name}.parquet")
+        sources.append({"source": str(tmp_path / f"{name}.parquet")})
+
+    column, *_ = save_sources(tmp_path, sources, ["yes", "no", "yes", "no", "yes", "no"], group_by=["language"])
+    assert list_scores(column) == [("de", 2, 0), (None, 2, 0.5), ("en", 2, 1)]
 
 
 def test_macro_f1_is_shown_as_accuracy_and_bleu_as_a_mean_of_rows(tmp_path):
