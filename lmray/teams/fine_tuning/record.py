@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -11,7 +12,7 @@ from pydantic import BaseModel, Field
 
 from lmray.scheduling.queue import Placement, to_request
 from lmray.scheduling.resources.spec import Resources
-from lmray.store.runs.listing import RUNS_FOLDER, remove_run_files
+from lmray.store.runs.listing import RUNS_FOLDER, parse_file, remove_run_files
 from lmray.store.storage.store import Store
 from lmray.teams.dispatcher import QueuedRecord
 from lmray.teams.fine_tuned import FineTunedModel
@@ -24,6 +25,8 @@ MAX_MESSAGES = 500
 """Older messages are dropped, so that the record stays small however often a job is paused or waits."""
 KEPT_RUN_FILES = ("events.jsonl", "attempts.json", "job.yaml", "owner.json", "result.json", "adapter/")
 """What a run keeps when one of its files is deleted."""
+QUOTING_DETAILS = ("groups", "group_problems")
+"""The entries of a result's details that hold text of the rows."""
 FORGOTTEN = "This message was deleted with the job's file"
 JobStatus = Literal["validating_files", "queued", "running", "succeeded", "failed", "cancelled"]
 Level = Literal["info", "warn", "error"]
@@ -137,6 +140,7 @@ class FineTuningRecord(QueuedRecord):
         if (stored := store.get(key := self.get_validation_key(endpoint))) is not None:
             kept = Validation.model_validate_json(stored).model_dump(include={"job", "hyperparameters"})
             store.put(key, Validation(**kept).model_dump_json().encode())
+        _forget_groups(store, self.run_name)
         remove_run_files(store, self.run_name, keep=KEPT_RUN_FILES)
         self.remove_leftovers(store, endpoint, keep=(key, f"{RUNS_FOLDER}/{self.run_name}/"))
 
@@ -164,3 +168,13 @@ class FineTuningRecord(QueuedRecord):
             self.placement,
             self.get_cache_folder(store_location, endpoint),
         )
+
+
+def _forget_groups(store: Store, run_name: str) -> None:
+    """Removes the names of groups, which are labels and other cells of the rows, from the result that a run keeps."""
+    key = f"{RUNS_FOLDER}/{run_name}/result.json"
+    result = parse_file(key, store.get(key) or b"")
+    details = result.get("details", {})
+    kept = {name: value for name, value in details.items() if name not in QUOTING_DETAILS}
+    if len(kept) < len(details):
+        store.put(key, json.dumps(result | {"details": kept}, indent=2).encode())

@@ -42,6 +42,21 @@ def find_marker(*folders):
     return [path for path in files if MARKER.encode() in path.read_bytes()]
 
 
+@pytest.mark.integration
+def test_the_names_of_groups_are_deleted_with_their_file(tiny_model, tmp_path):
+    job = make_job(tiny_model, tmp_path, job={"train": {"max_steps": 1}, "evaluate": {"group_by": ["customer"]}})
+    rows = [row | {"customer": MARKER} for row in chat_rows()]
+    with serve_here(job, InlineQueue()) as endpoint:
+        file = endpoint.upload(to_jsonl(rows))
+        result = tmp_path / "store" / "runs" / train(endpoint, file).id / "result.json"
+        before = json.loads(result.read_bytes())
+        assert MARKER in json.dumps(before["details"]["groups"])
+
+        endpoint.client().files.delete(file)
+        assert find_marker(tmp_path / "store") == []
+        assert json.loads(result.read_bytes())["metrics"] == before["metrics"]
+
+
 def test_model_is_trained_on_stays_at_its_endpoint_and_is_deleted_with_its_rows(tiny_model, tmp_path):
     job, store = make_job(tiny_model, tmp_path, job=TEMPLATE), tmp_path / "store"
     rows = chat_rows()
