@@ -43,8 +43,7 @@ def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> Eva
         scored = target.model_copy(update={"adapter": version.ref})
     else:
         scored = target.model_copy(update={"model": None, "adapter": version.ref})
-        section = base.to_model_section()
-        model = _change_spec(job.model, {name: section.get(name) for name in ("source", "revision", *BASE_SETTINGS)})
+        model = replace_base(job.model, base)
 
     if model != job.model and job.engine is not None and not job.engine.loads_job_model:
         found = f"`{job.engine.name}` does not load the model of {version.ref}"
@@ -56,6 +55,12 @@ def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> Eva
         targets = (opponent.model_copy(update={"label": "base"}), scored.model_copy(update={"label": "version"}))
         model = job.model
     return job.model_copy(update={"model": model, "targets": targets, "tolerances": {}})
+
+
+def replace_base(spec: ModelSpec, base: SavedBase) -> ModelSpec:
+    """`spec` with the model `base`, set up as an adapter was trained on it."""
+    section = base.to_model_section()
+    return _change_spec(spec, {name: section.get(name) for name in ("source", "revision", *BASE_SETTINGS)})
 
 
 def _make_full_model_spec(spec: ModelSpec, version: Artifact, *, keeps_quantization: bool) -> ModelSpec:

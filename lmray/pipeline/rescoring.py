@@ -8,7 +8,7 @@ from lmray.components.methods.base import Method, get_data_kind
 from lmray.context import Result
 from lmray.errors import OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation
-from lmray.evaluate.versions import make_version_job
+from lmray.evaluate.versions import make_version_job, replace_base
 from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, Target, TrainJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
@@ -64,8 +64,10 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
     training = _get_training(job)
     version = Artifacts(open_store(job.storage)).find(candidate)
     model = training.model.model_copy(update={"quantization": version.scored_quantization})
-    if SavedBase.needed_by(version):
+    if base := SavedBase.needed_by(version):
         target = Target(label="tuned", adapter=candidate)
+        if isinstance(job, SweepJob) and job.base_model_key is not None:  # the winner may not have the job's model
+            model = replace_base(model, base)
     else:
         target = Target(label="tuned", model=ARTIFACT_PREFIX + candidate)
 

@@ -10,10 +10,12 @@ import yaml
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
+from lmray.api.runner.in_process import run_in_process
 from lmray.config import dump
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import load
 from lmray.job.space import with_values
+from lmray.pipeline.rescoring import make_evaluation, score_version
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.base_models import choose_section
@@ -236,3 +238,8 @@ def test_the_winner_is_registered_with_its_own_base_model(scaffold, tiny_model, 
     assert [row[0] for row in rows] == [str(other), str(tiny_model)]
     trials = json.loads((run_folder(sweep) / "sweep.json").read_text())["trials"]
     assert all(trial["interval"] is not None for trial in trials), "other tokens, but the same rows"
+
+    # A pipeline's gate scores the winner again, and a version in production that has the winner's base model.
+    version = Artifacts(open_store(sweep.storage)).find(result.artifact)
+    again = score_version(make_evaluation(sweep, version.ref), version, run_in_process, role="candidate")
+    assert again.metrics["eval.chrf"] == pytest.approx(result.metrics["eval.chrf"])
