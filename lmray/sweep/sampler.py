@@ -22,6 +22,7 @@ from lmray.config.search import Space
 from lmray.errors import LmrayError
 from lmray.job import SweepJob
 from lmray.job.space import (
+    MODEL_KEY,
     enumerate_combinations,
     find_own_value,
     is_own_value,
@@ -75,8 +76,9 @@ def sample_next_values(job: SweepJob, trials: Sequence[Trial], *, num_seeded: in
 
 def _needs_own_rate(job: SweepJob, fixed: Mapping[str, Any], start: Mapping[str, Any]) -> bool:
     """Whether the grid point `fixed` has another base model than the job, and the learning rate is searched."""
-    key = job.base_model_key
-    if key is None or key not in fixed or is_own_value(job.job, key, fixed[key]):
+    if job.base_model_key != MODEL_KEY:  # a sweep over `model.source` must go on as under the release that began it
+        return False
+    if MODEL_KEY not in fixed or is_own_value(job.job, MODEL_KEY, fixed[MODEL_KEY]):
         return False
     return RATE in start and RATE not in fixed and is_numeric(job.space[RATE])
 

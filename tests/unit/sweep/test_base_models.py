@@ -95,6 +95,14 @@ def test_the_search_stays_at_a_models_own_rate_while_its_first_trial_runs(make, 
     assert sample_next_values(sweep, [*own, running]) == {"model": sections[1], RATE: 2e-4}
 
 
+def test_a_sweep_over_the_source_alone_starts_every_model_at_the_jobs_rate(make, tiny_model, monkeypatch):
+    monkeypatch.setattr("lmray.sweep.base_models.find_usual_rate", lambda job: 1e-4)
+    sources = {"choice": [str(tiny_model), "other/model"], "grid": True}
+    sweep = make(space={"model.source": sources, RATE: {"loguniform": [1e-5, 1e-1]}}, search="staged")
+    first = Trial("001", sample_next_values(sweep, []), "unfinished")
+    assert sample_next_values(sweep, [first]) == {"model.source": "other/model", RATE: sweep.job.train.learning_rate}
+
+
 @pytest.mark.integration
 def test_another_model_inherits_nothing_that_belongs_to_the_jobs_model(tiny_data, other, tmp_path):
     thinker = tiny_model_folder(tmp_path / "thinker")
