@@ -317,10 +317,10 @@ def _describe_base_models(
     The seconds are None if a model does not fit these machines."""
     findings = []
     times = []
-    num_cut = count_cut_rows(prepare_training(job))
-    for section in sections:
+    trials = [with_values(job, {MODEL_KEY: section}) for section in sections]
+    cut_counts = [count_cut_rows(prepare_training(trial)) for trial in trials]
+    for section, trial, num_cut in zip(sections, trials, cut_counts, strict=True):
         source = section["source"]
-        trial = with_values(job, {MODEL_KEY: section})
         rate = job.train.learning_rate if section is sections[0] else find_usual_rate(trial)
         facts = f"{human_count(measure_workload(trial).num_parameters)} parameters, starts at the rate {rate:g}"
         try:
@@ -335,9 +335,9 @@ def _describe_base_models(
         else:
             findings.append(f"base       {source}: {facts}, about {human_seconds(times[-1])} a trial")
 
-        if (num_more := count_cut_rows(prepare_training(trial)) - num_cut) > 0:
+        if (num_more := num_cut - min(cut_counts)) > 0:
             found = f"{num_more} more training row(s) exceed {job.data.max_length} of its tokens"
-            findings.append(f"warning    {source} is at a disadvantage: {found}")
+            findings.append(f"warning    {source} is at a disadvantage: {found}; see `data.max_length`")
     return findings, sum(times) if len(times) == len(sections) else None
 
 

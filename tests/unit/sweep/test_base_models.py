@@ -147,6 +147,15 @@ def test_a_tokenizer_with_more_tokens_loses_no_row_and_no_end_of_an_answer(scaff
 
 
 @pytest.mark.integration
+def test_the_jobs_own_model_is_named_if_it_loses_more_rows(scaffold, tiny_model, tmp_path):
+    rows = [{"prompt": f"{n}", "completion": "say" * (30 if n % 2 else 1), "topic": n // 4} for n in range(24)]
+    data = [{"source": str(write_jsonl(tmp_path / "long.jsonl", rows))}]
+    _, findings = scaffold({"data__train": data, "data__max_length": 96})
+    (warning,) = (line for line in findings if "disadvantage" in line)
+    assert str(tiny_model) in warning
+
+
+@pytest.mark.integration
 def test_the_batch_stays_and_the_plan_may_split_it(scaffold):
     fixed = {"train__gradient_accumulation_steps": 2, "train__gradient_checkpointing": False}
     job = scaffold(fixed)[0].job
