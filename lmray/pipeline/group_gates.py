@@ -23,13 +23,13 @@ from lmray.store.storage.store import open_store
 
 MAX_NAMED_GROUPS = 20
 OF_ALL_ROWS = {
-    "eval.macro_f1": "`eval.accuracy`",
-    "eval.calibration_error": "`eval.log_loss`",
-    "eval.perplexity": "`eval.loss`",
-    "eval.bleu": "`eval.f1` of the task `f1`",
-    "eval.chrf": "`eval.f1` of the task `f1`",
+    "eval.macro_f1": ("eval.accuracy", "accuracy"),
+    "eval.calibration_error": ("eval.log_loss", "decision"),
+    "eval.perplexity": ("eval.loss", "loss"),
+    "eval.bleu": ("eval.f1", "f1"),
+    "eval.chrf": ("eval.f1", "f1"),
 }
-"""The metrics that are not a mean over rows, each with the metric to gate on instead."""
+"""The metrics that are not a mean over rows, each with the metric to gate on instead, and a task that reports it."""
 
 
 def check_group_gate(job: Job, gate: Gate, step: str) -> None:
@@ -47,7 +47,11 @@ def check_group_gate(job: Job, gate: Gate, step: str) -> None:
         raise refuse(f"a step of kind {job.kind} does not keep the base model's scores by group", hint)
 
     if gate.metric in OF_ALL_ROWS:
-        raise refuse(f"`{gate.metric}` is not a mean over rows", f"gate on {OF_ALL_ROWS[gate.metric]}, or {without}")
+        instead, task_name = OF_ALL_ROWS[gate.metric]
+        hint = f"gate on `{instead}`, or {without}"
+        if not any(task.reports(instead) for task in scored.evaluate.tasks):
+            hint = f"add the task `{task_name}` and {hint}"
+        raise refuse(f"`{gate.metric}` is not a mean over rows", hint)
     tasks = [task for task in scored.evaluate.tasks if task.reports(gate.metric)]
     is_by_row = any(map(scores_rows, tasks)) or (gate.metric == "eval.loss" and not tasks)
     is_metric_of_rows = is_by_row and not gate.metric.endswith("_stderr") and can_score_again(job, gate.metric)

@@ -1,5 +1,7 @@
 """Gates that compare every group."""
 
+import re
+
 import pytest
 
 from lmray.api.runner.checks import check_pipeline
@@ -137,6 +139,22 @@ def test_the_check_refuses_a_gate_that_cannot_be_evaluated(make, metric, operato
     job = make({"train": {"job": TRAIN | {"evaluate": {"tasks": [task]}}, "gate": [gate]}})
     with pytest.raises(ConfigError, match=found):
         check_gates(job, dump(job)["steps"], ["train"])
+
+
+@pytest.mark.parametrize(
+    ("metric", "task"), [("macro_f1", "macro_f1"), ("macro_f1", "decision"), ("calibration_error", "decision")]
+)
+def test_the_score_that_a_refusal_suggests_can_be_gated_on(make, metric, task):
+    def check(name, tasks):
+        operator = ">=" if name in ("macro_f1", "accuracy") else "<="
+        gate = f"eval.{name} {operator} production.eval.{name} in every group"
+        job = make({"train": {"job": TRAIN | {"evaluate": {"tasks": tasks}}, "gate": [gate]}})
+        check_gates(job, dump(job)["steps"], ["train"])
+
+    with pytest.raises(ConfigError, match="not a mean") as refusal:
+        check(metric, [task])
+    added = re.findall(r"add the task `(\w+)`", refusal.value.hint)
+    check(re.findall(r"`eval\.(\w+)`", refusal.value.hint)[0], [task, *added])
 
 
 def test_the_check_finds_an_unknown_column_of_a_step_that_waits_for_its_model(make, tmp_path):
