@@ -126,16 +126,16 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
         **summarize_uncertainty({label: target.task_scores for label, target in results.items()}),
         "score_digests": _hash_results(pinned, prepared, results),
     }
-    warnings: list[str] = []
-    if error_sheets := save_target_errors(results, prepared.held_out, job.evaluate, ctx.folder, warnings):
-        details[ERROR_SHEETS] = error_sheets
-    if warnings:
-        details["warnings"] = redact_urls(warnings)
-    if ctx.has_report and (baselines := score_evaluation_baselines(job, prepared, results)):
-        details["baselines"] = baselines
     if servers := {label: target.usage for label, target in results.items() if target.usage}:
         details["servers"] = servers
-    if ctx.has_report:  # a trial has no reader, and the values of a site's rows stay at the site
+    if ctx.has_report:  # a trial has no reader, and the text and the values of a site's rows stay at the site
+        warnings: list[str] = []
+        if error_sheets := save_target_errors(results, prepared.held_out, job.evaluate, ctx.folder, warnings):
+            details[ERROR_SHEETS] = error_sheets
+        if warnings:
+            details["warnings"] = redact_urls(warnings)
+        if baselines := score_evaluation_baselines(job, prepared, results):
+            details["baselines"] = baselines
         task_scores = {label: target.task_scores for label, target in results.items()}
         details |= save_group_scores(ctx.folder, job, prepared.held_out, task_scores)
     if summary := read_judge_summary(ctx.folder):

@@ -74,6 +74,12 @@ def test_run_writes_completions_comparison_and_result(job, tmp_path):
     assert "From base to v1.0, by chrf" in (folder / "comparison.html").read_text(encoding="utf-8")
 
 
+def test_a_sites_evaluation_copies_no_text_of_its_rows(job, tmp_path):
+    site = job(targets=[{"label": "base"}], evaluate={"tasks": ["loss"]})
+    evaluate(site, LocalContext(run_folder(site), scratch=tmp_path / "scratch", has_report=False))
+    assert not [path.name for path in run_folder(site).iterdir() if b"say " in path.read_bytes()]
+
+
 def test_decoded_job_is_saved(job, tmp_path):
     run(job(), tmp_path)
     text = (run_folder(job()) / "job.yaml").read_text(encoding="utf-8")
