@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,13 +13,13 @@ from lmray.evaluate.error_table import ErrorRow, ErrorTable, is_right_or_wrong, 
 from lmray.evaluate.headline import label_metric
 from lmray.evaluate.page import render_completions
 from lmray.evaluate.row_changes import RowChanges, RowPair, compare_rows
+from lmray.evaluate.row_places import make_place_cell, shorten_files
 from lmray.store.metrics.page import Cell, number_cell, render_heading, render_paragraph, render_table
 
 MAX_WORST_ROWS = 20
 MAX_CHANGED_ROWS = 50
 MAX_CELL_CHARS = 300
 MAX_CARD_CHARS = 4000
-MAX_FILE_CHARS = 40
 MAX_UNWRAPPED_CHARS = 24
 """A text of up to this length, such as a label, stays on one line."""
 Completions = Mapping[str, Sequence[CompletionRecord]]
@@ -93,9 +92,9 @@ def _render_worst(
         yield _tabulate_worst(table, base=completions.get("base", ()))
         return
 
-    names = _shorten_files(table.rows)
+    names = shorten_files(table.rows)
     for row in rows:
-        cell = _locate(row, names)
+        cell = make_place_cell(row, names)
         place = f"{cell.text} ({cell.note})" if cell.note else cell.text
         yield render_heading(f"{place}: {_format_score(row, table.metric)}", 3)
         index = row.completion_index
@@ -130,7 +129,7 @@ def _describe_table(table: ErrorTable, sheet: str | None) -> str:
 def _tabulate_worst(table: ErrorTable, base: Sequence[CompletionRecord] = ()) -> str:
     """`base` holds the base model's completions, which get a column if the score is graded."""
     rows = table.rows[:MAX_WORST_ROWS]
-    names = _shorten_files(table.rows)
+    names = shorten_files(table.rows)
     is_binary = table.better == "max" and is_right_or_wrong(table.rows, table.metric)
     columns = _make_row_columns(rows, names)
 
@@ -158,7 +157,7 @@ def _tabulate_worst(table: ErrorTable, base: Sequence[CompletionRecord] = ()) ->
 def _tabulate_pairs(pairs: Sequence[RowPair], metric: str, labels: tuple[str, str], styles: tuple[str, str]) -> str:
     # The second model's file is the one that its user has now. An earlier release has recorded none.
     rows = [after if after.file else before for before, after in pairs]
-    columns = _make_row_columns(rows, _shorten_files(rows))
+    columns = _make_row_columns(rows, shorten_files(rows))
     cells = list(columns.values())
     for side, style in enumerate(styles):
         cells.append([_make_outcome_cell(pair[side], metric, style) for pair in pairs])
@@ -169,7 +168,7 @@ def _make_row_columns(rows: Sequence[ErrorRow], names: Mapping[str, str]) -> dic
     """The columns that show the rows themselves, by heading."""
     columns = {}
     if any(row.file for row in rows):
-        columns["row"] = [_locate(row, names) for row in rows]
+        columns["row"] = [make_place_cell(row, names) for row in rows]
     columns["input"] = [_make_cell(row.prompt) for row in rows]
     if any(row.expected for row in rows):
         columns["expected"] = [_make_cell(row.expected) for row in rows]
@@ -194,21 +193,6 @@ def _make_cell(text: str | None, style: str = "") -> Cell:
 def _fits_cells(row: ErrorRow) -> bool:
     texts = (row.prompt, row.expected, row.answer or "", row.rejected or "")
     return not row.images and max(map(len, texts)) <= MAX_CELL_CHARS
-
-
-def _shorten_files(rows: Sequence[ErrorRow]) -> dict[str, str]:
-    """Each file without its folders, unless another file has the same name."""
-    names = {row.file: row.file.rpartition("/")[2] for row in rows}
-    counts = Counter(names.values())
-    return {file: name if counts[name] == 1 and name else file for file, name in names.items()}
-
-
-def _locate(row: ErrorRow, names: Mapping[str, str]) -> Cell:
-    """`file:row`, with the whole path as its tooltip."""
-    name = names[row.file] or "a row"
-    text = name if row.row is None else f"{name}:{row.row}"
-    note = "" if row.sheet_row is None else f"sheet row {row.sheet_row}"
-    return Cell(text, "unwrapped" if len(name) <= MAX_FILE_CHARS else "text", title=row.file, note=note)
 
 
 def _label_score(metric: str) -> str:

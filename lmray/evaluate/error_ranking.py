@@ -2,40 +2,29 @@
 
 from __future__ import annotations
 
-import csv
 import math
-import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from lmray.common.logs import get_logger
-from lmray.common.redaction import redact_urls
-from lmray.config.uploaded import UPLOADS_FOLDER
 from lmray.data.base import Example
+from lmray.data.caching.examples import get_locations
 from lmray.data.chat.contents import list_images
-from lmray.data.readers.csv_files import find_sheet_rows
-from lmray.data.readers.data_file import DataFile
-from lmray.errors import DataError
 from lmray.evaluate.completions import CompletionRecord, sample_evenly
 from lmray.evaluate.error_table import ErrorRow, ErrorTable, save_error_table
 from lmray.evaluate.evaluator import EvalData, TargetResult
+from lmray.evaluate.row_places import RowPlace, find_places
 from lmray.evaluate.scored_rows import list_tokenized_indices
 from lmray.job import EvaluateArgs
 from lmray.store.artifacts.overview import MAIN_METRICS
 from lmray.store.metrics.names import get_metric
-from lmray.store.runs.layout import UPLOAD_FOLDER
 from lmray.store.storage.files import sha256_json
 
 RowValues = Mapping[str, Mapping[int, float]]
 """By metric, without `eval.`, the value of each row that has one, by the row's index among the held-out examples."""
-MAX_SHEET_BYTES = 128 * 2**20
-"""A larger CSV file is not read again for the numbers that a spreadsheet gives its rows."""
-_COPY_FOLDERS = re.compile(rf"(.*/{UPLOADS_FOLDER}/[^/]+/)?((.*/)?{UPLOAD_FOLDER}/)?")
-"""The start of the path of a file that was sent to a cluster. The user's own path follows it."""
-_LOCATION = re.compile(r"(?P<file>.*?):(?P<row>[0-9]+)(: column `.*`)?", re.DOTALL)
 logger = get_logger(__name__)
 
 
@@ -92,9 +81,11 @@ def rank_rows(
         indices = sorted({index for by_index in values.values() for index in by_index})
         records = [None] * len(indices)
 
+    locations = get_locations(held_out.examples)
+    places = find_places(locations[index] for index in indices)
     rows = []
     for position, (index, record) in enumerate(zip(indices, records, strict=True)):
-        row = _describe_example(held_out.examples[index])
+        row = _describe_example(held_out.examples[index], places[position])
         scores = {name: by_index[index] for name, by_index in values.items() if index in by_index}
         if record is not None:
             row = _add_completion(row, record, position)
@@ -102,7 +93,7 @@ def rank_rows(
 
     # A task's score says more than a method's score or a loss, also if it is a plug-in's, which has no rank.
     names = {name for record in result.completions for name in record.scores} or values.keys()
-    return _sort_rows(_restore_file_names(_add_sheet_rows(rows)), names, preferred)
+    return _sort_rows(rows, names, preferred)
 
 
 def rank_completions(records: Sequence[CompletionRecord]) -> ErrorTable | None:
@@ -134,18 +125,16 @@ def _collect_losses(result: TargetResult, held_out: EvalData) -> RowValues:
     return {}
 
 
-def _describe_example(example: Example) -> ErrorRow:
+def _describe_example(example: Example, place: RowPlace) -> ErrorRow:
     """The row of `example`, without scores."""
-    match = _LOCATION.fullmatch(example.where)
-    file = redact_urls(match["file"] if match else example.where)
-    number = int(match["row"]) if match else None
+    row = ErrorRow(place.file, place.row, "", "", sheet_row=place.sheet_row)
     if not example.messages:
-        return ErrorRow(file, number, example.text or "", "", input_digest=sha256_json(example.text))
+        return replace(row, prompt=example.text or "", input_digest=sha256_json(example.text))
 
     record = CompletionRecord.from_example(example)
     turns = [[turn["role"], turn["content"], turn.get("tool_calls")] for turn in example.prompt]
     digest = sha256_json([turns, example.tools, [image.digest for image in list_images(example.prompt)]])
-    row = ErrorRow(file, number, record.prompt, record.expected, images=record.images, input_digest=digest)
+    row = replace(row, prompt=record.prompt, expected=record.expected, images=record.images, input_digest=digest)
     if example.rejected is not None:
         return replace(row, rejected=replace(example, messages=example.rejected).completion)
     if example.label is False:
@@ -165,42 +154,6 @@ def _add_completion(row: ErrorRow, record: CompletionRecord, position: int) -> E
 
 def _keep_finite(scores: Mapping[str, float]) -> dict[str, float]:
     return {name: float(value) for name, value in scores.items() if math.isfinite(value)}
-
-
-def _add_sheet_rows(rows: Sequence[ErrorRow]) -> list[ErrorRow]:
-    """Adds the spreadsheet's numbers to the rows of each local CSV file in which they differ from the lines."""
-    lines_by_file = defaultdict[str, set[int]](set)
-    for row in rows:
-        if row.row is not None and row.file.lower().endswith((".csv", ".tsv")):
-            lines_by_file[row.file].add(row.row)
-
-    sheet_rows: dict[tuple[str, int | None], int] = {}
-    for file, lines in lines_by_file.items():
-        path = Path(file)
-        try:
-            if not path.is_file() or path.stat().st_size > MAX_SHEET_BYTES:
-                continue
-            # Only quotes, delimiters and line breaks matter here, so any encoding that keeps ASCII will do.
-            numbers = find_sheet_rows(DataFile(path, file, encoding="latin-1"), lines)
-        except (DataError, csv.Error, OSError) as error:
-            logger.warning(f"{file}: its worst rows get only their line numbers, and none for a spreadsheet: {error}")
-            continue
-
-        if numbers.keys() != lines:
-            logger.warning(f"{file} has changed since the job read it; its worst rows have their earlier line numbers")
-        elif any(line != number for line, number in numbers.items()):
-            sheet_rows |= {(file, line): number for line, number in numbers.items()}
-    return [replace(row, sheet_row=sheet_rows.get((row.file, row.row))) for row in rows]
-
-
-def _restore_file_names(rows: Sequence[ErrorRow]) -> list[ErrorRow]:
-    """Names the files as their user knows them, and not by a cluster's copies, unless two would get the same name."""
-    names = {file: _COPY_FOLDERS.sub("", file, count=1) for file in {row.file for row in rows}}
-    counts = Counter(names.values())
-    for file, name in names.items():
-        if counts[name] > 1:
-            names[file] = re.sub(rf"^.*/{UPLOADS_FOLDER}/[^/]+/", "", file)
-    return [replace(row, file=names[row.file]) for row in rows]
 
 
 def _sort_rows(rows: Sequence[ErrorRow], names: Collection[str], preferred: str | None) -> ErrorTable | None:
