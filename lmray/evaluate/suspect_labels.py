@@ -11,12 +11,13 @@ import csv
 import io
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import astuple, dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lmray.errors import ArtifactError
-from lmray.store.metrics.page import Cell, number_cell, render_heading, render_paragraph, render_table
+from lmray.evaluate.row_places import find_places, make_place_cell, shorten_files
+from lmray.store.metrics.page import render_heading, render_paragraph, render_table
 from lmray.store.storage.files import write_atomic
 from lmray.store.storage.sheets import escape_formula, format_csv
 
@@ -44,6 +45,8 @@ class SuspectLabel:
     suspicion: float
     """What the rows are ranked by. It is no probability."""
     input: str
+    sheet_row: int | None = None
+    """For a CSV file whose cells have line breaks, the row in which a spreadsheet shows the line `row`."""
 
 
 def rank_suspects(rows: Sequence[TrainingRow], labels: Sequence[str], scores_NL: np.ndarray) -> list[SuspectLabel]:
@@ -56,8 +59,9 @@ def rank_suspects(rows: Sequence[TrainingRow], labels: Sequence[str], scores_NL:
             label, and at -1 for the others.
     """
     index_by_label = {label: index for index, label in enumerate(labels)}
+    places = find_places(row.where for row in rows)
     suspects = []
-    for row, scores_L in zip(rows, scores_NL, strict=True):
+    for row, place, scores_L in zip(rows, places, scores_NL, strict=True):
         own = index_by_label[row.answer]
         others_L = scores_L.copy()
         others_L[own] = -math.inf
@@ -67,22 +71,19 @@ def rank_suspects(rows: Sequence[TrainingRow], labels: Sequence[str], scores_NL:
         lead = float(scores_L[rival] - scores_L[own])
         misfit = float(1 - scores_L[own])
         likelier = labels[rival] if lead > 0 else ""
-        file, number = _split_location(row.where)
-        suspects.append(SuspectLabel(file, number, row.answer, likelier, round(lead + 2 * misfit, 3), row.text))
+        suspicion = round(lead + 2 * misfit, 3)
+        suspects.append(SuspectLabel(place.file, place.row, row.answer, likelier, suspicion, row.text, place.sheet_row))
 
     suspects.sort(key=lambda suspect: (not suspect.likelier_label, -suspect.suspicion))
     num_contradicted = sum(bool(suspect.likelier_label) for suspect in suspects)
     return suspects[: max(num_contradicted, math.ceil(MIN_LISTED_SHARE * len(rows)))]
 
 
-def _split_location(where: str) -> tuple[str, int | None]:
-    file, _, number = where.rpartition(":")
-    return (file, int(number)) if number.isdecimal() else (where, None)
-
-
 def save_suspect_labels(folder: Path, suspects: Sequence[SuspectLabel]) -> None:
-    head = [field.name for field in fields(SuspectLabel)]
-    sheet = format_csv([head, *(astuple(suspect) for suspect in suspects)])
+    head = ["file", "row", "sheet_row", "label", "likelier_label", "suspicion", "input"]
+    if all(suspect.sheet_row is None for suspect in suspects):
+        head.remove("sheet_row")
+    sheet = format_csv([head, *([getattr(suspect, name) for name in head] for suspect in suspects)])
     # Excel needs the byte order mark to read UTF-8. A lone surrogate, which JSON can hold, has no UTF-8.
     write_atomic(folder / SUSPECTS_FILE, sheet.encode("utf-8-sig", "replace"))
 
@@ -107,6 +108,7 @@ def read_suspect_labels(folder: Path) -> list[SuspectLabel] | None:
                 likelier_label=_unescape(line["likelier_label"]),
                 suspicion=float(line["suspicion"]),
                 input=_unescape(line["input"]),
+                sheet_row=int(line["sheet_row"]) if line.get("sheet_row") else None,
             )
             for line in lines
         ]
@@ -144,10 +146,9 @@ def render_suspect_labels(folder: Path, num_checked: int) -> Iterator[str]:
         f"classifier's own mistakes, so read from the top, and stop when the labels look right. {SUSPECTS_FILE} lists "
         "them all. Nothing was changed or dropped."
     )
+    names = shorten_files(suspects)
     rows = []
     for suspect in contradicted[:MAX_SHOWN_ROWS]:
         text = suspect.input if len(suspect.input) <= MAX_SHOWN_CHARS else f"{suspect.input[:MAX_SHOWN_CHARS]} …"
-        file = Cell(suspect.file.rpartition("/")[2], title=suspect.file)
-        number = number_cell("" if suspect.row is None else str(suspect.row))
-        rows.append((file, number, text, suspect.label, suspect.likelier_label))
-    yield render_table(rows, ("file", number_cell("row"), "input", "label", "likelier label"))
+        rows.append((make_place_cell(suspect, names), text, suspect.label, suspect.likelier_label))
+    yield render_table(rows, ("row", "input", "label", "likelier label"))

@@ -208,6 +208,20 @@ def test_wrong_labels_come_first_even_if_they_are_repeated_and_a_tenth_is_always
     assert [one.likelier_label for one in suspects[3:]] == ["", ""]
 
 
+def test_suspects_are_placed_like_errors_in_uploads_urls_and_sheets_with_line_breaks(tmp_path):
+    upload = tmp_path / "uploads" / ("0" * 16) / "rows.csv"
+    upload.parent.mkdir(parents=True)
+    upload.write_text('ticket,team\n"two\nlines",card\nurgent,atm\n')
+    wheres = [f"{upload}:4", "https://me:secret@host.invalid/rows.csv:9"]
+    wrong = [replace(chat(f"至急 {WORDS['pay']}", "atm"), where=where) for where in wheres]
+
+    save_suspect_labels(tmp_path, compare([*TRAIN, *wrong], SCORED).suspects)
+    first = {(one.file, one.row, one.sheet_row) for one in read_suspect_labels(tmp_path)[:2]}
+    assert first == {("rows.csv", 4, 3), ("https://[redacted]@host.invalid/rows.csv", 9, None)}
+    page = "".join(render_suspect_labels(tmp_path, 42))
+    assert ">rows.csv:4<" in page and "sheet row 3" in page and "host.invalid/rows.csv:9<" in page
+
+
 def test_the_sheet_and_the_page_keep_text_as_text(tmp_path):
     suspects = [
         SuspectLabel("a.csv", 7, "-1", "<b>", 2.5, '=HYPERLINK("x")\r\n<script>日本'),
