@@ -66,6 +66,15 @@ class SuspectCounts(TypedDict):
     """The training rows for which the classifier prefers another label."""
 
 
+class UnseenRows(TypedDict):
+    """The rows of a comparison from which the rows that a model was trained on are left out."""
+
+    num_rows: int
+    num_seen: int
+    metrics: Mapping[str, Mapping[str, float]]
+    """By the label of a model, its scores on the `num_rows` other rows."""
+
+
 class Baselines(TypedDict):
     """The entry `baselines` of a result's `details`. It has no text of the rows."""
 
@@ -76,6 +85,7 @@ class Baselines(TypedDict):
     """Sentences on what the baselines were not fitted on, and on baselines that do not apply."""
     next: NotRequired[NextRun]
     suspects: NotRequired[SuspectCounts]
+    unseen: NotRequired[UnseenRows]
 
 
 def judge_difference(metric: str, delta: Mapping[str, float] | None) -> str:
@@ -159,7 +169,11 @@ def list_baseline_facts(result: Result) -> list[tuple[str, str]]:
     if baselines["scores"]:
         metric = next(iter(baselines["scores"].values()))["metric"]
         values = [f"{name} {format_metric(metric, one['metrics'])}" for name, one in baselines["scores"].items()]
-        facts.append(("baselines", f"{label_metric(metric)}: {', '.join(values)}"))
+        scope = label_metric(metric)
+        if (unseen := baselines.get("unseen")) is not None:
+            scope += f" on the {unseen['num_rows']:,} unseen rows"
+            values.insert(0, f"{target} {format_metric(metric, unseen['metrics'][target])}")
+        facts.append(("baselines", f"{scope}: {', '.join(values)}"))
         facts.append(("", describe_verdict(baselines, target, subject) or ""))
     for name, error in baselines["failed"].items():
         facts.append(("warning", f"the {name} failed: {error}"))
@@ -205,6 +219,10 @@ def _render_comparison(
             yield render_paragraph(f"{verdict}.", "good" if find_unbeaten(baselines, target) is None else "bad")
 
     if baselines["scores"]:
+        if (unseen := baselines.get("unseen")) is not None:
+            targets = unseen["metrics"]
+            found = f"A model was trained on {unseen['num_seen']:,} of the scored rows"
+            yield render_paragraph(f"{found}, so this comparison is on the other {unseen['num_rows']:,}.")
         yield _render_table(baselines["scores"], targets)
         fitted = ", ".join(f"{name} {scores['num_fitted']:,}" for name, scores in baselines["scores"].items())
         yield render_paragraph(

@@ -10,12 +10,16 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import compress
+
+import numpy as np
 
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.components.tasks._labels import LabelTask
 from lmray.components.tasks.base import ScoredExample, Task
 from lmray.components.tasks.decision import Decision
+from lmray.data import fingerprints
 from lmray.data.base import Example
 from lmray.evaluate.baseline_report import (
     LINEAR_CLASSIFIER,
@@ -23,6 +27,7 @@ from lmray.evaluate.baseline_report import (
     NEAREST_ROW,
     Baselines,
     BaselineScores,
+    UnseenRows,
     judge_difference,
 )
 from lmray.evaluate.baseline_rows import (
@@ -36,7 +41,8 @@ from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.confidence import TaskScores, summarize_uncertainty
 from lmray.evaluate.evaluator import TargetResult
 from lmray.evaluate.headline import choose_headline_metric
-from lmray.evaluate.prepare import PreparedEvaluation
+from lmray.evaluate.prepare import PreparedEvaluation, find_target_adapter
+from lmray.evaluate.seen_rows import read_target_fingerprints
 from lmray.evaluate.suspect_labels import SuspectLabel, rank_suspects
 from lmray.job import EvaluateJob
 
@@ -95,6 +101,7 @@ def compare_with_baselines(
     *,
     preferred_metric: str | None = None,
     check_stop: Callable[[], None] = lambda: None,
+    find_seen: Callable[[Sequence[Example]], np.ndarray] | None = None,
 ) -> BaselineOutcome | None:
     """Fits the baselines, and compares each target with them. An error of a baseline is named in the outcome.
 
@@ -104,6 +111,8 @@ def compare_with_baselines(
         targets: Each target's tasks with their per-example scores, by label.
         preferred_metric: The metric that decides the verdicts, if the baselines have it.
         check_stop: Is called between the steps. Once it has raised an error, it must raise one at every call.
+        find_seen: Returns the Boolean mask of the rows that a target was trained on. These rows are not compared: a
+            model could answer them from memory, whereas the baselines are denied their copies.
 
     Returns:
         None if no task scores answers.
@@ -116,6 +125,14 @@ def compare_with_baselines(
     outcome = BaselineOutcome()
     details = outcome.details
     try:
+        if find_seen is not None and (is_seen := find_seen(scored)).any():
+            if is_seen.all():
+                details["notes"].append(f"There are none, because a model was trained on all {len(scored):,} rows.")
+                return outcome
+            scored = list(compress(scored, ~is_seen))
+            targets = {label: _select_scores(scores, ~is_seen) for label, scores in targets.items()}
+            metrics = {label: _aggregate(scores) for label, scores in targets.items()}
+            details["unseen"] = UnseenRows(num_rows=len(scored), num_seen=int(is_seen.sum()), metrics=metrics)
         rows = read_baseline_rows(train, scored)
         answerers = _choose_baselines(rows, tasks, scored, outcome, check_stop)
     except Exception as error:
@@ -144,8 +161,19 @@ def score_evaluation_baselines(
         return None
     scored = sample_evenly(prepared.held_out.examples, job.evaluate.max_examples)
     targets = {label: result.task_scores for label, result in results.items()}
-    outcome = compare_with_baselines(prepared.few_shot_pool, scored, targets)
+    find_seen = partial(_find_seen_by_targets, job, prepared)
+    outcome = compare_with_baselines(prepared.few_shot_pool, scored, targets, find_seen=find_seen)
     return outcome.details if outcome else None
+
+
+def _find_seen_by_targets(job: EvaluateJob, prepared: PreparedEvaluation, examples: Sequence[Example]) -> np.ndarray:
+    is_seen = np.zeros(len(examples), dtype=bool)
+    for target in job.local_targets:
+        if prepared.seen_rows.get(target.label):
+            model = prepared.models[target.label]
+            contents = read_target_fingerprints(job, model, find_target_adapter(job, target.adapter, model))
+            is_seen |= fingerprints.find_seen(examples, fingerprints.decode_fingerprints(contents))
+    return is_seen
 
 
 def describe_failure(subject: str, error: Exception) -> str:
@@ -287,11 +315,19 @@ def score_baseline_answer(task: Task, example: Example, answer: str) -> ScoredEx
     return ScoredExample(example.completion, answer, task.score(example, answer), task.statistics(example, answer))
 
 
+def _select_scores(scores: TaskScores, is_selected: np.ndarray) -> list[tuple[Task, Sequence[ScoredExample]]]:
+    return [(task, tuple(compress(items, is_selected))) for task, items in scores]
+
+
+def _aggregate(scores: TaskScores) -> dict[str, float]:
+    return {f"eval.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}
+
+
 def _compare(
     own: TaskScores, targets: Mapping[str, TaskScores], answers: _Answers, preferred_metric: str | None
 ) -> BaselineScores:
     """The scores `own` of a baseline, and each target's difference from them."""
-    metrics = {f"eval.{name}": value for task, items in own for name, value in task.aggregate(items).items()}
+    metrics = _aggregate(own)
     metric = choose_headline_metric(metrics, preferred_metric) or next(iter(metrics))
 
     # The bootstrap compares with whatever is called `base`, which may be the label of a target too.

@@ -134,7 +134,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
             details[ERROR_SHEETS] = error_sheets
         if warnings:
             details["warnings"] = redact_urls(warnings)
-        if baselines := score_evaluation_baselines(job, prepared, results):
+        if baselines := score_evaluation_baselines(pinned, prepared, results):
             details["baselines"] = baselines
         task_scores = {label: target.task_scores for label, target in results.items()}
         details |= save_group_scores(ctx.folder, job, prepared.held_out, task_scores)

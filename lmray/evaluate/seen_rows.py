@@ -68,25 +68,29 @@ def count_seen(
 ) -> dict[str, int]:
     """The number of `examples` that each target was trained on, by label, with a warning for each that has seen some. A
     target is missing if nothing is known of its training rows."""
-    artifacts = Artifacts(open_store(job.storage))
     counts = {}
     for label, model in models.items():
-        versions = list(model.parents)
-        folders = [Path(model.source).expanduser()]
-        adapter = adapters.get(label)
-        if adapter is not None and Path(adapter.name).expanduser().is_dir():
-            folders.append(Path(adapter.name).expanduser())
-        elif adapter is not None:
-            versions.append(adapter.name)
-
-        contents = list(read_trained_rows(artifacts, versions).contents)
-        contents += filter(None, (read_run_fingerprints(folder.resolve()) for folder in folders if folder.is_dir()))
+        contents = read_target_fingerprints(job, model, adapters.get(label))
         if contents and examples:
             counts[label] = int(find_seen(examples, decode_fingerprints(contents)).sum())
 
     for line in describe_seen({label: count for label, count in counts.items() if count}, len(examples)):
         logger.warning(f"{line}; evaluate on a test file, or on the split of its training")
     return counts
+
+
+def read_target_fingerprints(job: EvaluateJob, model: ResolvedModel, adapter: ResolvedAdapter | None) -> list[bytes]:
+    """The encoded fingerprints of the rows that a target was trained on, as far as they are known."""
+    versions = list(model.parents)
+    folders = [Path(model.source).expanduser()]
+    if adapter is not None and Path(adapter.name).expanduser().is_dir():
+        folders.append(Path(adapter.name).expanduser())
+    elif adapter is not None:
+        versions.append(adapter.name)
+
+    contents = list(read_trained_rows(Artifacts(open_store(job.storage)), versions).contents)
+    contents += filter(None, (read_run_fingerprints(folder.resolve()) for folder in folders if folder.is_dir()))
+    return contents
 
 
 def describe_seen(counts: Mapping[str, int], num_rows: int) -> list[str]:

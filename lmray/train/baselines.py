@@ -21,7 +21,7 @@ from lmray.job import TrainJob
 from lmray.models.default_models import SMALL_MODEL, SMALL_TEACHER
 from lmray.train.final_evaluation import check_stop
 from lmray.train.finished import FinishedTrainer
-from lmray.train.planning.seen_rows import list_parents
+from lmray.train.planning.seen_rows import find_seen_rows, list_parents
 
 MAX_STEM_CHARS = 52
 """A name of this length has room for a suffix."""
@@ -43,12 +43,14 @@ def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Bas
     job = trainer.job
     ctx = trainer.ctx
     prepared = trainer.prepared
+    seen = trainer.plan.data.seen
     outcome = compare_with_baselines(
         prepared.examples.train,  # without the rows of `data.replay`
         sample_evenly(prepared.scored_examples, job.evaluate.max_examples),
         {"tuned": tuned.task_scores if tuned else ()},
         preferred_metric=job.train.metric_for_best_model,
         check_stop=partial(check_stop, ctx),
+        find_seen=partial(find_seen_rows, job, prepared) if seen is None or seen["seen"] else None,
     )
     if outcome is None:
         return _explain_absence(trainer)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
+from lmray.data.base import Example
 from lmray.data.caching.examples import deduplicate, find_duplicates, select_examples
 from lmray.data.fingerprints import collect_fingerprints, decode_fingerprints, find_seen, join_fingerprints
 from lmray.job import TrainJob
@@ -44,6 +46,12 @@ def _read_source_fingerprints(prepared: PreparedTraining) -> list[bytes]:
     folder = Path(prepared.model.source).expanduser()
     content = read_run_fingerprints(folder.resolve()) if folder.is_dir() else None
     return [] if content is None else [content]
+
+
+def find_seen_rows(job: TrainJob, prepared: PreparedTraining, examples: Sequence[Example]) -> np.ndarray:
+    """Boolean mask of the `examples` that the run trains on, or that a version which it continues was trained on."""
+    inherited = read_trained_rows(Artifacts(open_store(job.storage)), list_parents(job, prepared))
+    return find_seen(examples, join_fingerprints([decode_fingerprints(inherited.contents), list_trained(prepared)]))
 
 
 def count_seen(job: TrainJob, prepared: PreparedTraining) -> SeenFacts:

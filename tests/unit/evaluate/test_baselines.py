@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from lmray.cli.summary import StoreAccess, format_summary
@@ -104,6 +105,26 @@ def test_text_gets_the_answer_of_the_nearest_row_and_never_that_of_a_scored_row(
     itself = compare(scored, scored, task=ExactMatch()).details
     assert not itself["scores"] and "no nearest training row" in itself["notes"][-1]
     assert compare_with_baselines(train, scored, {"tuned": [(Loss(), ())]}) is None
+
+
+def test_a_model_does_not_beat_the_baselines_by_rows_that_it_was_trained_on():
+    train = [chat(f"question {n}", f"answer {n}") for n in range(30)]
+    scored = [*train[:20], *(chat(f"question {n}", f"answer {n}") for n in range(30, 40))]
+    remembered = [example.completion if example in train else "?" for example in scored]
+
+    def find_seen(examples):
+        return np.array([example in train for example in examples])
+
+    details = compare(train, scored, remembered, ExactMatch(), find_seen=find_seen).details
+    nearest = details["scores"]["nearest training row"]
+    assert (nearest["verdicts"], nearest["num_fitted"]) == ({"tuned": "not distinguishable"}, 30)
+    result = Result("succeeded", "run", metrics={"eval.exact_match": 0.667}, details={"baselines": details})
+    assert "on the 10 unseen rows: tuned 0," in " ".join(format_summary(result, None, width=100))
+    page = "".join(render_training_baselines(result, None))
+    assert "20 of the scored rows" in page and "0.667" not in page
+
+    all_seen = compare(train, train, task=ExactMatch(), find_seen=find_seen).details
+    assert not all_seen["scores"] and "all 30 rows" in all_seen["notes"][0]
 
 
 def test_only_good_answers_are_learned():

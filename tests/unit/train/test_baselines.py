@@ -80,12 +80,27 @@ def test_a_failing_baseline_leaves_the_run_and_an_evaluation_has_baselines_only_
     whole = run_in_process(make_job(EvaluateCommand(["router"], "decision", data, max_examples=5)))
     assert "baselines" not in whole.details
 
+    data = [str(write_jsonl(tmp_path / "new.jsonl", make_rows(range(200, 230))))]
     split = run_in_process(make_job(EvaluateCommand(["router", "base"], "decision", data, split=0.3)))
     linear = split.details["baselines"]["scores"]["linear classifier"]
     assert linear["num_fitted"] == 30 - split.details["rows"]
     for label, metrics in split.details["targets"].items():
         lead = metrics["eval.accuracy"] - linear["metrics"]["eval.accuracy"]
         assert linear["deltas"][label]["eval.accuracy"]["delta"] == pytest.approx(lead)
+
+
+@pytest.mark.integration
+def test_a_training_and_an_evaluation_compare_only_the_rows_that_the_model_has_not_seen(job, tmp_path):
+    write_jsonl(tmp_path / "test.jsonl", make_rows(range(20, 44)))
+    result = run_here(job, tmp_path / "scratch")
+    baselines = result.details["baselines"]
+    assert (baselines["unseen"]["num_seen"], baselines["unseen"]["num_rows"]) == (10, 14)
+    assert baselines["suspects"]["num_checked"] == 30
+
+    data = [str(tmp_path / "test.jsonl")]
+    details = run_in_process(make_job(EvaluateCommand(["router", "base"], "decision", data, split=0.5))).details
+    unseen = details["baselines"]["unseen"]
+    assert unseen["num_seen"] == details["seen_rows"]["router"] == details["rows"] - unseen["num_rows"]
 
 
 def test_the_next_run_is_a_valid_job_that_keeps_the_earlier_run():
