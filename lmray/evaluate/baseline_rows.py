@@ -18,6 +18,8 @@ NUM_TEMPLATE_ROWS = 200
 """The number of rows in which the text that all inputs share is looked for."""
 MIN_SHARED = 0.9
 """A line that this share of the inputs has is an instruction, which tells no rows apart."""
+MIN_INSTRUCTION_CHARS = 200
+"""Shorter lines that some inputs lack may be a field of the row, whose absence tells its label."""
 MIN_AFFIX_CHARS = 20
 
 
@@ -123,6 +125,9 @@ def _find_template(texts: Sequence[str]) -> _Template:
 
     counts = Counter(line for text in distinct for line in set(text.split("\n")))
     lines = frozenset(line for line, count in counts.items() if count >= MIN_SHARED * len(distinct))
+    optional = {line for line in lines if counts[line] < len(distinct)}
+    if sum(map(len, optional)) < MIN_INSTRUCTION_CHARS:
+        lines -= optional
 
     # An instruction may also stand on the same line as the row's own text.
     rests = list(map(_Template(lines).strip, distinct))

@@ -150,6 +150,14 @@ def test_a_long_shared_instruction_does_not_crowd_out_the_input(is_system):
     assert rows.queries == [SCORED[0].prompt[0]["content"]] and not rows.is_clipped
 
 
+def test_a_short_line_that_most_rows_have_may_tell_the_label():
+    def make_orders(numbers: range) -> list[Example]:
+        return [chat(f"order {n}\nverified", "ok") if n % 12 else chat(f"order {n}", "fraud") for n in numbers]
+
+    outcome = compare(make_orders(range(120)), make_orders(range(240, 264)))
+    assert get_scores(outcome)["linear classifier"] == 1.0
+
+
 def test_other_conversations_are_no_labels_but_labels_that_no_scored_row_has_are():
     stories = [chat(f"story {n}", f"Once upon a time, number {n}.") for n in range(5)]
     outcome = compare([*TRAIN, *stories], make_tickets(range(100, 110), ("card", "pay")))
