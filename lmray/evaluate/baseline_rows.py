@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -111,7 +112,11 @@ def clip_text(text: str, max_chars: int) -> str:
 
 
 def _join_prompt(example: Example) -> str:
-    return "\n".join(turn["content"] or "" for turn in example.prompt)
+    lines = []
+    for turn in example.prompt:
+        lines.append(turn["content"] or "")
+        lines += [json.dumps(call["function"], ensure_ascii=False) for call in turn.get("tool_calls") or ()]
+    return "\n".join(lines)
 
 
 def _identify_input(example: Example, text: str) -> int:

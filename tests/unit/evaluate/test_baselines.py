@@ -158,6 +158,18 @@ def test_a_short_line_that_most_rows_have_may_tell_the_label():
     assert get_scores(outcome)["linear classifier"] == 1.0
 
 
+def test_earlier_tool_calls_are_part_of_the_input():
+    def make_call(city: str, unit: str) -> Example:
+        call = {"type": "function", "function": {"name": "weather", "arguments": {"city": city, "unit": unit}}}
+        question, answer = chat("And there?", f"Rain in {city}.").messages
+        turns = ({"role": "assistant", "content": "", "tool_calls": [call]}, {"role": "tool", "content": "rain"})
+        return Example((question, *turns, answer), "calls.jsonl:1")
+
+    train = [make_call(city, "C") for city in ("Oslo", "京都", "Lima")]
+    outcome = compare(train, [make_call("京都", "F"), make_call("Lima", "F")], task=ExactMatch())
+    assert get_scores(outcome, "eval.exact_match") == {"nearest training row": 1.0}
+
+
 def test_other_conversations_are_no_labels_but_labels_that_no_scored_row_has_are():
     stories = [chat(f"story {n}", f"Once upon a time, number {n}.") for n in range(5)]
     outcome = compare([*TRAIN, *stories], make_tickets(range(100, 110), ("card", "pay")))
