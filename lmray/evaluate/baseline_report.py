@@ -33,6 +33,7 @@ NEAREST_ROW = "nearest training row"
 BETTER = "better"
 NOT_DISTINGUISHABLE = "not distinguishable"
 WORSE = "worse"
+NEXT_RUN_START = '<div id="next-run">'
 Bounds = Mapping[str, Mapping[str, float]]
 """By metric, the fields of a `ScoreInterval` or a `MetricDelta` of `lmray.evaluate.confidence`."""
 
@@ -196,11 +197,19 @@ def render_training_baselines(result: Result | None, folder: Path) -> Iterator[s
         elsewhere = (
             "Run it where you started this run. On a cluster, add the overrides to the command that you submitted."
         )
+        yield NEXT_RUN_START
         yield render_paragraph(f"To {next_run['purpose']}:")
         yield render_preformatted(format_next_run(result.run, next_run))
         yield render_paragraph(elsewhere, "quiet")
+        yield "</div>"
     if (suspects := baselines.get("suspects")) is not None:
         yield from render_suspect_labels(folder, suspects["num_checked"])
+
+
+def remove_next_run(html: str) -> str:
+    """A training's report without the command to try next, for a reader who has neither its job file nor a shell."""
+    before, _, rest = html.partition(NEXT_RUN_START)
+    return before + rest.partition("</div>")[2]
 
 
 def render_evaluation_baselines(result: Result) -> Iterator[str]:

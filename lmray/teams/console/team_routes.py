@@ -23,6 +23,7 @@ from lmray.config.tree import to_yaml_names
 from lmray.config.writer import to_inline_yaml
 from lmray.data.spec import READER_FIELDS
 from lmray.errors import LmrayError
+from lmray.evaluate.baseline_report import remove_next_run
 from lmray.inference.protocol.failures import HttpError, RequestError
 from lmray.job import ModelSpec
 from lmray.serve.fine_tuning_plan import FineTuningPlan
@@ -261,7 +262,8 @@ def _format_lines(tree: Mapping[str, Any]) -> Iterator[str]:
 
 def redact_report(html: str, names: Mapping[str, str]) -> str:
     """A training report with each key of `names` replaced by its value, and without its last section: the job as the
-    server ran it, with the operator's settings."""
+    server ran it, with the operator's settings. The command to try next goes too, since it may repeat those."""
+    html = remove_next_run(html)
     escaped = {escape(text): escape(name) for text, name in names.items()}
     pattern = "|".join(map(re.escape, sorted(escaped, key=len, reverse=True)))
     return re.sub(pattern, lambda match: escaped[match[0]], html.partition(render_heading("Job"))[0])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 import zipfile
+from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
@@ -14,13 +15,15 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
 from lmray.config.places import cache_root
+from lmray.context import Result
+from lmray.evaluate.baseline_report import render_training_baselines
 from lmray.job import load
 from lmray.on_ray.console import RayCluster
 from lmray.serve.http.page import HELPERS
 from lmray.store.audit.log import AuditLog
 from lmray.teams.console.cluster_routes import ClusterRoutes
 from lmray.teams.console.routes import FOLDER
-from lmray.teams.console.team_routes import summarize_validation
+from lmray.teams.console.team_routes import redact_report, summarize_validation
 from lmray.teams.fine_tuned import FineTunedModel
 from tests.unit.serve.stores import SmallStore
 from tests.unit.teams.console.endpoints import (
@@ -142,6 +145,15 @@ def test_runs_and_registry_lead_to_reports(keyed):
     assert entry["versions"][-1]["run"] == id
     for name in ("%2e%2e", "..%2fartifacts", "%2fetc", "none"):
         assert root.get(f"{API}/runs/{name}/yaml").status_code == 404, name
+
+
+def test_a_teams_report_has_no_command_with_the_operators_settings():
+    next_run = {"purpose": "score it", "overrides": {"evaluate.tasks": "[{name: judge, prompt: secret}, f1]"}}
+    details = {"baselines": {"scores": {}, "failed": {}, "notes": ["There are none."], "next": next_run}}
+    page = "".join(render_training_baselines(Result("succeeded", "/store/runs/a", details=details), Path()))
+    shown = redact_report(f"{page}<div>curves</div>", {"/store": "STORE"})
+    assert "secret" in page and "lmray run" not in shown and "secret" not in shown
+    assert shown.endswith("There are none.</p><div>curves</div>")
 
 
 def test_preview_reads_the_uploaded_file(keyed):
