@@ -141,6 +141,7 @@ class TeamRoutes:
         used = [file for file in files.iterate(team) if file.id in record.file_ids]
         roots = (store.location, str(store.root))
         names = {f"{root}/{files.get_key(file)}": file.filename for root in roots for file in used}
+        names |= {Path(files.get_key(file)).name: file.filename for file in used}  # as the tables of rows have it
         names |= {record.template["model"]["source"]: record.request.model, **dict.fromkeys(roots, "STORE")}
         return redact_report(html, names)
 

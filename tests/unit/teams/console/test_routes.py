@@ -147,6 +147,11 @@ def test_runs_and_registry_lead_to_reports(keyed):
         assert root.get(f"{API}/runs/{name}/yaml").status_code == 404, name
 
 
+def test_a_teams_report_names_rows_by_the_teams_own_file_name(keyed):
+    page = keyed.ann.get(f"{API}/jobs/{keyed.job['id']}/report").json()["html"]
+    assert re.search(r">tickets\.xlsx:\d+", page) and keyed.file not in page
+
+
 def test_a_teams_report_has_no_command_with_the_operators_settings():
     next_run = {"purpose": "score it", "overrides": {"evaluate.tasks": "[{name: judge, prompt: secret}, f1]"}}
     details = {"baselines": {"scores": {}, "failed": {}, "notes": ["There are none."], "next": next_run}}
