@@ -94,7 +94,7 @@ class JobResult(Result):
         return self._history
 
     def read_errors(self, target: str | None = None) -> pandas.DataFrame:
-        """Reads all scored validation rows of a training or an evaluation from the store, the worst rows first.
+        """Reads the scored validation rows of a training or an evaluation from the store, the worst rows first.
 
         Args:
             target: The label of one of an evaluation's targets. The default is the last target, whose `metrics` the

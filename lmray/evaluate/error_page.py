@@ -109,18 +109,20 @@ def _describe_table(table: ErrorTable, sheet: str | None) -> str:
     rows = table.rows
     scores = [row.scores[table.metric] for row in rows if table.metric in row.scores]
     sentences = []
-    if table.better == "max" and is_right_or_wrong(rows, table.metric):
+    if table.better == "max" and is_right_or_wrong(rows, table.metric) and not table.num_omitted:
         sentences.append(f"Wrong: {scores.count(0.0):,} of {len(scores):,} rows.")
 
     order = f"the {'highest' if table.better == 'min' else 'lowest'} {_label_score(table.metric)}"
     if any(row.confidence is not None for row in rows):
         order = "the most confident errors"
-    sentences.append(f"Here are the worst {min(len(rows), MAX_WORST_ROWS)} of {len(rows):,}, {order} first.")
+    num_rows = len(rows) + table.num_omitted
+    sentences.append(f"Here are the worst {min(len(rows), MAX_WORST_ROWS)} of {num_rows:,}, {order} first.")
 
     if sheet is None:
         sentences.append("This run has not recorded their files and rows; lmray evaluate does.")
     else:
-        sentences.append(f"All are in {sheet}, in the run's folder.")
+        listed = f"The worst {len(rows):,}" if table.num_omitted else "All"
+        sentences.append(f"{listed} are in {sheet}, in the run's folder.")
     if any(row.sheet_row is not None for row in rows):
         sentences.append("Cells have line breaks, so each row has its line in an editor, and its row in a spreadsheet.")
     return render_paragraph(" ".join(sentences), "quiet")

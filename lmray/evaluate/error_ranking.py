@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from lmray.common.logs import get_logger
 from lmray.data.base import Example
@@ -25,6 +26,8 @@ from lmray.store.storage.files import sha256_json
 
 RowValues = Mapping[str, Mapping[int, float]]
 """By metric, without `eval.`, the value of each row that has one, by the row's index among the held-out examples."""
+MAX_UNANSWERED_ROWS = 20_000
+"""A loss is measured on all validation rows, however many. Only this many of the worst are copied into the table."""
 logger = get_logger(__name__)
 
 
@@ -74,11 +77,20 @@ def rank_rows(
         preferred: The metric, without `eval.`, that orders the rows if they have it.
     """
     values = {**(values or {}), **_collect_losses(result, held_out)}
+    # A task's score says more than a method's score or a loss, also if it is a plug-in's, which has no rank.
+    names = {name for record in result.completions for name in record.scores} or values.keys()
+
+    num_omitted = 0
     if result.completions:
         indices = sample_evenly(range(len(held_out.examples)), args.max_examples)
         records = result.completions
     else:
         indices = sorted({index for by_index in values.values() for index in by_index})
+        if len(indices) > MAX_UNANSWERED_ROWS:
+            num_omitted = len(indices) - MAX_UNANSWERED_ROWS
+            metric, better = _choose_order(names, preferred)
+            indices.sort(key=lambda index: _rank_scores(_get_scores(values, index), None, metric, better))
+            indices = indices[:MAX_UNANSWERED_ROWS]
         records = [None] * len(indices)
 
     locations = get_locations(held_out.examples)
@@ -86,14 +98,10 @@ def rank_rows(
     rows = []
     for position, (index, record) in enumerate(zip(indices, records, strict=True)):
         row = _describe_example(held_out.examples[index], places[position])
-        scores = {name: by_index[index] for name, by_index in values.items() if index in by_index}
         if record is not None:
             row = _add_completion(row, record, position)
-        rows.append(replace(row, scores=_keep_finite({**scores, **row.scores})))
-
-    # A task's score says more than a method's score or a loss, also if it is a plug-in's, which has no rank.
-    names = {name for record in result.completions for name in record.scores} or values.keys()
-    return _sort_rows(rows, names, preferred)
+        rows.append(replace(row, scores={**_get_scores(values, index), **row.scores}))
+    return _sort_rows(rows, names, preferred, num_omitted)
 
 
 def rank_completions(records: Sequence[CompletionRecord]) -> ErrorTable | None:
@@ -152,30 +160,42 @@ def _add_completion(row: ErrorRow, record: CompletionRecord, position: int) -> E
     )
 
 
+def _get_scores(values: RowValues, index: int) -> dict[str, float]:
+    return _keep_finite({name: by_index[index] for name, by_index in values.items() if index in by_index})
+
+
 def _keep_finite(scores: Mapping[str, float]) -> dict[str, float]:
     return {name: float(value) for name, value in scores.items() if math.isfinite(value)}
 
 
-def _sort_rows(rows: Sequence[ErrorRow], names: Collection[str], preferred: str | None) -> ErrorTable | None:
-    """`rows` as a table, ordered by `preferred` or else by the main one of the scores `names`."""
+def _sort_rows(
+    rows: Sequence[ErrorRow], names: Collection[str], preferred: str | None, num_omitted: int = 0
+) -> ErrorTable | None:
     if not rows or not names:
         return None
+    metric, better = _choose_order(names, preferred)
+    ranked = sorted(rows, key=lambda row: _rank_scores(row.scores, row.confidence, metric, better))
+    return ErrorTable(metric, better, ranked, num_omitted)
+
+
+def _choose_order(names: Collection[str], preferred: str | None) -> tuple[str, Literal["min", "max"]]:
+    """The score that orders the rows, with its direction: `preferred`, or else the main one of the scores `names`."""
     main_names = (name.removeprefix("eval.") for name in MAIN_METRICS)
     metric = next((name for name in (preferred, *main_names) if name is not None and name in names), min(names))
-    better = "min" if get_metric(f"eval.{metric}").better == "min" else "max"
+    return metric, "min" if get_metric(f"eval.{metric}").better == "min" else "max"
 
-    def rank(row: ErrorRow) -> tuple[float, ...]:
-        score = row.scores.get(metric)
-        if score is None:
-            return (math.inf,)
 
-        # Most rows tie if an answer is either right or wrong. Then confidently wrong is worst, and unsure comes next.
-        confidence = row.confidence or 0.0
-        return (
-            score if better == "max" else -score,
-            confidence if score else -confidence,
-            row.scores.get("preference_margin", 0.0),
-            -row.scores.get("loss", 0.0),
-        )
+def _rank_scores(scores: Mapping[str, float], confidence: float | None, metric: str, better: str) -> tuple[float, ...]:
+    """The sort key of a row, which is the lowest for the worst row."""
+    score = scores.get(metric)
+    if score is None:
+        return (math.inf,)
 
-    return ErrorTable(metric, better, sorted(rows, key=rank))
+    # Most rows tie if an answer is either right or wrong. Then confidently wrong is worst, and unsure comes next.
+    confidence = confidence or 0.0
+    return (
+        score if better == "max" else -score,
+        confidence if score else -confidence,
+        scores.get("preference_margin", 0.0),
+        -scores.get("loss", 0.0),
+    )

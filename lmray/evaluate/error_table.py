@@ -54,13 +54,15 @@ class ErrorRow:
 
 @dataclass(frozen=True)
 class ErrorTable:
-    """All scored rows of one model."""
+    """The scored rows of one model."""
 
     metric: str
     """The score that orders the rows, without `eval.`."""
     better: Literal["min", "max"]
     rows: Sequence[ErrorRow]
     """Worst first. Rows without the score come last."""
+    num_omitted: int = 0
+    """The further rows, which are better, and too many to copy."""
 
     def to_columns(self) -> dict[str, list[Value]]:
         """The columns of the sheet and of the DataFrame. A column that no row has is left out."""
@@ -92,7 +94,7 @@ def name_table_file(label: str) -> str:
 
 def save_error_table(table: ErrorTable, folder: Path, label: str) -> str:
     """Writes both files of target `label` into a run folder, and returns the name of the CSV file."""
-    stored = {"metric": table.metric, "better": table.better, "rows": [vars(row) for row in table.rows]}
+    stored = vars(table) | {"rows": [vars(row) for row in table.rows]}
     write_atomic(folder / name_table_file(label), json.dumps(stored, ensure_ascii=False))
 
     columns = table.to_columns()
@@ -114,7 +116,8 @@ def parse_error_table(content: bytes | None, where: str) -> ErrorTable:
         raise ArtifactError(where, "is missing", hint=hint)
     try:
         stored = json.loads(content)
-        return ErrorTable(stored["metric"], stored["better"], [ErrorRow(**row) for row in stored["rows"]])
+        rows = [ErrorRow(**row) for row in stored["rows"]]
+        return ErrorTable(stored["metric"], stored["better"], rows, stored.get("num_omitted", 0))
     except (ValueError, TypeError, KeyError) as error:
         raise ArtifactError(where, f"is corrupt: {error!r}", hint=hint) from None
 

@@ -33,12 +33,16 @@ class RowChanges:
     """Rows with the same input and another expected answer."""
     num_only_before: int
     num_only_after: int
+    is_partial: bool = False
+    """Whether a table has only its model's worst rows."""
 
     def describe(self, before: str, after: str) -> str:
         """The counts as sentences. `before` and `after` are the labels of the two models."""
         gained, lost = ("fixed", "broke") if self.is_right_or_wrong else ("better", "worse")
         counts = f"{len(self.fixed):,} {gained}, {len(self.broken):,} {lost}, {self.num_unchanged:,} unchanged"
         text = f"From {before} to {after}, by {self.metric}: {counts}."
+        if self.is_partial:
+            return f"{text} Only rows among the worst of both are compared, so the largest changes may be missing."
 
         left_out = {
             "with another expected answer": self.num_relabeled,
@@ -89,6 +93,7 @@ def compare_rows(before: ErrorTable, after: ErrorTable) -> RowChanges | None:
         num_relabeled=len(relabeled),
         num_only_before=len(only_before),
         num_only_after=len(only_after),
+        is_partial=bool(before.num_omitted or after.num_omitted),
     )
 
 

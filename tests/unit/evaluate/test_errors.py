@@ -95,6 +95,18 @@ def test_losses_of_preference_rows_lead_to_their_rows_or_to_none():
     assert list_scored_examples(Loss(), score_lengths(rows), EvalData(ambiguous, rows), ARGS) is None
 
 
+def test_of_very_many_losses_only_the_worst_rows_are_copied(tmp_path, monkeypatch):
+    monkeypatch.setattr("lmray.evaluate.error_ranking.MAX_UNANSWERED_ROWS", 2)
+    held_out = EvalData([make_example(prompt, where=f"f.jsonl:{row}") for row, prompt in enumerate("pqrst", 1)], ())
+    losses = dict(enumerate([2.0, float("nan"), 1.0, 5.0, 3.0]))
+    table = rank_rows(TargetResult({}, ()), held_out, ARGS, values={"loss": losses})
+    assert [(row.prompt, row.row) for row in table.rows] == [("s", 4), ("t", 5)]
+
+    page = "".join(render_worst_rows(tmp_path, "tuned", {"tuned": save_error_table(table, tmp_path, "tuned")}, {}))
+    assert "worst 2 of 5" in page and "The worst 2 are in" in page
+    assert "may be missing" in compare_rows(table, table).describe("A", "B")
+
+
 def test_confident_errors_come_first_and_then_unsure_right_answers():
     examples = [make_example(prompt) for prompt in "pqrs"]
     table = rank(examples, "abab", confidence=[0.9, 0.6, 0.5, 0.99])
