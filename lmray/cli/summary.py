@@ -20,6 +20,7 @@ from lmray.evaluate.group_scores import describe_worst_groups
 from lmray.evaluate.headline import choose_headline_metric
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.evaluate.metric_table import describe_answer_shares, format_delta, format_name, list_compared_metrics
+from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.store.metrics.names import ANSWER_SHARES, SEEN_ROWS, get_metric
 
 if TYPE_CHECKING:
@@ -444,11 +445,13 @@ def _list_outputs(result: Result, access: StoreAccess | None) -> list[tuple[str,
         if access is not None and access.is_remote:
             name = result.run.rpartition("/")[2]
             outputs.append(("download", access.format_command("report", name, "--out", page)))
-    if sheets := list(details.get(ERROR_SHEETS, {}).values()):
-        outputs += [("errors", f"{result.run}/{sheet}") for sheet in sheets]
-        if access is not None and access.is_remote:
-            name = result.run.rpartition("/")[2]
-            outputs.append(("download", access.format_command("runs", "download", name, *sheets, "--out", name)))
+    sheets = list(details.get(ERROR_SHEETS, {}).values())
+    outputs += [("errors", f"{result.run}/{sheet}") for sheet in sheets]
+    if "suspects" in details.get("baselines", {}):
+        sheets.append(SUSPECTS_FILE)
+    if sheets and access is not None and access.is_remote:
+        name = result.run.rpartition("/")[2]
+        outputs.append(("download", access.format_command("runs", "download", name, *sheets, "--out", name)))
 
     if access is not None and result.artifact and result.status != "failed":
         if "steps" in details:  # a pipeline promotes by its own steps, behind its gates

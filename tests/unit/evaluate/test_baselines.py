@@ -296,3 +296,10 @@ def test_the_summary_repeats_the_users_own_command_with_the_overrides():
     assert "lmray submit job.yaml train.seed=1 name=b --follow" in summarize(StoreAccess(command=command))
     assert "lmray run '/my runs/a/job.yaml' name=b" in summarize(StoreAccess())
     assert "name=b" in summarize(StoreAccess(is_remote=True))
+
+
+def test_a_laptop_is_told_how_to_get_the_suspects():
+    baselines = {"scores": {}, "failed": {}, "notes": [], "suspects": {"num_checked": 9, "num_contradicted": 1}}
+    details = {"baselines": baselines, "error_sheets": {"tuned": "errors-tuned.csv"}}
+    lines = format_summary(Result("succeeded", "/runs/a", details=details), StoreAccess(is_remote=True), width=100)
+    assert f"download  lmray runs download a errors-tuned.csv {SUSPECTS_FILE} --out a" in lines
