@@ -19,6 +19,7 @@ from lmray.evaluate.task_choice import SAMPLE_SIZE, choose_tasks
 from lmray.inference.engines._native.slot_core import check_layer_types
 from lmray.job import TrainJob
 from lmray.models.default_models import SMALL_MODEL, SMALL_TEACHER
+from lmray.store.storage.files import sha256_json
 from lmray.train.final_evaluation import check_stop
 from lmray.train.finished import FinishedTrainer
 from lmray.train.planning.seen_rows import find_seen_rows, list_parents
@@ -80,7 +81,9 @@ def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Bas
 def choose_next_run(job: TrainJob, *, has_peaked: bool) -> NextRun:
     """The change that is most likely to help a model that does not beat the baselines, and that fits the same machine.
     `has_peaked` says that a validation before the last one was the best."""
-    stem = job.name[:MAX_STEM_CHARS]
+    stem = job.name
+    if len(stem) > MAX_STEM_CHARS:  # merely cut, a name that ends in a suffix would be proposed again
+        stem = f"{stem[: MAX_STEM_CHARS - 7]}-{sha256_json(stem)[:6]}"
     if _can_take_larger_model(job):
         overrides = {"name": f"{stem}-larger", "model.source": SMALL_TEACHER.source}
         if job.output is not None:  # an endpoint cannot serve versions of two base models under one name

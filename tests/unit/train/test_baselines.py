@@ -118,3 +118,4 @@ def test_the_next_run_is_a_valid_job_that_keeps_the_earlier_run():
     assert (larger.model.source, larger.output.artifact) == (SMALL_TEACHER.source, "router-larger")
     assert follow(other, has_peaked=True).train.learning_rate == 1e-5
     assert follow(other, has_peaked=False).train.num_train_epochs == 3
+    assert follow(follow(other, has_peaked=False), has_peaked=False).train.num_train_epochs == 6
