@@ -37,7 +37,8 @@ NOT_COMPARED = ("name", "storage")
 SCORE_SETTINGS = ("data", "evaluate", "method", "model digest", "model.chat_template", "model.add_tokens")
 """Prefixes of the settings that can change what a score measures."""
 ROW_SCORE_SETTINGS = {
-    "loss": ("model digest", "model.chat_template", "model.add_tokens"),
+    "loss": ("model digest", "model.chat_template", "model.add_tokens", "data.mask_"),
+    "preference_accuracy": ("method.name",),
     "preference_margin": ("method", "model digest"),
     "reward": ("method.rewards",),
     "greedy_reward": ("method.rewards",),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import openpyxl
@@ -137,6 +138,10 @@ def test_preference_rows_are_ranked_by_their_margin(method, tiny_model, tmp_path
         else:
             assert (row.expected if line["label"] else row.rejected) == line["completion"]
 
+    record = read_record(Path(result.run))
+    other = replace(record, job=record.job.replace(f"name: {method}", "name: simpo"))
+    assert "depends on method.name" in RunComparison([record, other]).describe_row_changes()[0]
+
 
 def test_decisions_are_compared_after_labels_were_corrected(tiny_model, tmp_path):
     teams = ("cards", "loans", "payroll")
@@ -179,6 +184,9 @@ def test_losses_of_different_base_models_are_not_compared(tiny_model, wide_model
         records.append(read_record(Path(result.run)))
     assert "not compared" in RunComparison(records).describe_row_changes()[0]
     assert "0 better, 0 worse, 8 unchanged" in RunComparison(records[:1] * 2).describe_row_changes()[0]
+
+    masked = replace(records[0], job=records[0].job.replace("mask_history: false", "mask_history: true"))
+    assert "depends on data.mask_history" in RunComparison([records[0], masked]).describe_row_changes()[0]
 
 
 def test_prompts_of_an_online_method_are_ranked_by_their_reward(tiny_model, tiny_data, tmp_path):
