@@ -184,7 +184,8 @@ def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
     if len(sources) < 2:
         return {}
     ends = np.cumsum([count for _, count in sources])
-    tokens = np.bincount(np.searchsorted(ends, table.sources, side="right"), table.lengths, minlength=len(ends))
+    rows = table.sources // 2 if prepared.is_paired else table.sources
+    tokens = np.bincount(np.searchsorted(ends, rows, side="right"), table.lengths, minlength=len(ends))
     by_source: dict[str, int] = {}
     for (source, _), count in zip(sources, tokens, strict=True):
         by_source[source] = by_source.get(source, 0) + int(count)

@@ -104,6 +104,8 @@ class PreparedTraining:
     """The validation rows that have a reference answer. None: all."""
     task_examples: Sequence[Example] | None = None
     """The validation rows on which the job's tasks score answers. None: all."""
+    is_paired: bool = False
+    """Whether `train` and `eval` have two sides of each row, as they have of preference data."""
 
     @property
     def references(self) -> Sequence[Example]:
@@ -248,6 +250,7 @@ def _prepare_preferences(
         search_sequences=None,
         row_counts=count_rows(examples, {"trained": train.examples, "held_out": validation.examples}, paired=True),
         chosen_sequences=select_chosen(validation.examples),
+        is_paired=True,
         packing_support=support,
     )
 

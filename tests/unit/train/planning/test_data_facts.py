@@ -44,6 +44,24 @@ def test_silent_data_faults_are_warned_about(prepared):
     assert "begin with two <|im_start|>" in warnings and "9 of" in warnings and "0.59% of the tokens" in warnings
 
 
+@pytest.mark.parametrize(
+    ("method", "answers"),
+    [("dpo", {"chosen": "yes", "rejected": "no"}), ("kto", {"completion": "yes", "label": True})],
+)
+def test_tokens_of_preference_data_are_counted_by_source(tiny_model, tmp_path, method, answers):
+    sources = []
+    for name, num_rows in (("a", 2), ("b", 6)):
+        rows = [{"prompt": f"{name}{number}", **answers} for number in range(num_rows)]
+        sources.append(str(write_jsonl(tmp_path / f"{name}.jsonl", rows)))
+
+    def summarize(*names):
+        job = tiny_job(tiny_model, names[0], tmp_path, data__eval=None, method=method)
+        job = job.changed({"data.train": [{"source": name} for name in names]})
+        return summarize_data(prepare_training(job), max_length=256)
+
+    assert summarize(*sources)["mixture"] == {name: summarize(name)["train_tokens"] for name in sources}
+
+
 def test_dropped_speaker_names_are_warned_about(tiny_model, tmp_path):
     turns = [{"role": "user", "content": "2+2?", "name": "ann"}, {"role": "assistant", "content": "4"}]
     job = tiny_job(tiny_model, write_jsonl(tmp_path / "r.jsonl", [{"messages": turns}]), tmp_path, data__eval=None)
