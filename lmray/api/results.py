@@ -116,7 +116,7 @@ class JobResult(Result):
         sheets = self.details.get(ERROR_SHEETS, {})
         if not sheets:
             allowed = "finished trainings and evaluations of this release, except those of embedders and rerankers"
-            hint = f"`lmray evaluate {self.artifact or 'ARTIFACT'} --data FILE` lists a model's errors"
+            hint = f"`lmray evaluate {self.artifact or 'ARTIFACT'} --data FILE --tasks loss` lists its worst rows"
             raise ArtifactError(f"run `{Path(self.run).name}`", "has no table of errors", allowed=allowed, hint=hint)
         label = target or list(self.details.get("targets", sheets))[-1]
         if label not in sheets:

@@ -75,10 +75,10 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         *_oom_section(run),
         *render_training_baselines(run.result, folder),
         *render_base_vs_tuned(run.metrics, run.deltas),
+        *render_worst_rows(folder, "tuned", run.error_sheets, run.completions),
         *render_confusions(dict(reversed([*run.completions.items()]))),  # `tuned` first
         *render_groups_section(folder),
         *render_judge_section(folder),
-        *render_worst_rows(folder, "tuned", run.error_sheets, run.completions),
         *render_call_section(folder, run.result and run.result.artifact, run.metrics),
         render_heading("Training curves"),
         render_cards(_list_training_figures(run)),
