@@ -40,6 +40,7 @@ nav:
       - concepts.md
       - Tutorials:
           - tutorials/cluster.md
+          - tutorials/labels.md
           - tutorials/sweep.md
           - tutorials/endpoint.md
       - laptop.md

@@ -40,14 +40,28 @@ NUM_EXPORTED = 200
 """The others are new tickets, on which no model is trained."""
 
 
+def mislabel(tickets: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """`tickets`, of which every fifth has one of the other teams."""
+    generator = random.Random(0)
+    noisy = list(tickets)
+    for index in range(0, len(tickets), 5):
+        text, team = tickets[index]
+        others = [other for other in SUBJECTS if other != team]
+        noisy[index] = (text, generator.choice(others))
+    return noisy
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--faulty", action="store_true", help="shift the teams' names by one, as a bad export might")
+    parser.add_argument("--noisy", action="store_true", help="give every fifth ticket a wrong team")
     parser.add_argument("--new", action="store_true", help="print 40 tickets that are not in the export")
     options = parser.parse_args()
     teams, tickets = list(SUBJECTS), make_tickets()
     names = dict(zip(teams, teams[1:] + teams[:1] if options.faulty else teams, strict=True))
     chosen = tickets[NUM_EXPORTED:][:40] if options.new else tickets[:NUM_EXPORTED]
+    if options.noisy:
+        chosen = mislabel(chosen)
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow(("ticket", "team"))
     writer.writerows((text, names[team]) for text, team in chosen)

@@ -67,9 +67,9 @@ class Reader:
         saved = self.clone.with_name("folder")
         return Path(saved.read_text(encoding="utf-8").strip()) if saved.exists() else self.clone
 
-    def follow(self, name: str) -> None:
+    def follow(self, name: str, *, has_gpu_part: bool = True) -> None:
         page, heading, _ = (ROOT / "docs" / "tutorials" / name).read_text(encoding="utf-8").partition(ON_GPUS)
-        assert heading
+        assert bool(heading) == has_gpu_part
         for language, block in FENCE.findall(page):
             text = re.sub(r"(?<=:)8265\b", str(self.ports["dashboard-port"]), block)
             text = re.sub(r"(?<=:)8000\b|(?<=port: )8000\b", str(self.endpoint_port), text)
@@ -187,6 +187,19 @@ def test_from_a_file_to_a_cluster(reader):
     if reader.has_real_model:
         assert float(base) <= 0.3 and float(tuned) >= 0.9
         assert reader.saw("lmray chat").split()[-1] == "network"
+
+
+def test_reading_errors_and_correcting_labels(reader):
+    reader.follow("labels.md", has_gpu_part=False)
+    with (reader.store / "runs" / "tickets" / "suspect-labels.csv").open(encoding="utf-8-sig") as file:
+        are_wrong = [int(suspect["row"]) % 5 == 2 for suspect in csv.DictReader(file)]  # every fifth, from line 2
+    assert all(are_wrong[:28]) and sum(are_wrong) == 37
+    assert "2 with another expected answer" in reader.saw("lmray report")
+    page = (reader.store / "runs" / "evaluate-tickets-production-tickets" / "comparison.html").read_text("utf-8")
+    ((fixed, broke),) = re.findall(r"(\d+) fixed, (\d+) broke", page)
+
+    if reader.has_real_model:
+        assert int(fixed) > 0 and int(broke) == 0
 
 
 def test_a_sweep_over_rank_alpha_and_pruning_ratio(reader):
