@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import NormalDist
 
 import numpy as np
@@ -48,6 +48,8 @@ class Sample:
     """Whether every row is right or wrong. All of the target's rows decide that, not those of one group."""
     is_fraction: bool
     """Whether every row has a score from 0 to 1."""
+    is_nonnegative: bool = False
+    """Whether no row has a negative score, as no loss has."""
 
     @classmethod
     def from_scores(cls, scores: RowScores) -> Sample:
@@ -55,7 +57,8 @@ class Sample:
         counts_N = np.array(scores.counts, dtype=float)
         is_fraction = bool(np.all((counts_N == 1) & (sums_N >= 0) & (sums_N <= 1)))
         is_binary = is_fraction and bool(np.isin(sums_N, (0, 1)).all())
-        return cls(np.array(scores.rows, dtype=int), sums_N, counts_N, is_binary, is_fraction)
+        is_nonnegative = bool(np.all(sums_N >= 0))
+        return cls(np.array(scores.rows, dtype=int), sums_N, counts_N, is_binary, is_fraction, is_nonnegative)
 
     def __len__(self) -> int:
         return len(self.rows_N)
@@ -69,9 +72,7 @@ class Sample:
         return (self.sums_N - self.value * self.counts_N) / self.counts_N.sum()
 
     def take(self, indices: np.ndarray) -> Sample:
-        return Sample(
-            self.rows_N[indices], self.sums_N[indices], self.counts_N[indices], self.is_binary, self.is_fraction
-        )
+        return replace(self, rows_N=self.rows_N[indices], sums_N=self.sums_N[indices], counts_N=self.counts_N[indices])
 
     def split(self, grouping: Grouping) -> dict[int, np.ndarray]:
         """By group, the indices of its rows in this sample. A group without rows is left out."""
@@ -91,7 +92,11 @@ def estimate_score(sample: Sample) -> Estimate:
     # Wilson's interval is conservative for graded scores, and has a width even if a small group's rows all agree.
     if sample.is_fraction:
         return Estimate(sample.value, *wilson_interval(sample.value, len(sample)))
-    return _estimate_by_t(sample.value, sample.compute_residuals())
+
+    estimate = _estimate_by_t(sample.value, sample.compute_residuals())
+    if sample.is_nonnegative and estimate.low is not None:
+        return replace(estimate, low=max(estimate.low, 0.0))
+    return estimate
 
 
 def estimate_change(new: Sample, old: Sample) -> Estimate:

@@ -127,3 +127,9 @@ def test_one_damaged_group_of_77_is_found_while_the_score_of_all_rows_rises():
             "label 5"
         ]
     assert num_found >= 0.9 * num_trials
+
+
+def test_the_interval_of_a_loss_ends_at_zero_but_not_that_of_a_signed_reward():
+    group = np.arange(3)
+    assert estimate_score(make_sample([0.1, 0.1, 4.0, 2.0]).take(group)).low == 0
+    assert estimate_score(make_sample([0.1, 0.1, 4.0, -2.0]).take(group)).low < 0

@@ -243,3 +243,17 @@ def test_the_loss_of_a_group_is_that_of_its_rows_alone(tiny_model, tmp_path):
     assert run_in_process(job).status == "already-done"
     data.write_text(data.read_text().replace(",y", ",w"))
     assert '"w"' in json.dumps(run_in_process(job).details["groups"])
+
+
+@pytest.mark.integration
+def test_preference_data_has_the_loss_of_each_source(tiny_model, tmp_path):
+    sources = []
+    for name, num_rows in (("a", 4), ("b", 8)):
+        rows = [{"prompt": f"{name}{number}", "chosen": "yes", "rejected": "no"} for number in range(num_rows)]
+        sources.append({"source": str(write_jsonl(tmp_path / f"{name}.jsonl", rows))})
+    job = tiny_job(tiny_model, sources[0]["source"], tmp_path / "store", method="dpo")
+    changes = {"data.train": sources, "data.eval": {"sources": sources}, "evaluate.tasks": ["loss"]}
+
+    (table,) = run_in_process(job.changed(changes | {"train.max_steps": 1})).details["groups"]
+
+    assert {(Path(name).name, count) for name, count, _ in list_scores(table)} == {("a.jsonl", 4), ("b.jsonl", 8)}
