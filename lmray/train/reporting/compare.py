@@ -37,7 +37,7 @@ NOT_COMPARED = ("name", "storage")
 SCORE_SETTINGS = ("data", "evaluate", "method", "model digest", "model.chat_template", "model.add_tokens")
 """Prefixes of the settings that can change what a score measures."""
 ROW_SCORE_SETTINGS = {
-    "loss": ("model digest", "model.chat_template", "model.add_tokens", "data.mask_"),
+    "loss": ("model digest", "model.chat_template", "model.add_tokens", "data.mask_history", "data.mask_after_eos"),
     "preference_accuracy": ("method.name",),
     "preference_margin": ("method", "model digest"),
     "reward": ("method.rewards",),
