@@ -23,6 +23,7 @@ from lmray.components.sharding._ranks import DistributedCollectives
 from lmray.components.sharding._state import list_result_weights
 from lmray.components.sharding.base import RetryingWrite
 from lmray.errors import CheckpointError
+from lmray.models.precision import mixed_precision
 from lmray.models.tensors import save_tensors
 from lmray.store.runs.shards import assign_files, list_files
 
@@ -192,7 +193,8 @@ class DeepspeedModel(DistributedCollectives):
             group["lr"] = 0.0
         with torch.random.fork_rng():
             ids = torch.zeros(1, 2, dtype=torch.long, device=self.device)
-            outputs = self.model(input_ids=ids)
+            with mixed_precision(self.model):  # a trained bias is float32, beside its layer's 16-bit weight
+                outputs = self.model(input_ids=ids)
             values = outputs.logits if hasattr(outputs, "logits") else outputs.last_hidden_state  # an embedder's
             self.backward(values.sum() * 0.0, last=True)
         self.optimizer_step()
