@@ -74,15 +74,24 @@ class _NotValidatedError(Exception):
 def cache_final_losses(trainer: FinishedTrainer) -> None:
     """Keeps the last step's per-example losses, which a comparison needs for its confidence interval. Pruning and
     quantization change them."""
-    job = trainer.job
-    if (
-        job.evaluate.tasks
-        and trainer.final_losses
-        and not (job.method.prunes or job.quantize or drops_quantization(job))
-    ):
+    if trainer.final_losses and _shares_final_losses(trainer.job):
         cache = open_result_cache(trainer, "tuned")
         cache.values[LAST_LOSSES] = trainer.last_token_losses
         cache.get_or_compute(LOSSES, lambda: trainer.final_losses)
+
+
+def recover_final_losses(trainer: FinishedTrainer) -> FinishedTrainer:
+    """`trainer` with the losses that an earlier attempt has cached. A trainer that resumes after the last step has not
+    validated, and the cache does not outlast the ending."""
+    if trainer.final_losses or not _shares_final_losses(trainer.job):
+        return trainer
+    cached = open_result_cache(trainer, "tuned").values
+    return replace(trainer, final_losses=cached.get(LOSSES), last_token_losses=cached.get(LAST_LOSSES, []))
+
+
+def _shares_final_losses(job: TrainJob) -> bool:
+    """Whether the job has tasks, and these score the model that its last validation has measured."""
+    return bool(job.evaluate.tasks) and not (job.method.prunes or job.quantize or drops_quantization(job))
 
 
 def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:

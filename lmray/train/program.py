@@ -55,6 +55,7 @@ from lmray.train.final_evaluation import (
     EvaluationStoppedError,
     cache_final_losses,
     check_stop,
+    recover_final_losses,
     save_final_model,
 )
 from lmray.train.finished import FinishedTrainer, TrainingRecord, check_result_is_kept, is_trained, read_training_record
@@ -318,7 +319,7 @@ def _train_and_finish(
         check_stop(ctx)
         with watch_ending(trainer.job, ctx):
             record = _save_training(trainer, trained, peaks, options)
-    return end_run(
+    result = end_run(
         FinishedTrainer.from_trainer(trainer),
         trained,
         record,
@@ -328,6 +329,11 @@ def _train_and_finish(
         is_site=federated_round is not None,
     )
 
+    # A job with callbacks gets its record only now. Another ending needs the losses, which the result does not have.
+    if federated_round is None and result.status == "succeeded" and not (ctx.folder / TRAINED).is_file():
+        _save_record(record, ctx)
+    return result
+
 
 def _save_training(
     trainer: Trainer, trained: TrainedModel, peaks: Sequence[float], options: _TrainerOptions
@@ -336,14 +342,19 @@ def _save_training(
     ctx = trainer.ctx
     save_final_model(trained, ctx)
     trainer.warnings += trained.warnings
-    record = TrainingRecord.from_training(FinishedTrainer.from_trainer(trainer), trained, peaks)
+    finished = recover_final_losses(FinishedTrainer.from_trainer(trainer))
+    record = TrainingRecord.from_training(finished, trained, peaks)
 
     # Callbacks are told of the run's end with the state of their checkpoint, so after a failure a trainer must resume.
     has_callbacks = trainer.job.callbacks or options.callbacks
     if options.federated_round is None and not has_callbacks:
-        ctx.flush()  # the record must not reach a bucket before the weights
-        ctx.retry(f"saving the result of {ctx.folder}", partial(record.save, ctx.folder), hint=get_resume_hint(ctx))
+        _save_record(record, ctx)
     return record
+
+
+def _save_record(record: TrainingRecord, ctx: RunContext) -> None:
+    ctx.flush()  # the record must not reach a bucket before the weights
+    ctx.retry(f"saving the result of {ctx.folder}", partial(record.save, ctx.folder), hint=get_resume_hint(ctx))
 
 
 def _make_stopped_result(ctx: RunContext, started: float) -> Result:
