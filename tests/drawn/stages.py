@@ -28,7 +28,7 @@ from lmray.errors import LmrayError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import TrainJob
 from lmray.models.exporting.export import export
-from lmray.models.loading.quantization import flatten_int8_inputs, make_quantization_config
+from lmray.models.loading.quantization import disable_int8_autocast, flatten_int8_inputs, make_quantization_config
 from lmray.preflight import check_training
 from lmray.store.artifacts.artifact import Artifact, Artifacts, name_unquantized
 from lmray.store.metrics.events import read_attempts
@@ -161,7 +161,7 @@ class DrawnJob:
             shutil.rmtree(checkpoint)
         again = train(job)
         assert read_attempts(run_folder(job))[-1].after_step == self.resumed.metrics["train.steps"]
-        assert again.metrics.keys() == self.resumed.metrics.keys()
+        assert again.metrics.keys() == self.resumed.metrics.keys(), again.metrics.keys() ^ self.resumed.metrics.keys()
 
         files = [dict(self.artifacts.find(name).files) for name in ("again", "resumed")]
         if self.tolerance != EXACT:  # rounding changes the temperature that is fitted
@@ -285,6 +285,7 @@ class DrawnJob:
             settings = make_quantization_config(quantization, spec.dtype, config)
             base = _load_in_transformers(folder, config=config, dtype=spec.dtype, quantization_config=settings)
             flatten_int8_inputs(base)  # else a base with latent attention fails, with or without an adapter
+            disable_int8_autocast(base)  # plain transformers uses no autocast, but `compute_outputs` does
         else:
             base = _load_in_transformers(folder, config=config, dtype="float32")
         return compute_outputs(PeftModel.from_pretrained(base, "adapter").eval(), self.inputs)

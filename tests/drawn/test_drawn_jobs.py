@@ -25,6 +25,9 @@ CASES += [
     for number, draw in enumerate(read_fixed_draws())
 ]
 REGRESSIONS = {
+    "int8-float16": "method=reward model=llama adapter=head quantization=int8 dtype=float16",
+    "stopped-at-the-end": "method=distill model=gpt2 result=early tasks=retention",
+    "bias-zero2": "method=embed adapter=bias ranks=zero2 dtype=bfloat16",
     "reloaded-images": "method=simpo images=trained model=idefics3 adapter=full tasks=matches",
     "text-in-parts": "method=kto model=llava adapter=dora start=on_adapter tokens=added output=merged",
     "reward-images": "method=reward images=frozen model=gemma3",
