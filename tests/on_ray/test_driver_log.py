@@ -132,8 +132,11 @@ def test_a_replica_neither_waits_nor_fails_if_the_head_hangs_and_then_fails(monk
     is_asked = threading.Event()
     may_answer = threading.Event()
     callers = []
+    earlier_threads = set(threading.enumerate()) - {threading.current_thread()}
 
     def read_value(namespace, key):
+        if threading.current_thread() in earlier_threads:  # the listener of an earlier test may still poll
+            raise ConnectionError
         callers.append(threading.current_thread())
         is_asked.set()
         may_answer.wait(60)
