@@ -6,6 +6,7 @@ import json
 import shutil
 import string
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -23,8 +24,11 @@ from transformers import (
     Qwen3Model,
 )
 
+from lmray.data.question import NUM_FOLDS, Calibration, PosedQuestion, Question
+from lmray.models.call import DECISION_ROUTE, ModelCall
 from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.source import find_model
+from lmray.models.pooling.head import DecisionHead
 from lmray.store.storage.files import write_json
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
@@ -71,6 +75,16 @@ def save_model(folder: Path, kind: str, *, seed: int = 0) -> Path:
         write_json(folder / "1_Pooling" / "config.json", {"word_embedding_dimension": WIDTH, **modes})
     if kind == "decoder":
         write_json(folder / "config_sentence_transformers.json", {"prompts": PROMPTS})
+    return folder
+
+
+def add_head(folder: Path, choices=("billing", "cards", "other"), *, max_length=MAX_LENGTH, seed=0) -> Path:
+    """Makes the embedder in `folder` decide, with a random head and a temperature of 2."""
+    rng = np.random.default_rng(seed)
+    DecisionHead(4 * rng.normal(size=(len(choices), WIDTH)), rng.normal(size=len(choices)), max_length).save(folder)
+    question = Question("Which team?", tuple(choices))
+    replace(PosedQuestion.for_head(question), calibration=Calibration(2.0, [2.0] * NUM_FOLDS, 20)).save(folder)
+    ModelCall(DECISION_ROUTE, "greedy", labels=question.labels).save(folder)
     return folder
 
 

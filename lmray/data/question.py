@@ -68,6 +68,11 @@ class PosedQuestion:
     """The text before the input."""
     calibration: Calibration | None = None
 
+    @classmethod
+    def for_head(cls, question: Question) -> PosedQuestion:
+        """The question of an embedder, which has no prompt: its head has an output for each choice."""
+        return cls(question.instructions, question.choices, codes=(), preamble="")
+
     def save(self, folder: Path) -> None:
         write_json(folder / DECISION_FILE, asdict(self))
 

@@ -23,6 +23,8 @@ CHAT_METADATA_FILE = "lmray_chat.json"
 """Metadata file in a model folder that was built for `ChatSettings`."""
 DECISION_FILE = "decision.json"
 """File in an adapter or a model with the question that it was trained on; see `lmray.data.question`."""
+HEAD_FILE = "decision_head.safetensors"
+"""File in an embedder that decides, beside DECISION_FILE; see `lmray.models.pooling.head`."""
 CALL_FILE = "call.json"
 """File in an adapter or a model that says how it is called; see `lmray.models.call`."""
 CALL_FILES = (DECISION_FILE, CALL_FILE)

@@ -18,7 +18,7 @@ from typing import Any, Literal
 from lmray.config import dump
 from lmray.errors import ArtifactError
 from lmray.models.call import ModelCall
-from lmray.models.chat import CALL_FILES, DECISION_FILE, DEFAULT_CHAT, ChatSettings
+from lmray.models.chat import CALL_FILES, DECISION_FILE, DEFAULT_CHAT, HEAD_FILE, ChatSettings
 from lmray.models.pooling.layout import MODULES
 from lmray.models.pooling.spec import TOKENIZER, PoolingTask, infer_pooling_task
 from lmray.models.rope import RopeScaling
@@ -193,6 +193,13 @@ class SavedModel:
     def is_language_model(self) -> bool:
         """Whether it predicts tokens, as a decision model does too."""
         return self.task in ("generate", "decide")
+
+    @property
+    def has_head(self) -> bool:
+        """Whether it is an embedder that also decides, with a linear head."""
+        if isinstance(self.location, Artifact):
+            return HEAD_FILE in self.location.files
+        return (self.location / HEAD_FILE).is_file()
 
     @property
     def pooling(self) -> PoolingTask | None:

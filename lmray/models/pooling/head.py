@@ -1,0 +1,80 @@
+"""The linear head with which an embedder decides. Training, evaluation and endpoints all apply it here.
+
+Imports no torch. Shapes: E texts, D the embedding, C choices.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from safetensors import SafetensorError
+from safetensors import numpy as safetensors_numpy
+
+from lmray.errors import ArtifactError
+from lmray.models.chat import HEAD_FILE
+from lmray.models.pooling.encoder import EncodedInput, TextEncoder
+from lmray.store.storage.files import write_atomic
+
+MIN_NORM = 1e-12
+
+
+@dataclass(frozen=True, eq=False)
+class DecisionHead:
+    """Has one row for each choice of the `decision.json` beside it, in that order."""
+
+    weight_CD: np.ndarray
+    bias_C: np.ndarray
+    max_length: int
+    """The tokens to which every input is cut, in training as at an endpoint."""
+
+    def encode(self, encoder: TextEncoder, texts: Sequence[str]) -> list[EncodedInput]:
+        return encode_inputs(encoder, texts, self.max_length)
+
+    def compute_logprobs(self, embeddings_ED: np.ndarray) -> np.ndarray:
+        """(E, C) the log-probabilities of the choices, before any temperature."""
+        features_ED = normalize_embeddings(embeddings_ED, self.weight_CD.shape[1])
+        logits_EC = features_ED @ self.weight_CD.T + self.bias_C
+        return logits_EC - np.logaddexp.reduce(logits_EC, axis=1, keepdims=True)
+
+    def save(self, folder: Path) -> None:
+        tensors = {
+            "weight": np.ascontiguousarray(self.weight_CD, np.float32),
+            "bias": np.ascontiguousarray(self.bias_C, np.float32),
+            "max_length": np.array([self.max_length], np.int64),
+        }
+        write_atomic(folder / HEAD_FILE, safetensors_numpy.save(tensors))
+
+    @classmethod
+    def from_folder(cls, folder: Path) -> DecisionHead | None:
+        """The head of the embedder in `folder`, if it has one. Raises ArtifactError."""
+        path = folder / HEAD_FILE
+        return cls.from_bytes(path.read_bytes(), str(path)) if path.is_file() else None
+
+    @classmethod
+    def from_bytes(cls, content: bytes, where: str) -> DecisionHead:
+        """Raises ArtifactError unless `save` wrote `content`."""
+        hint = "register the model again"
+        try:
+            tensors = safetensors_numpy.load(content)
+            head = cls(tensors["weight"], tensors["bias"], int(tensors["max_length"][0]))
+        except (SafetensorError, KeyError, IndexError) as error:
+            raise ArtifactError(where, f"is corrupt: {error!r}", hint=hint) from None
+
+        if head.weight_CD.ndim != 2 or head.bias_C.shape != head.weight_CD.shape[:1]:
+            found = f"has a weight of the shape {head.weight_CD.shape}, and a bias of {head.bias_C.shape}"
+            raise ArtifactError(where, found, allowed="a row and a bias for each choice", hint=hint)
+        return head
+
+
+def encode_inputs(encoder: TextEncoder, texts: Sequence[str], max_length: int) -> list[EncodedInput]:
+    """An input is a query, as a text with a class is when the embedder is tuned."""
+    return encoder.encode_texts(texts, "query", max_length)
+
+
+def normalize_embeddings(embeddings_ED: np.ndarray, width: int | None = None) -> np.ndarray:
+    """The first `width` dimensions, at unit length. So it does not matter whether an engine has normalized them."""
+    kept_ED = np.asarray(embeddings_ED, np.float64)[:, :width]
+    return kept_ED / np.linalg.norm(kept_ED, axis=1, keepdims=True).clip(min=MIN_NORM)
