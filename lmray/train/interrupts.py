@@ -5,13 +5,16 @@ A step can be aborted at abort points, which all ranks pass in the same order: b
 decoder layer in the forward and the backward pass. Polling at every point would be slow, so rank 0 measures their rate
 and schedules the next poll half a second ahead. The result of one poll is broadcast asynchronously and read at the
 next, so no rank blocks. Steps that end before the first poll are never aborted.
+
+A poll is a collective, so the ranks must pass equally many points, or they hang. Where a rank's rows may decide how
+often it runs a layer, `fixed_abort_points` sees to that.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -148,12 +151,50 @@ def layer_abort_points(layers: Sequence[Any], check: Callable[[], None] | None) 
 def _with_check(call: Callable[..., Any], check: Callable[[], None]) -> Callable[..., Any]:
     def wrapper(*args: object, **kwargs: object) -> Any:
         check()
-        hidden = args[0] if args else kwargs.get("hidden_states")
-        if isinstance(hidden, torch.Tensor) and hidden.requires_grad:
-            hidden.register_hook(lambda _: check())
+        _hook_input(args, kwargs, check)
         return call(*args, **kwargs)
 
     return wrapper
+
+
+@contextmanager
+def fixed_abort_points(layers: Sequence[Any], check: Callable[[], None] | None) -> Iterator[None]:
+    """Like `layer_abort_points`, but the number of calls does not depend on what runs within the block: one for each of
+    `layers`, and a second one if gradients are enabled. Only a layer's first forward and backward pass have a point,
+    and the end of the block makes up for those that are missing. The block must not hold a collective that some ranks
+    reach after more layers than others."""
+    if check is None:
+        yield
+        return
+
+    # The indices of the layers that still lack their point.
+    forward = set(range(len(layers)))
+    backward = set(forward) if torch.is_grad_enabled() else set[int]()
+
+    def with_check(index: int, call: Callable[..., Any]) -> Callable[..., Any]:
+        def wrapper(*args: object, **kwargs: object) -> Any:
+            if index in forward:
+                forward.remove(index)
+                check()
+            if index in backward and torch.is_grad_enabled() and _hook_input(args, kwargs, check):
+                backward.remove(index)
+            return call(*args, **kwargs)
+
+        return wrapper
+
+    with replace_calls(layers, [with_check(index, get_current_call(layer)) for index, layer in enumerate(layers)]):
+        yield
+    for _ in range(len(forward) + len(backward)):
+        check()
+
+
+def _hook_input(args: Sequence[object], kwargs: Mapping[str, object], check: Callable[[], None]) -> bool:
+    """Has `check` called when the gradient of a layer's input is ready. Returns whether that input gets a gradient."""
+    hidden = args[0] if args else kwargs.get("hidden_states")
+    if not isinstance(hidden, torch.Tensor) or not hidden.requires_grad:
+        return False
+    hidden.register_hook(lambda _: check())
+    return True
 
 
 def throttle(poll: Callable[[], None], *, clock: Callable[[], float] = time.monotonic) -> Callable[[], None]:

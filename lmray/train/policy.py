@@ -52,7 +52,7 @@ from lmray.models.pooling.pooler import Pooler
 from lmray.models.precision import get_compute_dtype, mixed_precision
 from lmray.models.rope import uses_dynamic_rope
 from lmray.train.gradient_cache import iterate_surrogate_losses
-from lmray.train.interrupts import layer_abort_points
+from lmray.train.interrupts import fixed_abort_points, layer_abort_points
 from lmray.train.teacher import Teacher
 
 LossContext = Callable[[Batch], AbstractContextManager[object]]
@@ -165,6 +165,8 @@ class Policy:
         """Returns a batch's cached reference log-probabilities, or computes them; see `ReferenceCache.get`."""
         self.abort_check: Callable[[], None] | None = None
         """Called wherever a step may be aborted, which it does by raising StepAbortedError."""
+        self.fixes_abort_points = False
+        """Whether every micro-batch has equally many abort points, however many passes its rows take."""
         self._layers = find_decoder_layers(parallel.model)
 
         # GradScaler keeps its scale on the device of the first tensor that it scales. That must be the device of the
@@ -201,7 +203,7 @@ class Policy:
             stack.enter_context(kernels)
             for context in loss_contexts:
                 stack.enter_context(context)
-            stack.enter_context(self.abort_points())
+            stack.enter_context(self._micro_batch_abort_points())
             stack.enter_context(self._declare_packing(batch))
             return compute_loss(self, batch)
 
@@ -351,15 +353,22 @@ class Policy:
         was_training = self.model.training
         self.model.eval()
         try:
-            with mixed_precision(self.model), self.use_training_kernels(), self.abort_points():
+            with mixed_precision(self.model), self.use_training_kernels(), self._micro_batch_abort_points():
                 metrics = self.objective.eval_metrics(self, batch)
         finally:
             self.model.train(was_training)
         return {name: values.cpu().double().flatten() for name, values in metrics.items()}
 
     def abort_points(self) -> AbstractContextManager[None]:
-        """Within the block, each decoder layer calls `abort_check`, so that a long pass can be stopped early."""
+        """Within the block, each decoder layer calls `abort_check`, so that a long pass can be stopped early. All
+        ranks must run equally many passes there."""
         return layer_abort_points(self._layers, self.abort_check)
+
+    def _micro_batch_abort_points(self) -> AbstractContextManager[None]:
+        """`abort_points` for one micro-batch, whose passes may depend on its rows, as a pooler's do."""
+        if self.fixes_abort_points:
+            return fixed_abort_points(self._layers, self.abort_check)
+        return self.abort_points()
 
     def compute_gradients(
         self, micro_batches: MicroBatches, leaves: Sequence[torch.Tensor]

@@ -115,6 +115,8 @@ class Trainer:
             save_interval_s=job.train.save_interval_s,
         )
         self.policy.abort_check = self._interrupts.check if self.policy.parallel.can_abort_step else None
+        # Ranks that gather sharded weights run the same passes. Others need not, but must still poll together.
+        self.policy.fixes_abort_points = self.ctx.world_size > 1 and self.policy.parallel.is_replicated
 
         self._collator = collator
         self._source = source

@@ -35,6 +35,7 @@ REGRESSIONS = {
     "embedder-zero2": "method=embed ranks=zero2",
     "embedder-zero3": "method=embed ranks=zero3",
     "averaged-ranks": "method=sft model=llama adapter=adalora optimizer=schedule_free_adamw",
+    "unequal-passes": "method=embed_decoder adapter=dora ranks=auto optimizer=muon result=best",
 }
 CASES += [pytest.param(Draw.parse(text), id=name, marks=pytest.mark.slow) for name, text in REGRESSIONS.items()]
 

@@ -6,6 +6,7 @@ import itertools
 import json
 
 import pytest
+import torch
 from safetensors.torch import load_file
 
 from lmray.common.heartbeat import HEARTBEAT
@@ -15,7 +16,7 @@ from lmray.store.runs.checkpoints import list_committed
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import interrupts
-from lmray.train.interrupts import InterruptCheck, StepAbortedError
+from lmray.train.interrupts import InterruptCheck, StepAbortedError, fixed_abort_points
 from lmray.train.program import train
 from tests.support.stops import check_interrupts_always, stop_within_step
 
@@ -200,3 +201,39 @@ def test_no_long_step_starts_after_a_stop_request(places):
     places.lookout.record_step()
     with pytest.raises(StepAbortedError):
         places.lookout.sync_stop_signal()
+
+
+@pytest.mark.parametrize("num_passes", [0, 1, 3])
+@pytest.mark.parametrize("num_layers_run", [2, 3])
+@pytest.mark.parametrize("input_has_gradient", [False, True])
+def test_fixed_abort_points_do_not_depend_on_what_runs(num_passes, num_layers_run, input_has_gradient):
+    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(3)))
+    inputs = torch.ones(2, requires_grad=input_has_gradient)
+    points = []
+
+    with fixed_abort_points(list(model), lambda: points.append("training")):
+        with torch.no_grad():  # like a reference model's pass, which no backward pass follows
+            model[:num_layers_run](inputs)
+        losses = [model[:num_layers_run](inputs).sum() for _ in range(num_passes)]
+    if losses:
+        torch.stack(losses).sum().backward()
+
+    with torch.no_grad(), fixed_abort_points(list(model), lambda: points.append("validation")):
+        for _ in range(num_passes):
+            model[:num_layers_run](inputs)
+
+    assert points == ["training"] * 6 + ["validation"] * 3
+
+
+def test_fixed_abort_points_lie_within_the_forward_and_the_backward_pass():
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    events = []
+    for layer in model:
+        layer.register_forward_hook(lambda *_: events.append("layer"))
+
+    with fixed_abort_points(list(model), lambda: events.append("point")):
+        loss = model(torch.ones(2, requires_grad=True)).sum()
+    events.append("backward")
+    loss.backward()
+
+    assert events == ["point", "layer", "point", "layer", "backward", "point", "point"]
