@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal
 from lmray.components.methods.base import get_data_kind
 
 if TYPE_CHECKING:
+    from lmray.data.question import Question
     from lmray.job.train import TrainJob
 
 BATCH_SIZE = 8
@@ -61,6 +62,8 @@ LORA_RATE = 5e-4
 SHORT_RUN_EXAMPLES = 2000
 MAX_RATE = 1e-3
 """On the published grids, most runs at three times this rate diverged."""
+UNLISTED_CHOICES_FACTOR = 2
+"""A tiny model that learns a decision's choices from the rows alone takes this multiple, even beyond MAX_RATE."""
 MAX_FULL_RATE = 2e-5
 PREFERENCE_RATE = 2e-5
 """The learning rate of preference optimization for a model of REFERENCE_PARAMETERS."""
@@ -103,9 +106,11 @@ class Workload:
     prunes: bool = False
     method_rate: float | None = None
     """The method's own default learning rate, if it has one."""
+    question: Question | None = None
+    """What is asked about each row, if the rows are decisions."""
 
     def with_method(self, job: TrainJob) -> Workload:
-        """A copy with the method and the adapter of `job`."""
+        """A copy with the method, the adapter and the question of `job`."""
         is_full = job.adapter.artifact_kind == "model"
         return replace(
             self,
@@ -114,6 +119,7 @@ class Workload:
             is_online=job.method.rollout_config is not None,
             prunes=job.method.prunes,
             method_rate=job.method.get_train_defaults(is_full=is_full).get("learning_rate"),
+            question=job.data.question,
         )
 
 
@@ -299,6 +305,10 @@ def _choose_rate(workload: Workload, batch_size: int, epochs: float) -> tuple[fl
             rate *= 2
         rate = min(rate, MAX_RATE)
         reason = "by the model's size, the batch and the run's length"
+        has_unlisted_choices = workload.question is not None and not workload.question.list_choices
+        if has_unlisted_choices and workload.num_parameters <= TINY_PARAMETERS:
+            rate *= UNLISTED_CHOICES_FACTOR
+            reason = "by the model's size, the batch, the run's length and the many labels"
     else:
         lowest, highest = PREFERENCE_RATE_RANGE
         rate = PREFERENCE_RATE * math.sqrt(REFERENCE_PARAMETERS / workload.num_parameters)

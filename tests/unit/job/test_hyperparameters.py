@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from lmray.data.question import Question
 from lmray.job import TrainArgs
 from lmray.job.hyperparameters import (
     LONG_STEPS,
@@ -146,3 +147,11 @@ def test_only_many_long_answers_get_a_higher_rank():
     assert choose_settings(long).rank == 64
     assert choose_settings(describe(500_000, row_tokens=40)).rank == 16
     assert choose_settings(replace(long, family="preference")).rank == 16
+
+
+@pytest.mark.parametrize(
+    ("list_choices", "num_parameters", "rate"), [(False, 135e6, 2e-3), (True, 135e6, 1e-3), (False, 1e9, 1e-3)]
+)
+def test_only_a_tiny_model_takes_a_higher_rate_for_choices_that_no_prompt_lists(list_choices, num_parameters, rate):
+    question = Question("Which?", ("a", "b"), list_choices=list_choices)
+    assert choose_settings(describe(462, num_parameters=num_parameters, question=question)).learning_rate == rate
