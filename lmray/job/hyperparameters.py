@@ -28,6 +28,10 @@ MAX_EPOCH_STEPS = 500
 LARGE_BATCH_EXAMPLES = 128
 POOLING_BATCH_SIZE = 64
 """Rows per step of an embedder or a reranker, which are each other's negatives."""
+DECIDING_BATCH_SIZE = 32
+"""Rows per step of an embedder that decides, unless an epoch of POOLING_BATCH_SIZE has MIN_EPOCH_STEPS."""
+DECIDING_RATE = 3e-5
+"""For all weights of an embedder that decides. On eight rows a label, 1e-4 is worse than no tuning."""
 
 MIN_STEPS = 60
 """Minimum steps of a run, within MAX_EPOCHS; twice as many if early stopping can end it."""
@@ -200,7 +204,8 @@ def choose_eval_split(num_examples: int) -> float | None:
 def choose_batch_size(workload: Workload) -> int:
     """Sequences per optimizer step. Small data needs its steps more than a GPU needs its tokens."""
     if workload.family == "pooling":
-        return POOLING_BATCH_SIZE
+        is_small = workload.num_sequences < POOLING_BATCH_SIZE * MIN_EPOCH_STEPS
+        return DECIDING_BATCH_SIZE if workload.question is not None and is_small else POOLING_BATCH_SIZE
     if workload.is_online:
         return BATCH_SIZE
 
@@ -265,7 +270,7 @@ def _classify_method(job: TrainJob) -> MethodFamily:
 def _choose_epochs(workload: Workload, batch_size: int) -> tuple[float, str]:
     """The epochs and their reason. They are not whole numbers: one epoch less would cut the training by up to half."""
     if workload.family == "pooling":
-        usual = 1
+        usual = 1 if workload.question is None else EPOCHS
         min_steps = MIN_STEPS
     elif workload.family == "supervised":
         usual = EPOCHS
@@ -293,6 +298,8 @@ def _choose_rate(workload: Workload, batch_size: int, epochs: float) -> tuple[fl
     """The learning rate and its reason. The rate has one digit, since the loss is flat within a factor of 1.5."""
     if workload.method_rate is not None:
         return workload.method_rate, "the method's default"
+    if workload.family == "pooling" and workload.is_full and workload.question is not None:
+        return DECIDING_RATE, "for all weights, which should stay close to the embedder's own"
     if workload.family == "pooling":
         return (5e-5, "for all weights") if workload.is_full else (2e-4, "for LoRA")
 

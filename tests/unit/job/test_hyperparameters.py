@@ -24,6 +24,7 @@ METHODS = {
     "dpo": {"family": "preference"},
     "grpo": {"is_online": True, "method_rate": 1e-5},
     "embed": {"family": "pooling"},
+    "decide": {"family": "pooling", "is_full": True, "question": Question("Which?", ("a", "b"))},
 }
 
 
@@ -155,3 +156,9 @@ def test_only_many_long_answers_get_a_higher_rank():
 def test_only_a_tiny_model_takes_a_higher_rate_for_choices_that_no_prompt_lists(list_choices, num_parameters, rate):
     question = Question("Which?", ("a", "b"), list_choices=list_choices)
     assert choose_settings(describe(462, num_parameters=num_parameters, question=question)).learning_rate == rate
+
+
+@pytest.mark.parametrize(("num_rows", "expected"), [(616, (32, 3.47, 3e-5)), (20_000, (64, 1.29, 3e-5))])
+def test_an_embedder_that_decides_repeats_its_rows_at_a_low_rate(num_rows, expected):
+    chosen = choose_settings(describe(num_rows, **METHODS["decide"]))
+    assert (chosen.global_batch_size, chosen.num_train_epochs, chosen.learning_rate) == expected
