@@ -1,6 +1,6 @@
 """How good generated jobs are on test rows, beside half and twice their learning rate, TRL's recipe and baselines.
 
-    LMRAY_BENCH_DATA=FOLDER lmray bench defaults [--tasks labels,text,json,pairs] [--work FOLDER]
+    LMRAY_BENCH_DATA=FOLDER lmray bench defaults [--tasks labels,text,json,pairs,router] [--work FOLDER]
 
 `labels` (BANKING77), `text` (E2E) and `json` (BFCL) train the job of `lmray new train`, and `pairs` (BFCL) the job that
 the fine-tuning API drafts for DPO. Only its name, its store and its threads are changed. `lmray evaluate` then scores
@@ -11,16 +11,22 @@ The last lines of a table are the baselines of a run's report, fitted on the gen
 give answers and no probabilities, so they have no loss. `pairs` has none: its score is which of two given calls is the
 likelier, and a baseline that writes a call of its own chooses neither.
 
+`router` (BANKING77) trains the generated jobs of the language model and of an embedder, and asks both at an endpoint.
+Beside them stands the frozen embedder with a linear head. Its CPU seconds are those of the whole `lmray run`.
+
 The same command resumes. A run is named by its settings, so one `--work` folder serves several checkouts, and trains
-only the jobs that differ; after a change to the trainer, take a new folder. Nothing is timed, so two commands with
-`--threads 1` may share the tasks.
+only the jobs that differ; after a change to the trainer, take a new folder. Only CPU time is measured, so two
+commands with `--threads 1` may share the tasks.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import os
+import resource
+import statistics
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -28,15 +34,19 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import numpy as np
+import torch
+
 import lmray
-from lmray.api.runner.scaffold import DEFAULT_MODEL
+from lmray.api.runner.scaffold import DEFAULT_EMBEDDER, DEFAULT_MODEL
 from lmray.config import dump
 from lmray.config.places import cache_root
 from lmray.data.examples import read_examples
 from lmray.data.reasoning import split_reasoning
+from lmray.data.tokenization.decisions import get_input
 from lmray.evaluate.baselines import compare_with_baselines, score_baseline_answer, scores_answers
 from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
-from lmray.job import EvaluateJob, TrainJob, load
+from lmray.job import EvaluateJob, ServeJob, TrainJob, load
 from lmray.serve.fine_tuning_plan import DEFAULTS
 from lmray.store.metrics.names import get_metric
 from lmray.store.storage.files import sha256_json, write_atomic, write_json
@@ -47,7 +57,11 @@ from lmray.train.planning.prepare import read_job_examples
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from defaults_data import Splits, read_calls, split_json, split_labels, split_pairs, split_text
+from defaults_router import MAX_LENGTH, NUM_CLIENTS, ask_endpoints, format_accuracy, predict_frozen
 
+ROUTER = "router"
+ROUTER_ROWS = (616, 1001)
+"""Eight rows of each of the 77 intents in the file, and 13 to test."""
 GENERATED = "generated"
 TRL = "TRL's recipe"
 TRL_ADAPTER = {"name": "lora", "r": 32, "lora_alpha": 16, "lora_dropout": 0.05, "target_modules": ["q_proj", "v_proj"]}
@@ -190,18 +204,32 @@ class Bench:
                 )
         return scores
 
+    def read_cpu_seconds(self, name: str) -> float | None:
+        """The CPU time of the run `name`; None if it has been interrupted."""
+        path = self.work / "results" / f"{name}.seconds"
+        return float(path.read_text(encoding="utf-8")) if path.is_file() else None
+
     def _run_once(self, name: str, arguments: list[str]) -> str:
         """The JSON result of a command of lmray."""
         path = self.work / "results" / f"{name}.json"
         if not path.is_file():
             # With -P, the command imports the same lmray as this process, whatever the working directory.
             command = [sys.executable, "-P", "-m", "lmray", *arguments, "--json"]
+            is_resumed = (self.work / "store" / "runs" / name).exists()
+            started = _count_child_seconds()
             done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
             if done.returncode:
                 found = f"`lmray {' '.join(arguments)}` ended with code {done.returncode}"
                 raise SystemExit(f"{found}; the same benchmark command resumes")
+            if not is_resumed:
+                write_atomic(path.with_suffix(".seconds"), f"{_count_child_seconds() - started:.1f}")
             write_atomic(path, done.stdout)
         return path.read_text(encoding="utf-8")
+
+
+def _count_child_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def _describe_evaluation(task: Task, artifacts: Sequence[str], rows: Path) -> tuple[str, list[str]]:
@@ -253,21 +281,67 @@ def measure_task(bench: Bench, name: str, splits: Splits) -> str:
     for label, own in bench.score_baselines(task, arms[GENERATED], artifacts, test_rows).items():
         cells = [format_score(metric, own[metric]) if metric in own else "-" for metric in task.metrics]
         lines.append([label, "-", "-", *cells])
+    return _format_table(lines)
+
+
+def measure_router(bench: Bench, splits: Splits, embedder: str) -> str:
+    """The table of the task `router`, in Markdown. Its intervals are of the difference from the tuned embedder."""
+    rows = bench.write_rows(ROUTER, splits.train)
+    language_model, _ = bench.train(ROUTER, bench.generate_job(TASKS["labels"], rows))
+    job = lmray.new_job(rows, model=embedder, name="generated", local=True)
+    tuned, _ = bench.train(ROUTER, job)
+
+    engine = {"name": "native", "max_batch_size": NUM_CLIENTS, "max_length": MAX_LENGTH}
+    sections = {
+        tuned: {"model": {"source": f"artifact:{tuned}"}},
+        language_model: {"model": {"source": bench.model}, "adapters": [{"artifact": language_model}]},
+    }
+    endpoints = {}
+    for name, fields in sections.items():
+        shared = {"name": "bench", "storage": str(bench.work / "store"), "engine": engine}
+        endpoints[name] = ServeJob.model_validate(shared | fields)
+    texts = [str(row["text"]) for row in splits.test]
+    expected = np.array([row["category"] for row in splits.test])
+    torch.set_num_threads(bench.threads)
+    served = asyncio.run(ask_endpoints(endpoints, texts, bench.threads))
+    is_right = {name: expected == [one.choices[text] for text in texts] for name, one in served.items()}
+
+    title = f"{ROUTER}: {len(splits.train)} rows, {len(splits.test)} test rows"
+    lines = [[title, "accuracy", "CPU seconds to train", "requests per CPU second"], ["---"] * 4]
+    for label, name in (("generated, embedder", tuned), ("generated, language model", language_model)):
+        seconds = bench.read_cpu_seconds(name)
+        rates = served[name].rates
+        rate = f"{statistics.median(rates):.1f} ({min(rates):.1f}-{max(rates):.1f})"
+        accuracy = format_accuracy(is_right[name], is_right[tuned])
+        lines.append([label, accuracy, "resumed" if seconds is None else f"{seconds:.0f}", rate])
+
+    # Who fits a head by hand needs no validation rows, so the peer is also given those.
+    trained = {get_input(row): row.completion for row in read_job_examples(job).train}
+    whole_file = {str(row["text"]): str(row["category"]) for row in splits.train}
+    train_sets = [trained, whole_file]
+    for labels, predicted in zip(train_sets, predict_frozen(embedder, train_sets, texts), strict=True):
+        accuracy = format_accuracy(expected == predicted, is_right[tuned])
+        lines.append([f"frozen embedder, head on {len(labels)} rows", accuracy, "-", "-"])
+    return _format_table(lines)
+
+
+def _format_table(lines: Sequence[Sequence[str]]) -> str:
     return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
 def main() -> None:
     kind = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="lmray bench defaults", description=__doc__, formatter_class=kind)
-    parser.add_argument("--tasks", type=lambda text: text.split(","), default=list(TASKS), help="default: all")
+    names = [*TASKS, ROUTER]
+    parser.add_argument("--tasks", type=lambda text: text.split(","), default=names, help="default: all")
     parser.add_argument("--model", default=DEFAULT_MODEL)
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the number of training rows")
     parser.add_argument("--seed", type=int, default=0, help="of training; the rows stay the same")
     parser.add_argument("--threads", type=int, default=os.cpu_count())
     parser.add_argument("--work", type=Path, default=cache_root() / "bench" / "defaults", help="runs and results")
     arguments = parser.parse_args()
-    if unknown := set(arguments.tasks) - set(TASKS):
-        parser.error(f"unknown tasks: {', '.join(sorted(unknown))}; allowed: {', '.join(TASKS)}")
+    if unknown := set(arguments.tasks) - set(names):
+        parser.error(f"unknown tasks: {', '.join(sorted(unknown))}; allowed: {', '.join(names)}")
     data = Path(os.environ.get("LMRAY_BENCH_DATA", ""))
     if not (data / "banking77").is_dir() or not (data / "e2e_nlg").is_dir():
         raise SystemExit("set LMRAY_BENCH_DATA to the folder that holds banking77/ and e2e_nlg/")
@@ -276,6 +350,12 @@ def main() -> None:
     os.environ["LMRAY_STORE"] = str(bench.work / "store")  # this also keeps the commands off a saved cluster
     os.environ["OMP_NUM_THREADS"] = str(arguments.threads)
     for name in arguments.tasks:
+        if name == ROUTER:
+            num_train, num_test = ROUTER_ROWS
+            splits = split_labels(data, round(num_train * arguments.scale), num_test)
+            print(measure_router(bench, splits, DEFAULT_EMBEDDER), flush=True)
+            continue
+
         task = TASKS[name]
         splits = task.split(data, round(task.num_train * arguments.scale), task.num_test)
         print(measure_task(bench, name, splits), flush=True)
