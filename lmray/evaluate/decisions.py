@@ -24,6 +24,7 @@ from lmray.data.tokenization.table import IGNORED, TokenizedExample
 from lmray.errors import DataError, DivergenceError
 from lmray.evaluate.loss import held_out_batches
 from lmray.models.kernels.lm_loss import supervised_logits
+from lmray.models.pooling.head import DecisionHead
 from lmray.models.precision import mixed_precision
 
 if TYPE_CHECKING:
@@ -54,6 +55,8 @@ class DecisionTarget:
     """Whether the evaluated rows fit its temperature."""
     logprobs_fn: LogprobsFn | None = None
     """Runs the model, in place of `read_next_logprobs`."""
+    head: DecisionHead | None = None
+    """The head with which an embedder decides. It has an output for each choice of `trained`."""
 
     def make_prompt(self, tokenizer: PreTrainedTokenizerBase, question: Question) -> DecisionPrompt:
         """The model's own prompt, since its codes mean nothing in another; that of `question` if it has none, or was
@@ -64,10 +67,14 @@ class DecisionTarget:
 
         if trained.instructions != question.instructions:
             logger.warning(f"decision: a model is asked as it was trained, `{trained.instructions}`")
-        unknown = sorted(set(question.labels).difference(map(format_choice, trained.choices)))
-        if unknown:
-            logger.warning(f"decision: a model was not trained on {', '.join(unknown)}, and gets those rows wrong")
+        warn_of_unknown_labels(question, trained)
         return DecisionPrompt(tokenizer, trained)
+
+
+def warn_of_unknown_labels(question: Question, trained: PosedQuestion) -> None:
+    unknown = sorted(set(question.labels).difference(map(format_choice, trained.choices)))
+    if unknown:
+        logger.warning(f"decision: a model was not trained on {', '.join(unknown)}, and gets those rows wrong")
 
 
 @torch.no_grad()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 from collections.abc import Callable, Sequence
@@ -31,7 +32,7 @@ from lmray.data.reasoning import split_reasoning
 from lmray.data.responses import encode_answer_opening
 from lmray.data.tokenization.decisions import DecisionPrompt, get_input, pose_question
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, encode, encode_prompt
-from lmray.errors import DataError
+from lmray.errors import ConfigError, DataError
 from lmray.evaluate.answer_shares import measure_answer_shares
 from lmray.evaluate.completions import CompletionRecord, EngineFn, generate_completions, sample_evenly
 from lmray.evaluate.decisions import (
@@ -43,6 +44,7 @@ from lmray.evaluate.decisions import (
     compute_raw_confidences,
     list_labels,
     read_next_logprobs,
+    warn_of_unknown_labels,
 )
 from lmray.evaluate.episodes import EpisodeTarget, find_episode_task, run_episodes
 from lmray.evaluate.hosted.usage import ServerUsage
@@ -54,6 +56,7 @@ from lmray.evaluate.retrieval import RetrievalScores, score_retrieval
 from lmray.job import EvaluateArgs
 from lmray.job.inputs import list_inputs
 from lmray.models.loading.load import get_pad_token_id, get_stop_token_ids
+from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.rope import get_max_positions
 from lmray.store.artifacts.evaluations import SCORING_RULES
@@ -220,6 +223,25 @@ class ModelEvaluator:
                 runs_here=logprobs_fn is read_next_logprobs,
             )
 
+    def read_head_logprobs(
+        self, pooler: Pooler, head: DecisionHead, examples: Sequence[Example], *, batch_size: int
+    ) -> list[list[float]]:
+        """For each example, the log-probability of each output of an embedder's `head`."""
+        inputs = head.encode(pooler.encoder, [get_input(example) for example in examples])
+        if num_cut := sum(one.is_truncated for one in inputs):
+            logger.warning(f"decision: {num_cut} of {len(inputs)} inputs are truncated to the embedder's length")
+
+        def compute(*, batch_size: int, progress: Callable[[int], None]) -> list[list[float]]:
+            embeddings_ED = pooler.pool_inputs(
+                self.model, inputs, batch_size=batch_size, device=self.device, progress=progress
+            )
+            return head.compute_logprobs(embeddings_ED.float().cpu().numpy()).tolist()
+
+        weights = hashlib.sha256(head.weight_CD.tobytes() + head.bias_C.tobytes()).hexdigest()
+        key = f"decisions {sha256_json([[one.ids for one in inputs], weights])[:16]}"
+        with _with_adapter(self.model, self.adapter):
+            return self._run_cached(key, compute, phase="decisions", total=len(inputs), batch_size=batch_size)
+
     def run_episodes(
         self, task: Episodes, examples: Sequence[Example], target: EpisodeTarget, *, batch_size: int
     ) -> list[dict[str, Any]]:
@@ -347,7 +369,9 @@ def evaluate_model(
     question = None
     for task in tasks:
         if isinstance(task, Decision) and examples:  # then no other task has records
-            records, items, question = _score_decisions(evaluator, task, examples, decisions or DecisionTarget())
+            target = decisions or DecisionTarget()
+            posed, raw = _read_decisions(evaluator, examples, target, held_out.pooler, batch_size=args.batch_size)
+            records, items, question = score_decisions(task, examples, posed, raw, fits=target.fits_temperature)
             scores.append((task, items))
     if prefix != "base":  # the tuned model was scored on the same rows
         _warn_of_unmet_labels(tasks, records, held_out.train)
@@ -489,15 +513,37 @@ def _score_examples(
     return records, scores
 
 
-def _score_decisions(
-    evaluator: ModelEvaluator, task: Decision, examples: Sequence[Example], target: DecisionTarget
-) -> tuple[tuple[CompletionRecord, ...], tuple[ScoredExample, ...], PosedQuestion]:
-    """The record and the scores of each example, and the question as it was asked."""
+def _read_decisions(
+    evaluator: ModelEvaluator,
+    examples: Sequence[Example],
+    target: DecisionTarget,
+    pooler: Pooler | None,
+    *,
+    batch_size: int,
+) -> tuple[PosedQuestion, list[list[float]]]:
+    """The question that the model is asked, and for each example the log-probabilities of its choices."""
     question = examples[0].question
     assert question is not None
-    prompt = target.make_prompt(evaluator.tokenizer, question)
-    raw = evaluator.read_choice_logprobs(prompt, examples, target.logprobs_fn or read_next_logprobs)
-    logprobs, asked = calibrate(examples, prompt.question, raw, fits=target.fits_temperature)
+    if pooler is None:
+        prompt = target.make_prompt(evaluator.tokenizer, question)
+        logprobs_fn = target.logprobs_fn or read_next_logprobs
+        return prompt.question, evaluator.read_choice_logprobs(prompt, examples, logprobs_fn)
+
+    if target.head is None or target.trained is None:
+        hint = "`lmray new train FILE --model EMBEDDER` writes a job that gives an embedder one"
+        raise ConfigError("evaluate.tasks", "has `decision`, and the model has no head to decide with", hint=hint)
+    warn_of_unknown_labels(question, target.trained)
+    return target.trained, evaluator.read_head_logprobs(pooler, target.head, examples, batch_size=batch_size)
+
+
+def score_decisions(
+    task: Decision, examples: Sequence[Example], posed: PosedQuestion, raw: Sequence[Sequence[float]], *, fits: bool
+) -> tuple[tuple[CompletionRecord, ...], tuple[ScoredExample, ...], PosedQuestion]:
+    """The record and the scores of each example, and the question as it was asked. See `calibrate` for the
+    arguments."""
+    question = examples[0].question
+    assert question is not None
+    logprobs, asked = calibrate(examples, posed, raw, fits=fits)
 
     labels = list_labels(question, asked)
     scored = tuple(map(partial(task.score_logprobs, labels=labels), examples, logprobs))
