@@ -47,6 +47,7 @@ from lmray.evaluate.decisions import (
     warn_of_unknown_labels,
 )
 from lmray.evaluate.episodes import EpisodeTarget, find_episode_task, run_episodes
+from lmray.evaluate.head_fit import ABSENT_BIAS
 from lmray.evaluate.hosted.usage import ServerUsage
 from lmray.evaluate.loss import example_losses
 from lmray.evaluate.out_of_memory import halve_batch_on_oom
@@ -240,7 +241,10 @@ class ModelEvaluator:
         weights = hashlib.sha256(head.weight_CD.tobytes() + head.bias_C.tobytes()).hexdigest()
         key = f"decisions {sha256_json([[one.ids for one in inputs], weights])[:16]}"
         with _with_adapter(self.model, self.adapter):
-            return self._run_cached(key, compute, phase="decisions", total=len(inputs), batch_size=batch_size)
+            raw = self._run_cached(key, compute, phase="decisions", total=len(inputs), batch_size=batch_size)
+
+        # A choice without a training row is impossible. As a merely unlikely one, it would decide the temperature.
+        return np.where(head.bias_C <= ABSENT_BIAS, -np.inf, raw).tolist()
 
     def run_episodes(
         self, task: Episodes, examples: Sequence[Example], target: EpisodeTarget, *, batch_size: int

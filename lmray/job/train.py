@@ -20,6 +20,7 @@ from lmray.components.trackers.base import Tracker
 from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey, OmitFromRunKey
 from lmray.config.decode import WITH_ALL_DEFAULTS
 from lmray.config.search import Seed
+from lmray.data.mappings.decision import Decision
 from lmray.data.spec import DataSpec
 from lmray.inference.episodes.args import EpisodeArgs
 from lmray.job.base import EvaluateArgs, GgufType, Job, Output
@@ -205,6 +206,18 @@ class TrainJob(Job):
     def trains_new_head(self) -> bool:
         """Whether its method replaces the output head of a language model, as a reward model's does."""
         return not (self.method.is_generative or self.method.pooling)
+
+    @property
+    def fits_head(self) -> bool:
+        """Whether it tunes an embedder on decisions, and gives it a linear head with which it decides.
+
+        With another `over_long`, or the task `retrieval`, a decision's label is a document that its input must find."""
+        is_decision = self.method.pooling == "embed" and self._has_only_decisions
+        return is_decision and self.data.over_long == "truncate" and not self.evaluate.is_pooling
+
+    @property
+    def _has_only_decisions(self) -> bool:
+        return all(isinstance(source.mapping, Decision) for source in self.data.train)
 
     @property
     def quantize(self) -> str | None:
@@ -475,6 +488,28 @@ class TrainJob(Job):
         return self
 
     @model_validator(mode="after")
+    def _check_head(self):
+        has_task = any(task.needs == "decisions" for task in self.evaluate.tasks)
+        if self.method.pooling == "rerank" and (has_task or self._has_only_decisions):
+            hint = "`method=embed` with an embedder as `model.source`, like sentence-transformers/all-MiniLM-L6-v2"
+            raise ValueError(f"`{self.method.name}` scores pairs of texts, and cannot learn decisions; hint: {hint}")
+        if self.method.pooling != "embed":
+            return self
+
+        if has_task and not self._has_only_decisions:
+            found = "the task `decision` needs the mapping `decision` in every source of `data.train`"
+            hint = "`lmray new train FILE --model EMBEDDER` writes such a job; or `evaluate.tasks=[retrieval]`"
+            raise ValueError(f"{found}; hint: {hint}")
+        if has_task and self.data.over_long != "truncate":
+            found = f"`data.over_long` is `{self.data.over_long}`, but an embedder that decides cuts every long input"
+            raise ValueError(f"{found}, in training as at an endpoint; hint: `data.over_long=truncate`")
+        others = [task.name for task in self.evaluate.tasks if task.needs != "decisions"]
+        if self.fits_head and others:
+            found = f"the task `{others[0]}` does not apply to an embedder that decides"
+            raise ValueError(f"{found}; hint: `evaluate.tasks=[decision]`")
+        return self
+
+    @model_validator(mode="after")
     def _check_quantize(self):
         if self.quantize and (self.adapter.virtual_tokens or not self.method.is_generative):
             name = self.adapter.name if self.adapter.virtual_tokens else self.method.name
@@ -487,7 +522,7 @@ class TrainJob(Job):
     def _check_evaluation(self):
         if self.evaluate.is_pooling and not self.method.pooling:
             raise ValueError(f"the task `retrieval` needs `method: embed` or `rerank`, not `{self.method.name}`")
-        if self.evaluate.tasks and self.method.pooling and not self.evaluate.is_pooling:
+        if self.evaluate.tasks and self.method.pooling and not (self.evaluate.is_pooling or self.fits_head):
             raise ValueError(f"`{self.method.name}` has one task; hint: `evaluate: {{tasks: [retrieval]}}`")
         if self.evaluate.tasks and self.trains_new_head:
             raise ValueError(

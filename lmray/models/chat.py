@@ -27,7 +27,7 @@ HEAD_FILE = "decision_head.safetensors"
 """File in an embedder that decides, beside DECISION_FILE; see `lmray.models.pooling.head`."""
 CALL_FILE = "call.json"
 """File in an adapter or a model that says how it is called; see `lmray.models.call`."""
-CALL_FILES = (DECISION_FILE, CALL_FILE)
+CALL_FILES = (DECISION_FILE, CALL_FILE, HEAD_FILE)
 """The files that stay with a model's weights through every merge and conversion."""
 TEXT_TOKENS = "lmray_text_tokens"
 """Key in a tokenizer's config: the special tokens that count as text in messages and outputs."""

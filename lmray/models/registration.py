@@ -60,6 +60,8 @@ class Candidate:
             bits = 4 if origin.get("quantization") == "nf4" else SCHEME_BITS[settings["quantize"]]
             if settings.get("merge_base"):  # other weights than those that the trainer had
                 probe = None
+        if details.get("is_frozen"):  # the result is the embedder that training began with
+            probe = None
         return cls(
             folder,
             details["kind"],

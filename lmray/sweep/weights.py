@@ -48,7 +48,7 @@ logger = get_logger(__name__)
 EXEMPT_FILE = "exempt_from_removal.json"
 """The file in a sweep's folder that lists the trials of an earlier release, which promised to keep their weights."""
 CHECKPOINT_PREFIXES = ("checkpoint-", REJECTED_PREFIX)
-MODEL_FOLDERS = ("pruned", "model", "quantized")
+MODEL_FOLDERS = ("pruned", "model", "quantized", "frozen")
 VerifyTrial = Callable[[SweepJob, str], Verification]
 """Runs `verify_trial` on a machine that suits the trial's model."""
 

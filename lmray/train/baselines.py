@@ -115,7 +115,7 @@ def _explain_absence(trainer: FinishedTrainer) -> Baselines | None:
     job = trainer.job
     prepared = trainer.prepared
     validation = sample_evenly(prepared.references, SAMPLE_SIZE)
-    if job.method.pooling or not job.method.is_generative or not validation:
+    if not (job.method.is_generative or job.fits_head) or not validation:
         return None
     if not all(map(has_usable_answer, validation)):
         return None

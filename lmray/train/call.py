@@ -23,13 +23,14 @@ from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.task_choice import SAMPLE_SIZE, has_labels_or_json
 from lmray.job import TrainJob
 from lmray.models.call import DECISION_ROUTE, EMBED_ROUTE, RERANK_ROUTE, TEXT_ROUTE, Decoding, ModelCall, RowPart
+from lmray.models.chat import HEAD_FILE
 from lmray.models.saved import copy_call_files
 from lmray.train.planning.prepare import PreparedTraining
 
 
 def describe_job_call(job: TrainJob) -> ModelCall:
     """The part of the call that follows from the job alone. A federation records no more, as its rows are private."""
-    if job.method.pooling:
+    if job.method.pooling and not job.fits_head:
         return ModelCall(EMBED_ROUTE if job.method.pooling == "embed" else RERANK_ROUTE)
     if job.data.question is not None:
         return ModelCall(DECISION_ROUTE, "greedy", labels=job.data.question.labels)
@@ -55,6 +56,8 @@ def describe_call(job: TrainJob, prepared: PreparedTraining, *, has_steps: bool 
     """The call of the model that `job` trains. None if the call is unknown, and for a reward model, whose
     conversations no route takes. Without `has_steps`, the rows only calibrate a pruning."""
     call = describe_job_call(job)
+    if job.fits_head:
+        return _add_conversations(call, job, prepared)
     if job.method.pooling:
         return call
     if not job.method.is_generative:
@@ -90,6 +93,14 @@ def describe_call(job: TrainJob, prepared: PreparedTraining, *, has_steps: bool 
     return call
 
 
+def pose_job_question(job: TrainJob, prepared: PreparedTraining) -> PosedQuestion | None:
+    """The question of the job's decisions as its model gets it, without a temperature."""
+    question = job.data.question
+    if question is None:
+        return None
+    return PosedQuestion.for_head(question) if job.fits_head else pose_question(prepared.tokenizer, question)
+
+
 def save_call(call: ModelCall, job: TrainJob, prepared: PreparedTraining, run: Path) -> None:
     """Writes `call` beside the model that is saved in the folder `run`. Idempotent."""
     saved = run / job.artifact_kind
@@ -99,6 +110,7 @@ def save_call(call: ModelCall, job: TrainJob, prepared: PreparedTraining, run: P
         if question is not None:
             replace(question, calibration=None).save(saved)  # the temperature was fitted to the dense model
     copy_call_files(saved, run)  # for reports, which are also written where the model's folder is not
+    (run / HEAD_FILE).unlink(missing_ok=True)  # they do not read it
 
 
 def _add_conversations(call: ModelCall, job: TrainJob, prepared: PreparedTraining) -> ModelCall:

@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 
 from lmray.context import Result, RunContext
-from lmray.data.tokenization.decisions import pose_question
 from lmray.errors import LmrayError
 from lmray.evaluate.error_table import ERROR_FILES
 from lmray.evaluate.group_scores import GROUPS_FILE
@@ -24,11 +23,11 @@ from lmray.evaluate.suspect_labels import SUSPECTS_FILE
 from lmray.job import TrainJob
 from lmray.job.ending import has_sharded_tasks
 from lmray.models.call import DECISION_ROUTE
-from lmray.models.chat import CALL_FILES
+from lmray.models.chat import CALL_FILES, HEAD_FILE
 from lmray.scheduling.resources.spec import Resources
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.checkpoints import remove_temporary_files
-from lmray.train.call import describe_call, save_call
+from lmray.train.call import describe_call, pose_job_question, save_call
 from lmray.train.final_evaluation import cache_final_losses
 from lmray.train.finished import FinishedTrainer, TrainingRecord
 from lmray.train.model import free_memory
@@ -179,11 +178,12 @@ def _save_call(trainer: FinishedTrainer, *, has_call: bool) -> None:
     run = trainer.ctx.folder
     saved = run / job.artifact_kind
 
-    # An earlier ending may have had other tasks, and may have fitted a temperature.
-    _remove_files(saved, CALL_FILES)
+    # An earlier ending may have had other tasks, and may have fitted a temperature. Its head depends on no task, and
+    # stays: with another batch size or machine, the same rows would give a head with other last digits.
+    _remove_files(saved, [name for name in CALL_FILES if not (name == HEAD_FILE and job.fits_head)])
     _remove_files(run, CALL_FILES)
-    if job.data.question is not None:
-        pose_question(prepared.tokenizer, job.data.question).save(saved)
+    if question := pose_job_question(job, prepared):
+        question.save(saved)
 
     call = describe_call(job, prepared, has_steps=trainer.state.step > 0)
     if call is None or not has_call:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import numpy as np
 import psutil
 import torch
 
@@ -17,7 +18,6 @@ from lmray.components.tasks.base import Task
 from lmray.config import dump_for_run_key
 from lmray.context import RunContext
 from lmray.data.question import PosedQuestion
-from lmray.data.tokenization.decisions import pose_question
 from lmray.errors import CapacityError, ConfigError, LmrayError, OutOfMemoryError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
@@ -25,29 +25,37 @@ from lmray.evaluate.engine import generate_on_engine, run_workload_on_engine
 from lmray.evaluate.episodes import EpisodeTarget
 from lmray.evaluate.evaluator import LAST_LOSSES, LOSSES, EvalData, TargetResult, evaluate_model
 from lmray.evaluate.judging import judge_targets
+from lmray.evaluate.out_of_memory import halve_batch_on_oom
 from lmray.evaluate.result_cache import ResultCache, make_processor_key, result_cache_path
 from lmray.evaluate.scores import save_scores
 from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.inference.engines._native.loading import load_model_for_engine
 from lmray.job import TrainJob
+from lmray.models.chat import HEAD_FILE
 from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.load import load_empty_model, save_tokenizer
 from lmray.models.loading.merge_to_disk import PRUNING_FILE
 from lmray.models.loading.source import open_saved_model
-from lmray.models.pooling.spec import save_layout
+from lmray.models.pooling.encoder import TextEncoder
+from lmray.models.pooling.head import DecisionHead
+from lmray.models.pooling.pooler import Pooler
+from lmray.models.pooling.spec import read_pooling_spec, save_layout
 from lmray.models.saved import SavedModel
 from lmray.scheduling.resources.hardware import is_out_of_memory, read_total_memory
 from lmray.store.metrics.names import QUANTIZED_PREFIX, UNQUANTIZED_PREFIX
 from lmray.train import shared
+from lmray.train.call import pose_job_question
 from lmray.train.example_values import ExampleValues, set_quantized_values, write_example_values
 from lmray.train.finished import FinishedTrainer
+from lmray.train.head import embed_and_fit_head
 from lmray.train.interrupts import StepAbortedError, layer_abort_points, throttle
 from lmray.train.model import free_memory, load_base_model
 from lmray.train.out_of_memory import EVALUATING, SAVING, StepOutOfMemoryError, catch_oom, describe_saved_model
 from lmray.train.planning.evaluation import list_unsharded_tasks
+from lmray.train.planning.pooling import HEAD_ROWS, sample_head_rows
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.quantization import QuantizedResult
-from lmray.train.record import EXAMPLE_LOSSES
+from lmray.train.record import EXAMPLE_LOSSES, FROZEN
 from lmray.train.result_validation import (
     as_saved,
     drops_quantization,
@@ -98,7 +106,7 @@ def save_final_model(trained: TrainedModel, ctx: RunContext) -> None:
     """Saves the model into the run folder, so that no failure of its evaluation can lose it."""
     free_memory()
     with catch_oom(None, activity=SAVING):
-        _write(ctx, partial(_save_model, trained, ctx), action="saving the result of")
+        write_with_retries(ctx, partial(_save_model, trained, ctx), action="saving the result of")
 
 
 def quantize_final_model(trainer: FinishedTrainer, trained: TrainedModel) -> None:
@@ -114,8 +122,8 @@ def quantize_final_model(trainer: FinishedTrainer, trained: TrainedModel) -> Non
     ctx.flush()
     result = QuantizedResult(job, trainer.prepared, ctx, trainer.plan.dtype, progress)
     with naming_saved_model(job, ctx):
-        _write(ctx, partial(result.write, trainer.state.step))
-        _write(ctx, result.update_call)
+        write_with_retries(ctx, partial(result.write, trainer.state.step))
+        write_with_retries(ctx, result.update_call)
     trainer.warnings += result.warnings
     trained.load_quantized = result.load
 
@@ -154,7 +162,7 @@ def reopen_unquantized(trainer: FinishedTrainer, trained: TrainedModel, saved: S
             _warn_of_quantized_scores(trainer, f"it does not fit `{device}`")
         else:
             reason = f"the result is saved for unquantized weights, which do not fit `{device}`"
-            _warn(trainer, f"{reason}; its artifact has the run's scores only as `{QUANTIZED_PREFIX}*`")
+            warn(trainer, f"{reason}; its artifact has the run's scores only as `{QUANTIZED_PREFIX}*`")
         return
 
     def load() -> torch.nn.Module:
@@ -184,7 +192,7 @@ def _warn_of_quantized_scores(trainer: FinishedTrainer, reason: str) -> None:
     if trainer.prepared.eval_sequences or job.evaluate.tasks:
         found = f"the scores are of the base model in {job.model.quantization}, not of the unquantized one"
         hint = "`lmray evaluate --engine vllm --gpus N` scores the adapter as it is served"
-        _warn(trainer, f"{found} that endpoints serve by default: {reason}; {hint}")
+        warn(trainer, f"{found} that endpoints serve by default: {reason}; {hint}")
 
 
 def evaluate_final_model(trainer: FinishedTrainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
@@ -201,23 +209,25 @@ def evaluate_final_model(trainer: FinishedTrainer, trained: TrainedModel) -> Map
         free_memory()
 
     results: dict[str, TargetResult] = {}
-    if job.evaluate.tasks:
-        with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
+    with naming_saved_model(job, ctx), catch_oom(None, activity=EVALUATING):
+        if job.evaluate.tasks:
             results = _judge(trainer, _evaluate_targets(trainer, trained))
+        elif job.fits_head:
+            _get_tuned_head(trainer, trained.load)
 
     # The values of training are replaced only now, because `evaluate_as_served` needs them if a task does not fit.
     if values and not job.quantize:
         step = trainer.monitor.best_step if trainer.best_folder else trainer.state.step
-        _write(ctx, partial(write_example_values, ctx.folder, step or 0, values))
+        write_with_retries(ctx, partial(write_example_values, ctx.folder, step or 0, values))
     else:
-        _write(ctx, partial(set_quantized_values, ctx.folder, values))
+        write_with_retries(ctx, partial(set_quantized_values, ctx.folder, values))
     if not job.evaluate.tasks:
         return {"tuned": TargetResult(own_metrics, ())} if own_metrics else {}
 
-    _write(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
+    write_with_retries(ctx, partial(save_scores, ctx.folder, results["tuned"].task_scores))
     question = results["tuned"].question
     if question is not None and job.data.question is not None:  # now with its temperature
-        _write(ctx, partial(question.save, ctx.folder / job.result_folder))
+        write_with_retries(ctx, partial(question.save, ctx.folder / job.result_folder))
     if job.quantize:  # it has the losses of the unquantized model, which a sweep would prefer to these scores
         (ctx.folder / EXAMPLE_LOSSES).unlink(missing_ok=True)
     cache = open_result_cache(trainer, "tuned", is_unquantized=trained.has_left_quantized_base)
@@ -252,7 +262,7 @@ def _validate_result(trainer: FinishedTrainer, trained: TrainedModel) -> tuple[d
     if is_qlora(job):
         raise _NotValidatedError(f"the metrics of `{job.method.name}` cannot be computed on it: {reason}")
     prefix = get_trained_prefix(job)
-    _warn(trainer, f"the result lacks the metrics of `{job.method.name}`, and has only `{prefix}*`: {reason}")
+    warn(trainer, f"the result lacks the metrics of `{job.method.name}`, and has only `{prefix}*`: {reason}")
     return {}, {}
 
 
@@ -261,7 +271,7 @@ def get_trained_prefix(job: TrainJob) -> str:
     return UNQUANTIZED_PREFIX if job.quantize else QUANTIZED_PREFIX
 
 
-def _warn(trainer: FinishedTrainer, warning: str) -> None:
+def warn(trainer: FinishedTrainer, warning: str) -> None:
     trainer.ctx.retry.log(f"run `{trainer.job.name}`: warning: {warning}")
     trainer.warnings.append(warning)
 
@@ -287,13 +297,85 @@ def make_decision_target(trainer: FinishedTrainer, label: str, logprobs_fn: Logp
     return DecisionTarget(fits_temperature=trainer.job.data.question is not None, logprobs_fn=logprobs_fn)
 
 
+def read_base_decision(trainer: FinishedTrainer) -> DecisionTarget | None:
+    """The question and the head of the base embedder, if it decides already."""
+    folder = trainer.prepared.model.folder
+    head = DecisionHead.from_folder(folder)
+    question = PosedQuestion.from_folder(folder)
+    return None if head is None or question is None else DecisionTarget(question, head=head)
+
+
+def get_base_head(trainer: FinishedTrainer, trained: TrainedModel, model: torch.nn.Module) -> DecisionHead:
+    """The head of the frozen embedder `model` for the run's rows. It is fitted unless this or an earlier ending has."""
+    if head := DecisionHead.from_folder(trainer.ctx.folder / FROZEN):
+        return head
+
+    def fit() -> list[object]:
+        head = _fit_head(trainer, "base", model)
+        return [head.weight_CD.tolist(), head.bias_C.tolist(), head.max_length]
+
+    cache = open_result_cache(trainer, "base", is_unquantized=trained.has_left_quantized_base)
+    weight, bias, max_length = cache.get_or_compute("head", fit)
+    return DecisionHead(np.array(weight, np.float32), np.array(bias, np.float32), max_length)
+
+
+def _get_tuned_head(trainer: FinishedTrainer, load: Callable[[], torch.nn.Module]) -> DecisionHead:
+    """The head of the saved embedder. It is fitted and saved, unless an earlier ending has done so."""
+    folder = trainer.ctx.folder / trainer.job.artifact_kind
+    if not (folder / HEAD_FILE).is_file():
+        write_with_retries(trainer.ctx, partial(_fit_head(trainer, "tuned", load()).save, folder))
+    head = DecisionHead.from_folder(folder)
+    assert head is not None
+    return head
+
+
+def _fit_head(trainer: FinishedTrainer, label: str, model: torch.nn.Module) -> DecisionHead:
+    job = trainer.job.with_planned(trainer.plan.settings)
+    ctx = trainer.ctx
+    pooler = trainer.prepared.pooler
+    assert pooler is not None
+    rows = sample_head_rows(trainer.prepared.examples.train, HEAD_ROWS)
+
+    def fit(batch_size: int) -> DecisionHead:
+        return embed_and_fit_head(
+            job,
+            model.eval(),
+            pooler,
+            rows,
+            batch_size=batch_size,
+            device=ctx.device,
+            progress=lambda done: _report_or_stop(ctx, f"{label}: head", done, len(rows)),
+            check_stop=partial(check_stop, ctx),
+        )
+
+    return halve_batch_on_oom(fit, job.evaluate.batch_size, phase="head")
+
+
+def _prepare_head_decisions(
+    trainer: FinishedTrainer, trained: TrainedModel, label: str, model: torch.nn.Module
+) -> tuple[EvalData, DecisionTarget]:
+    """How the embedder `model` decides. A new head gets a temperature, so that the log losses of both models compare.
+    A base model that has a head is scored as it is served: with its own prompt, head and temperature."""
+    prepared = trainer.prepared
+    held_out = get_held_out(prepared)
+    if label == "base" and (stored := read_base_decision(trainer)):
+        folder = prepared.model.folder
+        pooler = Pooler(folder, TextEncoder(read_pooling_spec(folder, "embed"), prepared.tokenizer))
+        return replace(held_out, pooler=pooler), stored
+
+    head = get_base_head(trainer, trained, model) if label == "base" else _get_tuned_head(trainer, lambda: model)
+    return held_out, DecisionTarget(pose_job_question(trainer.job, prepared), fits_temperature=True, head=head)
+
+
 def _save_model(trained: TrainedModel, ctx: RunContext) -> None:
     job = trained.job
     folder = ctx.folder / job.artifact_kind
     ctx.folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
     trained.save(folder, partial(_report_or_stop, ctx))
-    if job.data.question is not None:
-        pose_question(trained.prepared.tokenizer, job.data.question).save(folder)
+    if job.fits_head:  # an ending keeps the head that it finds, so none may be left of other weights
+        (folder / HEAD_FILE).unlink(missing_ok=True)
+    if question := pose_job_question(job, trained.prepared):
+        question.save(folder)
     if not trained.plan.steps:  # it is complete, and its files may be links, which must not be written to
         return
     save_tokenizer(trained.prepared.tokenizer, folder)
@@ -305,7 +387,7 @@ def _save_model(trained: TrainedModel, ctx: RunContext) -> None:
         job.model.rope_scaling.save(folder)
 
 
-def _write(ctx: RunContext, write: Callable[[], object], *, action: str = "writing to") -> None:
+def write_with_retries(ctx: RunContext, write: Callable[[], object], *, action: str = "writing to") -> None:
     ctx.retry(f"{action} {ctx.folder}", write, hint=f"once {ctx.folder} can be written, the same command resumes")
 
 
@@ -319,7 +401,9 @@ def _evaluate_targets(trainer: FinishedTrainer, trained: TrainedModel) -> dict[s
     tasks = job.evaluate.tasks
     examples = prepared.scored_examples
     if any(task.generates or task.needs == "choices" for task in tasks):
-        _write(ctx, partial(save_thumbnails, sample_evenly(examples, job.evaluate.max_examples), ctx.folder))
+        write_with_retries(
+            ctx, partial(save_thumbnails, sample_evenly(examples, job.evaluate.max_examples), ctx.folder)
+        )
     # What the shards have computed is of the quantized base model.
     loading = "whole" if trained.has_left_quantized_base else plan.loading
     unsharded = list_unsharded_tasks(job, loading)
@@ -364,11 +448,17 @@ def _evaluate(
         check_stop(ctx)
 
     model.eval()
+    if job.fits_head:
+        held_out, decisions = _prepare_head_decisions(trainer, trained, label, model)
+    else:
+        held_out = get_held_out(trainer.prepared)
+        decisions = make_decision_target(trainer, label)
+
     with layer_abort_points(find_decoder_layers(model), throttle(lambda: check_stop(ctx))):
         return evaluate_model(
             model,
             trainer.prepared.tokenizer,
-            get_held_out(trainer.prepared),
+            held_out,
             job.evaluate.model_copy(update={"tasks": tuple(tasks)}),
             adapter="default" if (label, job.result_folder) == ("tuned", "adapter") else None,
             prefix="base" if label == "base" else "eval",
@@ -384,7 +474,7 @@ def _evaluate(
                 _bind_engine(run_workload_on_engine, trainer, trained, label),
                 job.evaluate.engine and job.evaluate.engine.max_batch_size,
             ),
-            decisions=make_decision_target(trainer, label),
+            decisions=decisions,
         )
 
 

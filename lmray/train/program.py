@@ -7,7 +7,8 @@ The last step adds `probe.json`, `trained.json`, `call.json` and, for a decision
 Rewards, tools and artifacts add `inputs.json`.
 Validation adds `validation.json`, and `losses.json` or `example_metrics.json`.
 Quantization adds `quantized/`. Images add `thumbnails/`, pruning `masks.jsonl` and `pruned/`, an OOM
-`memory.json`, a hang `stacks-RANK.txt`, and profiling `trace-RANK.json.gz`. A run with a `result.json` is finished.
+`memory.json`, a hang `stacks-RANK.txt`, and profiling `trace-RANK.json.gz`. An embedder that decides no better for
+its tuning adds `frozen/`. A run with a `result.json` is finished.
 """
 
 from __future__ import annotations

@@ -47,12 +47,13 @@ from lmray.train.final_evaluation import (
     quantize_final_model,
 )
 from lmray.train.finished import FinishedTrainer, describe_early_stop
+from lmray.train.frozen_embedder import is_frozen_as_good, keep_frozen_embedder
 from lmray.train.group_scores import save_training_groups
 from lmray.train.interrupts import throttle
 from lmray.train.method_scores import hash_method_score
 from lmray.train.planning.preflight import compute_cost
 from lmray.train.planning.seen_rows import list_parents, list_trained
-from lmray.train.record import RESULT, RESULT_DIGESTS
+from lmray.train.record import FROZEN, RESULT, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
 from lmray.train.result_validation import drops_quantization, is_qlora, must_validate_again
 from lmray.train.trained import TrainedModel
@@ -96,7 +97,7 @@ def evaluate_and_register(
     ctx = trainer.ctx
     if not is_site:  # a fingerprint would confirm a guess of a site's row
         _save_fingerprints(trainer)
-    details = _collect_details(trainer, {}, peaks)
+    details = _collect_details(trainer, {}, peaks, job.result_folder)
     kept = _make_kept_candidate(job, ctx.folder, details)
     try:
         verifications: dict[str, Verification] = {job.artifact_kind: _verify(trainer, kept)}
@@ -118,6 +119,12 @@ def evaluate_and_register(
         evaluations = evaluate_as_served(trainer, trained, saved)
     else:
         evaluations = evaluate_final_model(trainer, trained)
+    result_folder = job.result_folder
+    if is_frozen_as_good(trainer, trained, evaluations):
+        evaluations = keep_frozen_embedder(trainer, trained, evaluations)
+        result_folder = FROZEN
+        frozen = Candidate.from_details(_collect_details(trainer, {}, peaks, FROZEN))
+        verifications[FROZEN] = _verify(trainer, frozen)
     baselines = score_baselines(trainer, evaluations)
 
     verify_s = sum(verification.seconds for verification in verifications.values())
@@ -135,6 +142,7 @@ def evaluate_and_register(
         _save_result,
         trainer,
         trained,
+        result_folder=result_folder,
         evaluations=evaluations,
         baselines=baselines,
         verifications=verifications,
@@ -246,6 +254,7 @@ def _save_result(
     trainer: FinishedTrainer,
     trained: TrainedModel,
     *,
+    result_folder: str,
     evaluations: Mapping[str, TargetResult],
     baselines: Baselines | None,
     verifications: Mapping[str, Verification],
@@ -263,6 +272,8 @@ def _save_result(
             save_completions(evaluation.completions, completions_path(folder, label))
 
     metrics = _collect_model_metrics(trainer, trained, evaluations)
+    if result_folder == FROZEN:  # the validations of training have measured the tuned embedder
+        metrics.pop("eval.loss", None)
     metrics["train.peak_memory_bytes"] = max(peaks)
     metrics |= {name: round(seconds, 3) for name, seconds in times.items()}
     metrics["run.seconds"] = round(time.time() - started, 3)
@@ -271,7 +282,7 @@ def _save_result(
         metrics["run.cost"] = round(cost, 6)
 
     error_sheets = save_validation_errors(trainer, evaluations, metrics)  # it may add a warning to the details
-    details = _collect_details(trainer, evaluations, peaks)
+    details = _collect_details(trainer, evaluations, peaks, result_folder)
     if error_sheets:
         details[ERROR_SHEETS] = error_sheets
     if trainer.ctx.has_report:
@@ -284,7 +295,7 @@ def _save_result(
         details["has_quantized_scores"] = True
     if "quantization" in details["origin"]:
         details["origin"]["scored_on"] = UNQUANTIZED if trained.has_left_quantized_base else job.model.quantization
-    metrics["model.bytes"] = _count_model_bytes(folder / job.result_folder)
+    metrics["model.bytes"] = _count_model_bytes(folder / result_folder)
 
     ref = None
     if _registers(job):
@@ -293,11 +304,11 @@ def _save_result(
             kept = _make_kept_candidate(job, folder, details)
             parent = _register(job, kept, verifications[job.artifact_kind], registered, is_result=False)
             candidate = replace(candidate, parents=(parent.ref,))
-        artifact = _register(job, candidate, verifications[job.result_folder], registered, metrics=metrics)
+        artifact = _register(job, candidate, verifications[result_folder], registered, metrics=metrics)
         ref = artifact.ref
         metrics["model.bytes"] = artifact.num_bytes
     elif trainer.ctx.uploads_checkpoints:
-        write_json(folder / RESULT_DIGESTS, folder_digests(folder / job.result_folder))
+        write_json(folder / RESULT_DIGESTS, folder_digests(folder / result_folder))
 
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:
@@ -363,13 +374,13 @@ def _hash_scores(
 
 
 def _collect_details(
-    trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult], peaks: Sequence[float]
+    trainer: FinishedTrainer, evaluations: Mapping[str, TargetResult], peaks: Sequence[float], result_folder: str
 ) -> dict[str, Any]:
     """The `details` of the run's result: where the model is, what it was made from, and how the run went."""
     job = trainer.job
     kind = "model" if job.quantize else job.artifact_kind
     details: dict[str, Any] = {
-        kind: str(trainer.ctx.folder / job.result_folder),
+        kind: str(trainer.ctx.folder / result_folder),
         "kind": kind,
         "base": {name: value for name, value in trainer.plan.model.items() if name in BASE_MODEL_FIELDS},
         "parents": list_parents(job, trainer.prepared),
@@ -378,6 +389,8 @@ def _collect_details(
     }
     if job.quantize:
         details["quantize"] = job.quantization_settings
+    if result_folder == FROZEN:
+        details["is_frozen"] = True
     if job.method.prunes:
         details["is_pruned"] = True
     if early_stop := describe_early_stop(job, trainer.state, trainer.plan.steps):

@@ -17,6 +17,7 @@ from lmray.common.heartbeat import HEARTBEAT
 from lmray.common.logs import get_logger
 from lmray.components.tasks.base import Task
 from lmray.components.tasks.retrieval import Retrieval
+from lmray.data.question import PosedQuestion
 from lmray.evaluate.decisions import DecisionTarget, read_distributed_logprobs
 from lmray.evaluate.evaluator import EvalData, ModelEvaluator, evaluate_model
 from lmray.evaluate.loss import TokenLossesFn, distributed_example_losses
@@ -27,8 +28,10 @@ from lmray.models.precision import mixed_precision
 from lmray.models.vision.image import Image
 from lmray.train.checkpoint import get_rng_state, set_rng_state
 from lmray.train.decision_recorder import DecisionRecorder
+from lmray.train.head import embed_and_fit_head
 from lmray.train.interrupts import StepAbortedError, throttle
 from lmray.train.micro_batches import MicroBatchCollator
+from lmray.train.planning.pooling import VALIDATION_HEAD_ROWS, sample_head_rows
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.task_validation import make_task_args, sample_corpus, sample_rows, shares_loss_pass
 
@@ -40,6 +43,7 @@ class TaskValidator:
     """Runs `task` on the same sample at each validation. It has no state that a checkpoint must hold."""
 
     def __init__(self, job: TrainJob, task: Task, prepared: PreparedTraining, collator: MicroBatchCollator):
+        self._job = job
         self._collator = collator
         self._policy = collator.policy
         self._ctx = collator.ctx
@@ -59,6 +63,7 @@ class TaskValidator:
             batch_size = collator.micro_batch
         self._args = make_task_args(job, self._task).model_copy(update={"batch_size": batch_size})
 
+        self._head_rows = sample_head_rows(prepared.examples.train, VALIDATION_HEAD_ROWS) if job.fits_head else ()
         self._shared_rows = prepared.eval_sequences if shares_loss_pass(job, prepared) else None
         self._recorder: DecisionRecorder | None = None
 
@@ -88,7 +93,7 @@ class TaskValidator:
 
     def _score_forward_passes(self) -> dict[str, float]:
         # The other tasks choose their precision themselves.
-        precision = mixed_precision(self._policy.model) if self._task.needs == "pooling" else nullcontext()
+        precision = mixed_precision(self._policy.model) if self._job.method.pooling else nullcontext()
         with precision, self._policy.use_training_kernels(), self._policy.abort_points():
             metrics = self._run_task(ResultCache())
         return self._ctx.broadcast_from_rank0(lambda: metrics)
@@ -117,6 +122,10 @@ class TaskValidator:
         logprobs_fn = partial(read_distributed_logprobs, shard=shard, all_reduce=all_reduce)
         if self._recorder is not None:
             logprobs_fn = partial(self._recorder.read_logprobs, logprobs_fn)
+        decisions = DecisionTarget(fits_temperature=True, logprobs_fn=logprobs_fn)
+        if self._job.fits_head:
+            decisions = self._fit_head()
+
         result = evaluate_model(
             self._policy.model,
             self._tokenizer,
@@ -128,9 +137,25 @@ class TaskValidator:
             progress=self._report_progress,
             cache=cache,
             losses_fn=partial(distributed_example_losses, shard=shard, all_reduce=all_reduce),
-            decisions=DecisionTarget(fits_temperature=True, logprobs_fn=logprobs_fn),
+            decisions=decisions,
         )
         return {name: float(value) for name, value in result.metrics.items()}
+
+    def _fit_head(self) -> DecisionTarget:
+        """Every rank embeds all rows, so that ranks with sharded weights take the same passes."""
+        question = self._job.data.question
+        assert question is not None and self._data.pooler is not None
+        head = embed_and_fit_head(
+            self._job,
+            self._policy.model,
+            self._data.pooler,
+            self._head_rows,
+            batch_size=self._args.batch_size,
+            device=self._ctx.device,
+            progress=lambda done: self._report_progress("head", done, len(self._head_rows)),
+            check_stop=partial(HEARTBEAT.beat, "validation: fitting the head"),  # the ranks stop only together
+        )
+        return DecisionTarget(PosedQuestion.for_head(question), fits_temperature=True, head=head)
 
     def _generate(
         self,

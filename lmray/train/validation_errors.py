@@ -29,7 +29,10 @@ def save_validation_errors(
 
     A sweep's trial has no report and so no table. Neither has a federation's site, whose rows stay where they are.
     """
-    if not trainer.ctx.has_report or trainer.job.method.pooling:  # an embedder's scores depend on the other rows
+    job = trainer.job
+    if not trainer.ctx.has_report:
+        return {}
+    if job.method.pooling and not job.fits_head:  # its scores depend on the other rows
         return {}
     rank = partial(_rank_validation_rows, trainer, evaluations.get("tuned", TargetResult({}, ())), metrics)
     return save_errors(rank, trainer.ctx.folder, "tuned", trainer.warnings)
@@ -41,7 +44,8 @@ def _rank_validation_rows(
     job = trainer.job
     prepared = trainer.prepared
     values = {}
-    if prepared.scored_examples is prepared.examples.eval:  # else the tasks have scored a selection of the rows
+    # The tasks may have scored a selection of the rows, and an embedder's loss depends on the other rows.
+    if prepared.scored_examples is prepared.examples.eval and not job.method.pooling:
         values = _read_validation_values(trainer, metrics)
 
     headline = choose_headline_metric(metrics, job.train.metric_for_best_model)

@@ -2,6 +2,7 @@
 
 An embedder's row is a query, one of its positives and its hard negatives; a text with a class gets another text of that
 class as its positive. Both are drawn again for each step. A reranker's row has a pair for each of its documents.
+With `by_label`, a decision is a text whose class is its label.
 Shapes: R rows, N texts, M examples, P pairs of a query and a positive.
 """
 
@@ -41,16 +42,25 @@ class PoolingDataset(PackedDataset):
     `text_id`, equal for equal texts; `group_id`, equal for a query and all its positives; and `positive_ids`, in which
     a query has the `group_id` and `text_id` of each of its positives in the whole data, and other texts nothing."""
 
-    def __init__(self, table: TokenTable, sizes_R: np.ndarray, examples: Sequence[Example], *, is_reranker: bool):
+    def __init__(
+        self,
+        table: TokenTable,
+        sizes_R: np.ndarray,
+        examples: Sequence[Example],
+        *,
+        is_reranker: bool,
+        by_label: bool = False,
+    ):
         """`table` has the texts of all rows in order, `sizes_R` of each. Its sources are indices into `examples`."""
         starts_R = np.cumsum(sizes_R) - sizes_R
         self._texts = PackedDataset(table, np.arange(len(table)), np.append(starts_R, len(table)))
         self._examples = examples
         self._sources_R = table.sources[starts_R]
         self._is_reranker = is_reranker
+        self._by_label = by_label
         counts_N = np.ones(len(table), np.int64)
         if not is_reranker:
-            self._index = _index_positives(examples)
+            self._index = _index_positives(examples, by_label)
             # For the plan's sizes, a text with a class stands in for its positive, and the longest positive for all.
             counts_N[starts_R[sizes_R == 1]] = 2
             lengths_N = table.lengths
@@ -119,7 +129,7 @@ class PoolingDataset(PackedDataset):
         return np.array([(group, text_id) for text_id in ids.tolist() or [_to_id(drawn)]], np.int64)
 
     def _get_example(self, row: int) -> Example:
-        return self._examples[int(self._sources_R[row])]
+        return _mark_class(self._examples[int(self._sources_R[row])], self._by_label)
 
     def _draw_positive(self, index: int, name: str) -> tuple[PoolingDataset, int]:
         """Another row of the class `name`, or this one if there is none."""
@@ -132,20 +142,31 @@ class PoolingDataset(PackedDataset):
         return rows, members[-1] if other == index else other
 
 
-def _index_positives(examples: Sequence[Example]) -> dict[str, np.ndarray]:
+def _mark_class(example: Example, by_label: bool) -> Example:
+    if by_label and example.question is not None:
+        return replace(example, is_class=True)
+    return example
+
+
+def _list_key_parts(by_label: bool) -> list[str]:
+    """What `by_label` adds to the key of a cache entry."""
+    return ["by label"] if by_label else []
+
+
+def _index_positives(examples: Sequence[Example], by_label: bool) -> dict[str, np.ndarray]:
     """`counts` (M): the positives of each example. `groups` and `texts` (P), sorted: the ids of the queries that have
     several positives, in one row or in several, and of those positives."""
     if not examples:
         return {name: np.zeros(0, np.int64) for name in ("counts", "groups", "texts")}
-    key = sha256_json([POSITIVES_FILE, hash_examples(examples)])
-    return load_or_build("tokenised", key, make=partial(_save_positives, examples), read=_load_positives)
+    key = sha256_json([POSITIVES_FILE, hash_examples(examples), *_list_key_parts(by_label)])
+    return load_or_build("tokenised", key, make=partial(_save_positives, examples, by_label), read=_load_positives)
 
 
-def _save_positives(examples: Sequence[Example], folder: Path) -> dict[str, Any]:
+def _save_positives(examples: Sequence[Example], by_label: bool, folder: Path) -> dict[str, Any]:
     counts = array("q")
     ids = array("q")
     for example in examples:
-        positives = [] if example.is_class else list_positives(example)
+        positives = [] if _mark_class(example, by_label).is_class else list_positives(example)
         counts.append(len(positives))
         group = _to_id(get_query(example))
         for text in positives:
@@ -173,7 +194,7 @@ def _label(text: TokenizedExample, **extras: object) -> TokenizedExample:
 
 
 def tokenize_rows(
-    encoder: TextEncoder, examples: Sequence[Example], *, max_length: int, over_long: str
+    encoder: TextEncoder, examples: Sequence[Example], *, max_length: int, over_long: str, by_label: bool = False
 ) -> tuple[TokenizedData, PoolingDataset]:
     """A row is dropped or truncated if any of its texts is too long. Raises DataError for a row that the model cannot
     learn from, and if no row is left."""
@@ -184,8 +205,10 @@ def tokenize_rows(
         repr(astuple(encoder.spec)),
         max_length,
         over_long,
+        *_list_key_parts(by_label),
     ]
-    shards = cache_shards(key, lambda: _tokenize_chunks(encoder, distinct, max_length, over_long)) if examples else []
+    tokenize = partial(_tokenize_chunks, encoder, distinct, max_length, over_long, by_label)
+    shards = cache_shards(key, tokenize) if examples else []
     sizes = np.bincount(TokenTable(shards).sources, minlength=len(distinct))
     if examples and not sizes.any():
         found = f"every row has a text of over {min([max_length, *encoder.spec.lengths.values()])} tokens"
@@ -194,15 +217,16 @@ def tokenize_rows(
     if examples:
         data = TokenizedData.from_shards(shards, get_locations(distinct), max_length=max_length, order=order)
     sizes = sizes if order is None else sizes[order]
-    return data, PoolingDataset(data.examples, sizes[sizes > 0], distinct, is_reranker=encoder.spec.task == "rerank")
+    is_reranker = encoder.spec.task == "rerank"
+    return data, PoolingDataset(data.examples, sizes[sizes > 0], distinct, is_reranker=is_reranker, by_label=by_label)
 
 
 def _tokenize_chunks(
-    encoder: TextEncoder, examples: Sequence[Example], max_length: int, over_long: str
+    encoder: TextEncoder, examples: Sequence[Example], max_length: int, over_long: str, by_label: bool
 ) -> Iterator[TokenShard]:
     with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
         for first in range(0, len(examples), CHUNK_EXAMPLES):
-            chunk = examples[first : first + CHUNK_EXAMPLES]
+            chunk = [_mark_class(example, by_label) for example in examples[first : first + CHUNK_EXAMPLES]]
             kept = []
             sources = []
             too_long = []

@@ -120,6 +120,8 @@ def check_decisions(job: TrainJob, prepared: PreparedTraining) -> None:
     """Raises DataError now for a validation row that the task `decision` would refuse after training."""
     if job.data.question is None or all(task.needs != "decisions" for task in job.evaluate.tasks):
         return
+    if job.fits_head:  # it cuts a long input
+        return
     tokens = prepared.eval
     if not (tokens.num_dropped or tokens.num_truncated or tokens.num_empty):  # all fit `data.max_length`
         return

@@ -48,7 +48,13 @@ from lmray.train.planning.label_facts import describe_labels, summarize_labels
 from lmray.train.planning.memory import estimate_sequence_bytes
 from lmray.train.planning.parts import add_tower_flops, describe_parts, resume_targets
 from lmray.train.planning.placement import Placement, Planner, describe_settings
-from lmray.train.planning.pooling import describe_pooling, find_pooling_warnings, find_setting_warnings
+from lmray.train.planning.pooling import (
+    describe_head,
+    describe_pooling,
+    find_head_warnings,
+    find_pooling_warnings,
+    find_setting_warnings,
+)
 from lmray.train.planning.precision import choose_dtype
 from lmray.train.planning.prefix_sharing import choose_prefix_sharing
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
@@ -234,6 +240,7 @@ class TrainPlan:
             *self._describe_reason("weights    ", "quantization"),
             f"attention  {self.attention}: {self.reasons['attention']}",
             f"loss       {self.reasons['loss']}",
+            *self._describe_reason("head       ", "head"),
             f"kernels    {self.kernels}: {self.reasons['kernels']}",
             *self._describe_reason("fitted     ", "settings"),
             *self._describe_reason("recompute  ", "recomputation"),
@@ -568,6 +575,8 @@ def _add_pooling(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining) -> 
     reasons = describe_pooling(prepared.encoder, prepared.sequences, plan.rows_per_step)
     warnings = list(find_pooling_warnings(job, prepared.sequences, plan.rows_per_step))
     warnings += find_setting_warnings(job, prepared.encoder)
+    reasons |= describe_head(job, prepared.encoder, plan.data.rows)
+    warnings += find_head_warnings(job, prepared.encoder, plan.data.truncated)
     return replace(plan, reasons={**plan.reasons, **reasons}, warnings=(*plan.warnings, *warnings))
 
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import random
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
+from lmray.data.base import Example
 from lmray.data.batching.pooling_rows import PoolingDataset, tokenize_rows
+from lmray.data.caching.examples import deduplicate
 from lmray.data.retrieval import list_documents, read_retrieval_examples
 from lmray.data.tokenization.table import TokenTable
 from lmray.data.tokenization.tokenize import TokenizedData
@@ -24,6 +29,12 @@ from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
 from lmray.train.planning.row_counts import count_rows
 
 MIN_BATCH_SIZE = 16
+HEAD_ROWS = 100_000
+"""About the most training rows on which the head of the result is fitted."""
+VALIDATION_HEAD_ROWS = 2000
+"""Likewise for the head that a validation fits during training."""
+MIN_ROWS_PER_LABEL = 16
+"""A sample for a head has this many rows of a rare label, or all."""
 
 
 def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
@@ -36,8 +47,9 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
     check_tasks(job.evaluate.tasks, examples.eval)
     check_group_columns(job, examples.eval)
     max_length = min(job.data.max_length, encoder.spec.max_length)
-    train, rows = tokenize_rows(encoder, examples.train, max_length=max_length, over_long=job.data.over_long)
-    validation, held_out = tokenize_rows(encoder, examples.eval, max_length=max_length, over_long=job.data.over_long)
+    tokenize = partial(tokenize_rows, max_length=max_length, over_long=job.data.over_long, by_label=job.fits_head)
+    train, rows = tokenize(encoder, examples.train)
+    validation, held_out = tokenize(encoder, examples.eval)
     held_out.positives = rows
     if task == "rerank" and all(label == 1 for row in examples.train for _, label in list_documents(row)):
         hint = "add a column `label` with 0 for irrelevant documents, or a column `negative`"
@@ -64,6 +76,56 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
         "row_counts": count_rows(examples, {"trained": train.examples, "held_out": validation.examples}, paired=False),
         "encoder": encoder,
     }
+
+
+def get_head_length(job: TrainJob, encoder: TextEncoder) -> int:
+    """The tokens to which the input of a decision is cut."""
+    spec = encoder.spec
+    return min(job.data.max_length, spec.lengths.get("query", spec.max_length))
+
+
+def sample_head_rows(examples: Sequence[Example], max_rows: int) -> Sequence[Example]:
+    """The rows on which a head is fitted: all `examples`, or about `max_rows`, in which the labels keep their shares.
+
+    A row counts once, whatever the weight of its source. The sample depends on no seed, so that trials compare."""
+    rows, _ = deduplicate(examples)
+    if len(rows) <= max_rows:
+        return rows
+
+    by_label = defaultdict[str, list[int]](list)
+    for index, row in enumerate(rows):
+        by_label[row.completion].append(index)
+    generator = random.Random(0)
+    chosen = []
+    for members in by_label.values():
+        count = max(MIN_ROWS_PER_LABEL, round(len(members) * max_rows / len(rows)))
+        chosen += generator.sample(members, min(count, len(members)))
+    return [rows[index] for index in sorted(chosen)]
+
+
+def describe_head(job: TrainJob, encoder: TextEncoder, num_rows: int) -> dict[str, str]:
+    """The plan's reason `head`, if the job fits one on `num_rows` training rows."""
+    question = job.data.question
+    if not job.fits_head or question is None:
+        return {}
+    rows = "the training rows" if num_rows <= HEAD_ROWS else f"about {HEAD_ROWS:,} training rows"
+    reason = f"linear, for {len(question.choices)} labels, fitted on {rows} after the last step"
+    reason += f"; inputs are cut to {get_head_length(job, encoder)} tokens"
+    if job.evaluate.tasks and job.evaluate.base:
+        reason += "; the base model is kept if tuning does not help"
+    return {"head": reason}
+
+
+def find_head_warnings(job: TrainJob, encoder: TextEncoder, num_truncated: int) -> Iterator[str]:
+    if job.data.question is None:
+        return
+    if not job.fits_head:
+        found = "the embedder learns to find the text of each label, and gets no head with which it would decide"
+        yield f"{found}: for that, set `data.over_long=truncate evaluate.tasks=[decision]`"
+    elif num_truncated:
+        length = get_head_length(job, encoder)
+        hint = "raise `data.max_length`" if length == job.data.max_length else "another embedder may read more"
+        yield f"{num_truncated} inputs have over {length} tokens, and are cut, in training as at an endpoint: {hint}"
 
 
 def describe_pooling(encoder: TextEncoder, rows: Any, rows_per_step: int) -> dict[str, str]:

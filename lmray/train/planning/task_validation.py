@@ -25,6 +25,7 @@ from lmray.store.metrics.names import get_metric
 from lmray.train.planning.data_facts import count_held_out
 from lmray.train.planning.duration import count_forward_flops, count_validations
 from lmray.train.planning.generation import GenerationWork, count_generation_work
+from lmray.train.planning.pooling import VALIDATION_HEAD_ROWS
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.references import list_unscorable_tasks
 
@@ -47,7 +48,7 @@ def make_task_args(job: TrainJob, task: Task) -> EvaluateArgs:
 def sample_rows(job: TrainJob, prepared: PreparedTraining) -> Sequence[Example]:
     """The rows that each validation scores. They depend on no seed, so that the scores of a sweep's trials compare."""
     examples = prepared.scored_examples
-    if job.method.pooling:  # a query may have several rows, so the task samples the queries itself
+    if job.evaluate.is_pooling:  # a query may have several rows, so the task samples the queries itself
         return examples
     if job.evaluate.max_examples:  # the rows of the final evaluation
         return sample_evenly(examples, job.evaluate.max_examples)
@@ -74,7 +75,7 @@ def shares_loss_pass(job: TrainJob, prepared: PreparedTraining) -> bool:
     """Whether the pass of the validation loss gives the task its outputs. It does for decisions, unless their loss
     covers more than the token of the choice."""
     task = job.validation_task
-    if task is None or task.needs != "decisions" or job.method.has_own_metrics:
+    if task is None or task.needs != "decisions" or job.method.has_own_metrics or job.fits_head:
         return False
     return bool((prepared.eval.examples.supervised == 1).all())
 
@@ -127,8 +128,10 @@ def describe_best_metric(job: TrainJob, prepared: PreparedTraining, steps: int) 
     reason = f"the {direction} `{job.best_metric}` of {count_validations(job, steps)} validation(s)"
     if (task := job.validation_task) is not None:
         num_scored, total = _count_scored(job, prepared)
-        unit = "queries" if job.method.pooling else "rows"
+        unit = "queries" if job.evaluate.is_pooling else "rows"
         reason += f", each with the task `{task.name}` on {num_scored} of {total} {unit}"
+        if job.fits_head:
+            reason += f" and a new head, of up to about {VALIDATION_HEAD_ROWS:,} training rows"
     if not job.train.load_best_model_at_end:
         reason += "; without `train.load_best_model_at_end`, the result is the last step"
     return {"best_metric": reason}
@@ -137,7 +140,7 @@ def describe_best_metric(job: TrainJob, prepared: PreparedTraining, steps: int) 
 def _count_scored(job: TrainJob, prepared: PreparedTraining) -> tuple[int, int]:
     """The rows or queries of the sample, and those of the validation set."""
     examples = prepared.scored_examples
-    total = len(set(map(get_query, examples))) if job.method.pooling else len(examples)
+    total = len(set(map(get_query, examples))) if job.evaluate.is_pooling else len(examples)
     if prepared.examples.samples:  # only a part of the data was read
         total = round(total * count_held_out(prepared) / len(prepared.examples.eval))
     return min(total, get_sample_size(job)), total
@@ -157,6 +160,9 @@ def count_task_flops(job: TrainJob, prepared: PreparedTraining, shape: ModelShap
         num_texts *= len(lengths) / len(set(map(get_query, prepared.scored_examples)))
         num_texts += len({text for row in sample_corpus(job, task, prepared) for text in list_searched_texts(row)})
         num_texts *= job.data_parallel_size  # each worker ranks all queries
+    elif job.fits_head:
+        num_texts += min(len(prepared.sequences), VALIDATION_HEAD_ROWS)
+        num_texts *= job.data_parallel_size  # each worker fits the head, and scores all rows
     return count_forward_flops(shape, tokens=num_texts * float(lengths.mean()))
 
 

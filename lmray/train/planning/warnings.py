@@ -75,7 +75,8 @@ def _find_job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:
     if job.model.trust_remote_code:
         yield f"Python code shipped with `{job.model.source}` runs on every worker: `model.trust_remote_code` is true"
     yield from job.method.warnings()
-    if job.data.question is not None and all(task.needs != "decisions" for task in job.evaluate.tasks):
+    decides = job.fits_head if job.method.pooling else job.data.question is not None
+    if decides and all(task.needs != "decisions" for task in job.evaluate.tasks):
         yield "the decisions will not be calibrated: the task `decision` in `evaluate.tasks` fits their temperature"
 
     optimizer = job.train.optim

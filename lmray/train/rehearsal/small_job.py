@@ -60,14 +60,18 @@ def shrink_job(job: TrainJob) -> Tree:
 def make_plain_job(job: TrainJob) -> Tree:
     """The simplest job on the same model. If it fails too, the fault may be the small model's."""
     source: Tree = {"source": ROWS}
-    if job.method.pooling:
+    data: Tree = {"train": [source], "eval": {"split": 0.25}, "max_length": min(job.data.max_length, 512)}
+    if job.fits_head:
+        source["mapping"] = {"name": "decision"}
+        data["over_long"] = "truncate"
+    elif job.method.pooling:
         source["mapping"] = {"name": "retrieval", "negatives": ["negative"]}
     return {
         "kind": "train",
         "name": "rehearsal",
         "model": {"source": MODEL, "dtype": "float32", "trust_remote_code": job.model.trust_remote_code},
         "method": job.method.pooling or "sft",
-        "data": {"train": [source], "eval": {"split": 0.25}, "max_length": min(job.data.max_length, 512)},
+        "data": data,
         "train": {
             "max_steps": NUM_STEPS,
             "eval_steps": NUM_STEPS,
@@ -94,6 +98,8 @@ def make_row(job: TrainJob, index: int) -> Tree:
     right = f"It is {index + 1}."
     wrong = f"Not {index}."
     kind = get_data_kind(job.method)
+    if job.fits_head:
+        return {"text": prompt, "label": index % 2 == 0}
     if job.method.pooling:
         return {"query": prompt, "positive": right, "negative": wrong}
     if kind == "pairs":
