@@ -118,6 +118,27 @@ def make_job(model: Path, root: Path, rows: list[dict] | None = None, **changes)
     return tiny_job(model, write_jsonl(root / "rows.jsonl", rows or make_rows()), root / "store", **defaults | changes)
 
 
+def make_decisions(count: int = 120, *, seed: int = 0, labels=("card", "fee", "rate")) -> list[dict[str, str]]:
+    """Texts in which one word among others tells the label, which a model with random weights hardly notices."""
+    rng = np.random.default_rng(seed)
+    rows = []
+    for index in range(count):
+        label = labels[index % len(labels)]
+        words = [label, *rng.choice(WORDS[4:], size=3 + index % 4).tolist()]
+        rows.append({"text": " ".join(rng.permutation(words)), "label": label})
+    return rows
+
+
+def make_decision_job(model: Path, root: Path, rows: list[dict] | None = None, choices=None, **changes):
+    """Tunes the embedder `model` for four steps, and fits its head."""
+    rows = rows or make_decisions()
+    choices = choices or sorted({row["label"] for row in rows})
+    mapping = {"name": "decision", "instructions": "Which?", "choices": list(choices)}
+    defaults = {"data__train": [{"source": str(root / "rows.jsonl"), "mapping": mapping}], "adapter": "full"}
+    defaults |= {"data__over_long": "truncate", "evaluate": {"tasks": ["decision"]}}
+    return make_job(model, root, rows, **defaults | changes)
+
+
 def load_theirs(folder: Path):
     """The model as sentence-transformers loads it, without dropout."""
     library = import_module("sentence_transformers")  # takes seconds

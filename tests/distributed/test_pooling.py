@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here
-from tests.pooling_models import make_job, make_rows, save_model
+from tests.pooling_models import make_decision_job, make_job, make_rows, save_model
 from tests.support.ranks import train_ranks
 
 pytestmark = pytest.mark.slow
@@ -37,3 +37,18 @@ def test_two_ranks_match_one(tmp_path, kind, adapter, rows):
         assert found.keys() == wanted.keys()
         names = [name for name in wanted if not name.endswith("key.bias")]  # its gradient is only rounding
         assert max((found[name] - wanted[name]).abs().max() for name in names) < 1e-4
+
+
+def test_two_ranks_fit_the_head_of_one(tmp_path):
+    model = save_model(tmp_path / "model", "encoder")
+    shared = {"train__eval_steps": 2, "train__metric_for_best_model": "log_loss", "train__load_best_model_at_end": True}
+    alone = make_decision_job(model, tmp_path / "alone", **shared)
+    expected = run_here(alone, tmp_path / "scratch")
+    split = {"resources__workers": 2, "train__per_device_train_batch_size": 4}
+    for strategy in ("ddp", "fsdp2"):
+        both = make_decision_job(model, tmp_path / strategy, **shared, **split, sharding=strategy)
+        result = train_ranks(both)
+        # The head's solver stops at a tolerance, so rounding in the embeddings is amplified.
+        assert curve(both, "eval.log_loss") == pytest.approx(curve(alone, "eval.log_loss"), rel=1e-2)
+        for name in ("eval.log_loss", "base.log_loss"):
+            assert result.metrics[name] == pytest.approx(expected.metrics[name], rel=1e-2)

@@ -8,6 +8,7 @@ import os
 import pytest
 import torch
 
+from lmray.job import TrainJob
 from lmray.models.loading.classifier import to_classifier
 from lmray.models.loading.weight_files import save_model
 from lmray.models.merge_in_memory import merge_and_round
@@ -67,6 +68,14 @@ def test_a_config_that_cannot_be_saved_fails(tmp_path, monkeypatch):
 def test_pooling_models_pass(method, kind, tmp_path):
     pooling_models.save_model(tmp_path / kind, kind)
     verdict = rehearse(tmp_path / kind, method=method)
+    assert verdict.status == "passed", verdict
+
+
+def test_an_embedder_that_decides_passes(tmp_path):
+    model = pooling_models.save_model(tmp_path / "encoder", "encoder")
+    job = pooling_models.make_decision_job(model, tmp_path, output__artifact="tuned")
+    assert TrainJob.model_validate(shrink_job(job)).fits_head
+    verdict = reach_verdict(Rehearsal(model, shrink_job(job), make_plain_job(job)))
     assert verdict.status == "passed", verdict
 
 
