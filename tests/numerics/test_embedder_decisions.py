@@ -201,7 +201,11 @@ def test_labels_are_documents_in_a_job_that_fits_no_head(encoder, tmp_path, chan
     prepared = prepare_training(job)
     query, positive = (prepared.tokenizer.decode(one.input_ids[1:-1]) for one in prepared.sequences[0])
     assert (query, positive) == tuple(turn["content"] for turn in prepared.examples.train[0].messages)
-    assert any("gets no head" in warning for warning in make_plan(job, prepared).warnings)
+    plan = make_plan(job, prepared)
+    assert any("gets no head" in warning for warning in plan.warnings)
+
+    with_head = make_plan(make_decision_job(encoder, tmp_path), previous=plan.to_json())
+    assert any("had the labels as documents" in warning for warning in with_head.warnings)
 
 
 @pytest.mark.parametrize(

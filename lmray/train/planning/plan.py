@@ -22,6 +22,7 @@ from lmray.models.shape import ModelShape
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.scheduling.resources.capacity import find_eligible_nodes
 from lmray.scheduling.resources.hardware import Machine, describe_machines, get_local_machine
+from lmray.store.runs.archive import RESTART_HINT
 from lmray.train.planning.calibration import (
     choose_calibration_rows,
     describe_calibration,
@@ -433,7 +434,7 @@ def _build_plan(
     plan = _add_judges(plan, job, planner)
     plan = _add_recomputation(plan, job, planner, placement)  # it gets only the memory that all else leaves
     if job.method.pooling:
-        plan = _add_pooling(plan, job, prepared)
+        plan = _add_pooling(plan, job, prepared, previous)
     else:
         plan = _add_prefix_sharing(plan, job, prepared, shape)
     return _add_scaling(plan, written_job, planner, placement)
@@ -569,7 +570,9 @@ def _add_recomputation(plan: TrainPlan, job: TrainJob, planner: Planner, placeme
     return replace(plan, memory_bytes=memory, reasons={**plan.reasons, "recomputation": choice.reason})
 
 
-def _add_pooling(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining) -> TrainPlan:
+def _add_pooling(
+    plan: TrainPlan, job: TrainJob, prepared: PreparedTraining, previous: Mapping[str, Any] | None
+) -> TrainPlan:
     """`plan` with the reasons and warnings of an embedder or a reranker."""
     assert prepared.encoder is not None
     reasons = describe_pooling(prepared.encoder, prepared.sequences, plan.rows_per_step)
@@ -577,6 +580,9 @@ def _add_pooling(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining) -> 
     warnings += find_setting_warnings(job, prepared.encoder)
     reasons |= describe_head(job, prepared.encoder, plan.data.rows)
     warnings += find_head_warnings(job, prepared.encoder, plan.data.truncated)
+    if previous and ("head" in previous.get("reasons", {})) != job.fits_head:  # both jobs have the same run key
+        earlier = "as documents to find" if job.fits_head else "as classes, for a head"
+        warnings.append(f"the steps that this run has taken had the labels {earlier}; {RESTART_HINT}")
     return replace(plan, reasons={**plan.reasons, **reasons}, warnings=(*plan.warnings, *warnings))
 
 
