@@ -26,6 +26,7 @@ TRAIN_ROWS = range(12)
 VALIDATION_ROWS = range(12, 16)
 ANIMALS = ("cat", "dog", "eel")
 POOLING_KINDS = {"embed": "encoder", "embed_decoder": "decoder", "rerank": "reranker"}
+POOLING_KINDS |= {"embed_decide": "encoder", "embed_decide_decoder": "decoder"}
 TEMPLATE = (
     "{% for message in messages %}{{ message.role }}> {{ message.content }}<|endoftext|>{% endfor %}"
     "{% if add_generation_prompt %}assistant> {% endif %}"
@@ -132,10 +133,10 @@ def _write_source(file: str, draw: Draw, indices: range) -> dict[str, Any]:
 
 
 def _choose_mapping(draw: Draw) -> dict[str, Any]:
-    if draw.has("pooling"):
-        return {"name": "retrieval", "negatives": ["negative"]}
     if draw.has("labels"):
         return {"name": "decision", "instructions": "Which?", "choices": list(ANIMALS), "list_choices": False}
+    if draw.has("pooling"):
+        return {"name": "retrieval", "negatives": ["negative"]}
     if draw.has("texts"):
         return {"name": "text"}
     if draw.has("pairs", "votes"):
@@ -153,10 +154,10 @@ def _make_row(draw: Draw, index: int) -> dict[str, Any]:
     if index in VALIDATION_ROWS:  # validation tends to get worse, so that the best step can be an early one
         good, bad = bad, good
 
-    if draw.has("pooling"):
-        return make_rows()[index]
     if draw.has("labels"):
         return {"text": prompt, "label": animal}
+    if draw.has("pooling"):
+        return make_rows()[index]
     if draw.has("texts"):
         return {"text": f"{prompt} {good}"}
     if draw.has("pairs"):

@@ -35,6 +35,7 @@ TWO_RANKS = "resources.workers=2"
 SAMPLE = ("method.num_prompts=2", "method.num_generations=3", "method.max_completion_length=4")
 REWARD_LETTERS = "{name: regex, pattern: '[a-m]'}"
 ONLINE = (*SAMPLE, f"method.rewards=[{REWARD_LETTERS}]")
+DECIDE_BY_HEAD = ("method=embed", "data.over_long=truncate")
 PRUNE = ("method.remaining=0.75", "method.multiple_of=32", "method.calibration_rows=4")
 
 NOT_PRUNED = "unprunable quantized float16 virtual continued deepspeed"
@@ -64,6 +65,8 @@ METHODS = {
     "atp_joint": Option("method=atp", *PRUNE, "method.search=joint", has="answers", avoids=NOT_MASKED),
     "embed": Option("method=embed", has="pooling", avoids=NOT_POOLING),
     "embed_decoder": Option("method=embed", has="pooling", avoids=NOT_POOLING),
+    "embed_decide": Option(*DECIDE_BY_HEAD, has="pooling labels", avoids=NOT_POOLING),
+    "embed_decide_decoder": Option(*DECIDE_BY_HEAD, "evaluate.base=false", has="pooling labels", avoids=NOT_POOLING),
     "rerank": Option("method=rerank", has="pooling", avoids=NOT_POOLING),
 }
 
@@ -172,7 +175,7 @@ TASKS = {
     "retention": Option("evaluate.tasks=[{name: retention, max_length: 32, max_sequences: 2}]", avoids="pooling"),
     "speed": Option("evaluate.tasks=[loss, {name: decode_speed, tokens: 8}]", needs="answers", avoids="virtual"),
     "decision": Option("evaluate.tasks=[decision]", needs="labels"),
-    "retrieval": Option("evaluate.tasks=[retrieval]", needs="pooling"),
+    "retrieval": Option("evaluate.tasks=[retrieval]", needs="pooling", avoids="labels"),
 }
 
 REWARDS = {

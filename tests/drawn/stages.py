@@ -27,6 +27,7 @@ from lmray.data.question import PosedQuestion
 from lmray.errors import LmrayError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import TrainJob
+from lmray.models.chat import HEAD_FILE
 from lmray.models.exporting.export import export
 from lmray.models.loading.quantization import disable_int8_autocast, flatten_int8_inputs, make_quantization_config
 from lmray.preflight import check_training
@@ -125,6 +126,8 @@ class DrawnJob:
         base = prepare_training(self.job).model.folder  # with the job's chat format and added tokens
         self.inputs = encode_prompt(base, has_image=self.draw.has("images"))
         self.result, self.trained = self._train_and_record(NAME, self.draw, *self.start)
+        if self.result.details.get("is_frozen"):  # tuning has not helped, so the result is the base model
+            self.trained = compute_outputs(_load_in_transformers(base, dtype="float32"), self.inputs)
 
     def export(self) -> None:
         artifact = self._find_trained(NAME)
@@ -181,7 +184,9 @@ class DrawnJob:
         if self.draw.has("scores"):  # no task takes a reward model
             return
         data = write_preferred_answers(self.draw) if self.draw.has("pairs", "votes") else f"{NAME}-validation.jsonl"
-        task = "retrieval" if self.draw.has("pooling") else "loss"
+        task = "loss"
+        if self.draw.has("pooling"):
+            task = "decision" if self.draw.has("labels") else "retrieval"
         changes: dict[str, Any] = {"model.dtype": self.job.model.dtype}
         if self.job.evaluate.tasks:
             changes["evaluate"] = dump(self.job.evaluate)
@@ -203,10 +208,10 @@ class DrawnJob:
             reply = asyncio.run(post(NAME, "embeddings", {"input": PROMPT}))
             expected = load_theirs(EXPORTED.absolute()).float().encode(PROMPT)
             self._compare("served", reply["data"][0]["embedding"], expected)
-        elif self.draw.has("labels"):
-            self._serve_decision()
-        else:
+        elif not self.draw.has("labels"):
             self._serve_chat()
+        if self.draw.has("labels"):
+            self._serve_decision()
 
     def train_further(self) -> None:
         """A job on `artifact:NAME` begins with the same model. A reward model is used as a reward instead."""
@@ -247,9 +252,14 @@ class DrawnJob:
         assert question is not None, "the artifact has lost the question"
         reply = asyncio.run(post(NAME, "decisions", {"input": PROMPT, "questions": [question.to_request()]}))
 
-        tokenizer = transformers.AutoTokenizer.from_pretrained(EXPORTED)
         temperature = question.calibration.temperature if question.calibration else 1.0
-        expected = compute_probabilities(self.exported, tokenizer, question, PROMPT, temperature=temperature)
+        if self.draw.has("pooling"):
+            head = load_file(EXPORTED / HEAD_FILE)
+            embedding = load_theirs(EXPORTED.absolute()).float().encode_query(PROMPT, normalize_embeddings=True)
+            expected = ((head["weight"] @ torch.as_tensor(embedding) + head["bias"]) / temperature).softmax(0)
+        else:
+            tokenizer = transformers.AutoTokenizer.from_pretrained(EXPORTED)
+            expected = compute_probabilities(self.exported, tokenizer, question, PROMPT, temperature=temperature)
         self._compare("served", [item["probability"] for item in reply["answers"][0]["probabilities"]], expected)
 
     def _train_and_record(self, name: str, draw: Draw, *overrides: str) -> tuple[Result, torch.Tensor]:
