@@ -106,6 +106,7 @@ def test_harmful_tuning_leaves_the_frozen_embedder_and_loses_no_weights(encoder,
     job = make_decision_job(encoder, tmp_path, **RUINS)
     result = run_here(job, tmp_path / "scratch")
     assert "tuning has not helped" in result.details["warnings"][0]
+    assert "Tuning has not helped" in (run_folder(job) / "report.html").read_text()
     assert result.metrics["eval.log_loss"] == result.metrics["base.log_loss"] and "eval.loss" not in result.metrics
     assert_scores_are_of(check_out(job), job, result)
     np.testing.assert_equal(*(load_file(one / "model.safetensors") for one in (check_out(job), encoder)))

@@ -15,7 +15,7 @@ from lmray.evaluate.baseline_report import render_training_baselines
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.error_page import render_worst_rows
 from lmray.evaluate.group_report import render_groups_section
-from lmray.evaluate.headline import choose_headline_metric, render_headline
+from lmray.evaluate.headline import choose_headline_metric, label_metric, render_headline
 from lmray.evaluate.judge_report import render_judge_section
 from lmray.evaluate.metric_table import format_delta, format_metric, format_name, select_table_metrics
 from lmray.evaluate.page import INTERVALS, get_change_style, render_completions, render_confusions
@@ -53,6 +53,11 @@ HEADLINE_METRICS = {
     "eval.greedy_reward": "greedy validation reward",
     "train.loss": "last training loss",
 }
+FROZEN_NOTE = (
+    "Tuning has not helped: on the validation rows, the tuned embedder beat the base model in neither accuracy nor log "
+    "loss. So the result is the base model with its head. Below, the scores named “tuned” are those of this result, "
+    "and only the curves are of the training."
+)
 TIMES = {"run.prepare_seconds": "preparing", "run.train_seconds": "training", "run.evaluate_seconds": "evaluating"}
 
 
@@ -163,6 +168,9 @@ def _headline_section(run: RunRecord) -> Iterator[str]:
     elif run.result is None:
         steps, _ = extract_series(run.events, name)
         yield from render_headline(name, run.metrics, tuned=f"at step {steps[-1]}")
+    elif run.result.details.get("is_frozen"):
+        yield render_cards([(f"{label_metric(name)}, frozen embedder", f"{run.metrics[name]:.4g}")], "lead")
+        yield render_paragraph(FROZEN_NOTE)
     else:
         yield from render_headline(name, run.metrics, run.deltas.get(name))
         if run.plan.fields.get("train.load_best_model_at_end") and "train.best_step" in run.metrics:
