@@ -159,6 +159,10 @@ class DataDraft:
     """The values of `render_train_job` that follow from the data."""
     notes: tuple[str, ...]
 
+    @property
+    def decides(self) -> bool:
+        return DataSpec(train=self.sources).question is not None
+
 
 def scaffold_train_job(
     sources: Sequence[str],
@@ -179,16 +183,22 @@ def scaffold_train_job(
     data and ArtifactError for an unusable model."""
     if vision_model is not None and any(has_images(source, **options) for source in sources):
         model = vision_model
+    on_gpu = any(machine.gpus for machine in machines or (get_local_machine(),))
+    draft = draft_data(sources, model, decides=not generate, on_gpu=on_gpu, eval=eval, overrides=overrides, **options)
+    return scaffold_draft(draft, name=name, machines=machines)
+
+
+def scaffold_draft(draft: DataDraft, *, name: str, machines: Sequence[Machine]) -> Scaffold:
+    """Plans the job of `draft`, chooses its hyperparameters, and writes its file. See `scaffold_train_job`."""
     place = "on the cluster" if machines else "here"
     machines = machines or (get_local_machine(),)
     on_gpu = any(machine.gpus for machine in machines)
-    draft = draft_data(sources, model, decides=not generate, on_gpu=on_gpu, eval=eval, overrides=overrides, **options)
     values = draft.values | {"name": name, "rows": BATCH_SIZE}
     first = _decode(values, None).changed({"resources.gpus_per_worker": int(on_gpu)})
     prepared = prepare_training(first)
     plan = make_plan(first, prepared, machines=machines)
     workload = describe_workload(first, plan.data, count_base_parameters(first, plan.model))
-    chosen = choose_for_draft(first, workload, overrides)
+    chosen = choose_for_draft(first, workload, values["overrides"])
     # Decisions take one forward pass on any hardware. Generation is slow, and impossible on sharded weights.
     if first.data.question is not None:
         chosen = select_by_decisions(chosen, plan.data.eval_examples)
@@ -264,6 +274,53 @@ def draft_data(
     decisions. Raises like `scaffold_train_job`."""
     found = _find_model(model, overrides)
     takes_images = has_image_processor(found.folder)
+    draft = read_draft(sources, decides=decides, takes_images=takes_images, eval=eval, overrides=overrides, **options)
+    examples = draft.examples
+    notes = list(draft.notes)
+    method = find_method(overrides)
+
+    section, resolved = choose_model_section(examples, model, found, on_gpu=on_gpu)
+    notes += [f"template   {reason}" for reason in describe_remedy(section)]
+    values = draft.values | {"model": section}
+    values["method"] = "sft" if examples.has_chats else "pretrain"
+    sides = ChosenRejected(examples.train) if get_data_kind(method) == "pairs" else None
+    values |= choose_data_settings(examples, resolved, measured=sides)
+    if get_data_kind(method) in (
+        "pairs",
+        "unpaired",
+    ):  # a sequence is one pair, and the method reports its own validation metrics
+        values |= {"evaluate": {"tasks": ["loss"] if method.is_generative else []}, "packing": False}
+    elif draft.decides:
+        # Every validation row counts toward the temperature. Unpacked, a step has few rows, and one token of each.
+        values |= {"evaluate": {"tasks": ["loss", "decision"]}, "packing": False}
+    elif examples.has_chats and not _can_generate(resolved):
+        notes.append("evaluate   only the loss: for this model, tasks that generate need `evaluate.engine: vllm`")
+    if method.rollout_config is not None:  # `max_length` limits the sampled completions too, which no row shows
+        length = values["max_length"] + method.rollout_config.max_tokens
+        values["max_length"] = min(length, get_max_positions(load_config(resolved.folder)) or length)
+    if "max_new_tokens" in values["evaluate"] and render_eval(values):  # only now are the validation rows known
+        job = _decode(values | {"name": "draft", "rows": BATCH_SIZE}, None)
+        splits = read_examples(job.data, takes_images=takes_images)
+        values["evaluate"] |= choose_limits(splits, resolved, job.data.max_length, job.model.rope_scaling)
+        if method.rollout_config is not None:  # the tuned model may write as much as it did in training
+            max_new_tokens = max(values["evaluate"]["max_new_tokens"], method.rollout_config.max_tokens)
+            values["evaluate"] |= {"max_examples": MAX_SCORED, "max_new_tokens": max_new_tokens}
+    if examples.findings.get("generated") and not render_eval(values):
+        notes.append("warning    no validation set: the rows are model-generated; name a file of real rows too")
+    return replace(draft, values=values, notes=tuple(notes))
+
+
+def read_draft(
+    sources: Sequence[str],
+    *,
+    decides: bool,
+    takes_images: bool,
+    eval: Sequence[str],
+    overrides: Sequence[str],
+    **options: Any,
+) -> DataDraft:
+    """Reads `sources` with their labels and their validation rows, which are the same for every model. The arguments
+    are those of `draft_data`."""
     own = find_own_split([DataSource(source=source, **options) for source in sources], eval)
     filters = [override for override in overrides if re.match(r"data\.train\.\d+\.filter[.=]", override)]
     guesses = [
@@ -271,8 +328,7 @@ def draft_data(
         for one in make_data_spec(own.train, filters).train  # a column that selects the rows gets no other role
     ]
     candidates = [inspect_held_out(source, guesses, is_named=bool(eval)) for source in own.held_out]
-    method = find_method(overrides)
-    has_preferences = get_data_kind(method) in ("pairs", "unpaired")
+    has_preferences = get_data_kind(find_method(overrides)) in ("pairs", "unpaired")
     if has_preferences:
         guesses = list(map(_use_both_sides, guesses))
         candidates = list(map(_use_both_sides, candidates))
@@ -302,35 +358,15 @@ def draft_data(
     notes += [*_describe_held_out(candidates, held_out), *_describe_decision(labeled[0]), *labels.notes]
     if not labels.choices and data.question is None:
         notes += [note for index, one in enumerate(labeled) for note in describe_ratings(one, index, validation)]
-    section, resolved = choose_model_section(examples, model, found, on_gpu=on_gpu)
-    notes += [f"template   {reason}" for reason in describe_remedy(section)]
-    values: dict[str, Any] = {"model": section, "sources": list(map(format_source, specs))}
-    values["method"] = "sft" if examples.has_chats else "pretrain"
-    sides = ChosenRejected(examples.train) if get_data_kind(method) == "pairs" else None
-    values |= choose_data_settings(examples, resolved, measured=sides)
-    if has_preferences:  # a sequence is one pair, and the method reports its own validation metrics
-        values |= {"evaluate": {"tasks": ["loss"] if method.is_generative else []}, "packing": False}
-    elif data.question is not None:
-        # Every validation row counts toward the temperature. Unpacked, a step has few rows, and one token of each.
-        values |= {"evaluate": {"tasks": ["loss", "decision"]}, "packing": False}
-    elif examples.has_chats and not _can_generate(resolved):
-        notes.append("evaluate   only the loss: for this model, tasks that generate need `evaluate.engine: vllm`")
-    if method.rollout_config is not None:  # `max_length` limits the sampled completions too, which no row shows
-        length = values["max_length"] + method.rollout_config.max_tokens
-        values["max_length"] = min(length, get_max_positions(load_config(resolved.folder)) or length)
-    values["stratify"] = bool(labels.choices) or data.question is not None
-    values["held_out"] = list(map(format_source, validation))
-    values["by"] = by
-    values["overrides"] = overrides
-    if "max_new_tokens" in values["evaluate"] and render_eval(values):  # only now are the validation rows known
-        job = _decode(values | {"name": "draft", "rows": BATCH_SIZE}, None)
-        splits = read_examples(job.data, takes_images=takes_images)
-        values["evaluate"] |= choose_limits(splits, resolved, job.data.max_length, job.model.rope_scaling)
-        if method.rollout_config is not None:  # the tuned model may write as much as it did in training
-            max_new_tokens = max(values["evaluate"]["max_new_tokens"], method.rollout_config.max_tokens)
-            values["evaluate"] |= {"max_examples": MAX_SCORED, "max_new_tokens": max_new_tokens}
-    if examples.findings.get("generated") and not render_eval(values):
-        notes.append("warning    no validation set: the rows are model-generated; name a file of real rows too")
+
+    values = {
+        "sources": list(map(format_source, specs)),
+        "split": choose_eval_split(len(examples.train) - examples.findings.get("generated", 0)),
+        "stratify": bool(labels.choices) or data.question is not None,
+        "held_out": list(map(format_source, validation)),
+        "by": by,
+        "overrides": overrides,
+    }
     return DataDraft(specs, examples, values, tuple(notes))
 
 
