@@ -120,7 +120,9 @@ def make_job(args: EvaluateCommand) -> EvaluateJob:
         "unseen_by": _list_compared_with_production(named, saved),
     }
     if not tasks:
-        raise ConfigError("--tasks", "names no task", hint="`lmray show tasks` lists them")
+        decides = any(model.task == "decide" or model.has_head for model in saved.values())
+        hint = "add `--tasks decision`" if decides else "`lmray show tasks` lists them"
+        raise ConfigError("--tasks", "names no task", hint=hint)
     with allow_plugins():
         job = decode(EvaluateJob, Document("command line", tree))
     if args.gpus is None and job.engine is not None and job.engine.spans_gpus:
@@ -335,7 +337,14 @@ def _target_fields(target: str, saved: SavedModel | None) -> dict[str, str]:
 
 def _make_model_section(args: EvaluateCommand, saved: dict[str, SavedModel], *, with_base: bool) -> dict[str, Any]:
     """The job's `model:`. It is quantized if all targets were scored like that, since it applies to them all."""
-    section = {"source": args.model} if args.model else _infer_base_model(saved, with_base=with_base)
+    # Beside a language model, an embedder runs on its own files, and says nothing about the job's model.
+    language_models = {target: model for target, model in saved.items() if model.is_language_model}
+    is_mixed = bool(language_models) and any(model.pooling for model in saved.values())
+    candidates = language_models if is_mixed else saved
+    section = {"source": args.model} if args.model else _infer_base_model(candidates, with_base=with_base)
+    if is_mixed and with_base and not args.model:
+        logger.warning(f"`base` is the base model of {', '.join(language_models)}, and not that of an embedder")
+
     scored = {
         target: model.location.scored_quantization if isinstance(model.location, Artifact) else None
         for target, model in saved.items()

@@ -30,6 +30,7 @@ from lmray.data.tokenization.options import TokenizeOptions
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.evaluate.completions import sample_evenly
+from lmray.evaluate.embedder_targets import check_embedder_targets, needs_head
 from lmray.evaluate.engine import EngineRunner, check_engine_length
 from lmray.evaluate.episodes import EpisodeTarget, check_episode_task, find_episode_task
 from lmray.evaluate.evaluator import (
@@ -76,7 +77,7 @@ class PreparedEvaluation:
     models: Mapping[str, ResolvedModel]
     """Each local target's model by label: `model`, or the target's own."""
     tokenizer: Any
-    """None for an embedder or a reranker."""
+    """None if no target is a language model that runs here."""
     held_out: EvalData
     few_shot_pool: Sequence[Example]
     """Training examples, for few-shot prompts."""
@@ -98,12 +99,23 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     or the engine cannot run the job."""
     if job.evaluate.is_pooling:
         return _prepare_retrieval(job)
-    check_no_prompts(job.model)
     for target in job.targets:
         if target.server is not None:
             read_server_address(target.server, f"target `{target.label}`")
+
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
     base = find_job_model(job, adapters)
+    models = {target.label: _resolve_model(job, target, base) for target in job.local_targets}
+    if any(needs_head(job, model.folder) for model in (base, *models.values())):
+        return _prepare_with_embedders(job, base, models)
+    return _prepare_language_models(job, base, models)
+
+
+def _prepare_language_models(
+    job: EvaluateJob, base: ResolvedModel, resolved: Mapping[str, ResolvedModel]
+) -> PreparedEvaluation:
+    """`resolved` has the model of each local target, by label."""
+    check_no_prompts(job.model)
     examples = DatasetSplits((), (), ())
     episode_task = find_episode_task(job.evaluate.tasks)
     if job.data:
@@ -120,9 +132,11 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {}
     for target in job.local_targets:
-        model = _resolve_model(job, target, base)
+        model = base
         if target.model is not None:
-            model = apply_plain_template(model, examples, trust_remote_code=job.model.trust_remote_code)
+            model = apply_plain_template(
+                resolved[target.label], examples, trust_remote_code=job.model.trust_remote_code
+            )
         models[target.label] = model
     distinct = {model.folder: open_target_model(job, model, base) for model in (base, *models.values())}.values()
     configs = [opened.load_config() for opened in distinct]
@@ -167,6 +181,44 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     if job.engine is not None:
         _check_engine(job, prepared, found, has_images=examples.has_images)
     return prepared
+
+
+def _prepare_with_embedders(
+    job: EvaluateJob, base: ResolvedModel, models: Mapping[str, ResolvedModel]
+) -> PreparedEvaluation:
+    """For embedders that decide, beside any language models and servers. All get the same rows."""
+    embedders = {label: model for label, model in models.items() if needs_head(job, model.folder)}
+    check_embedder_targets(job, embedders)
+    resolve_versions(job)
+
+    others = tuple(target for target in job.targets if target.label not in embedders)
+    language_models = {label: model for label, model in models.items() if label not in embedders}
+    if language_models:
+        of_others = job.model_copy(update={"targets": others, "tolerances": {}})
+        if needs_head(job, base.folder):  # the rows are tokenized for the job's model, which a language model must be
+            base = next(iter(language_models.values()))
+            spec = job.model.model_copy(update={"source": base.source, "prompts": {}})
+            of_others = of_others.model_copy(update={"model": spec})
+        prepared = _prepare_language_models(of_others, base, language_models)
+    else:
+        prepared = _prepare_decision_rows(job, next(iter(embedders.values()), base))
+
+    seen_rows = {**prepared.seen_rows, **count_seen(job, prepared.held_out.examples, embedders, {})}
+    return replace(prepared, models={**prepared.models, **embedders}, seen_rows=seen_rows)
+
+
+def _prepare_decision_rows(job: EvaluateJob, model: ResolvedModel) -> PreparedEvaluation:
+    """The rows of a job without a local language model, as yet without its targets."""
+    assert job.data is not None
+    examples = read_examples(job.data)
+    _warn_of_unread(job, examples, model)
+    examples = leave_out_seen(job, examples)
+    if not examples.eval:
+        raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
+    check_tasks(job.evaluate.tasks, examples.eval)
+    check_group_columns(job, examples.eval)
+    _check_few_shot(job)
+    return PreparedEvaluation(model, {}, None, EvalData(examples.eval, ()), examples.train)
 
 
 def _warn_of_other_system_message(name: str, folder: Path, examples: Sequence[Example]) -> None:
@@ -240,7 +292,7 @@ def measure_target_lengths(job: EvaluateJob, prepared: PreparedEvaluation, num_f
 
 def find_length_warning(job: EvaluateJob, prepared: PreparedEvaluation) -> str | None:
     """The warning if `evaluate.max_new_tokens` is below the longest reference, or far beyond it."""
-    if not job.local_targets:  # a server is asked again with a higher limit
+    if not job.local_targets or prepared.tokenizer is None:  # a server is asked again with a higher limit
         return None
     num_fewshot = max(target.num_fewshot for target in job.targets)
     by_tokenizer = (prepared, *map(prepared.for_target, prepared.tokenizers))

@@ -22,11 +22,13 @@ from lmray.config import dump, dump_for_run_key
 from lmray.context import Result, RunContext
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.cache import hash_examples, hash_tokenizer
+from lmray.errors import ArtifactError
 from lmray.evaluate.baselines import score_evaluation_baselines
 from lmray.evaluate.comparison import write_comparison
 from lmray.evaluate.completions import completions_path, sample_evenly, save_completions
 from lmray.evaluate.confidence import reference_label, summarize_uncertainty
 from lmray.evaluate.decisions import DecisionTarget, LogprobsFn
+from lmray.evaluate.embedder_targets import needs_head
 from lmray.evaluate.engine import EngineRunner
 from lmray.evaluate.error_ranking import save_target_errors
 from lmray.evaluate.error_table import ERROR_SHEETS, remove_error_tables
@@ -58,12 +60,14 @@ from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.evaluate.versions import make_version_job
 from lmray.inference.engines._native.loading import load_opened_model
 from lmray.job import EvaluateJob, Target
+from lmray.models.chat import HEAD_FILE
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import ResolvedAdapter
 from lmray.models.loading.load import get_stop_token_ids, read_stop_token_ids
 from lmray.models.loading.opened import attach_adapter
 from lmray.models.loading.source import ResolvedModel
 from lmray.models.pooling.encoder import TextEncoder
+from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.pooler import Pooler
 from lmray.models.pooling.spec import read_pooling_spec, require_pooling_task
 from lmray.models.precision import resolve_dtype
@@ -282,6 +286,9 @@ def _evaluate_on_model(
     if job.evaluate.is_pooling:
         labels = [target.label for target in targets]
         return dict.fromkeys(labels, _evaluate_retrieval(resolved, dtype, job, prepared.held_out, ctx, labels[0]))
+    if needs_head(job, resolved.folder):
+        labels = [target.label for target in targets]
+        return dict.fromkeys(labels, _evaluate_head(resolved, dtype, job, prepared.held_out, ctx, labels[0]))
     fields = {name: dump_for_run_key(job)[name] for name in ("evaluate", "data", "model")}
     tasks = zip(job.evaluate.tasks, fields["evaluate"]["tasks"], strict=True)
     fields["evaluate"]["tasks"] = [tree for task, tree in tasks if not task.is_deferred]  # another judge reuses them
@@ -324,6 +331,32 @@ def _evaluate_retrieval(
     held_out = replace(held_out, pooler=Pooler(folder, TextEncoder(spec, tokenizer)))
     progress = with_label(label, ctx.report_progress)
     return evaluate_model(model, tokenizer, held_out, job.evaluate, adapter=None, device=ctx.device, progress=progress)
+
+
+def _evaluate_head(
+    resolved: ResolvedModel, dtype: str, job: EvaluateJob, held_out: EvalData, ctx: RunContext, label: str
+) -> TargetResult:
+    """The embedder keeps its own prompts, whatever the job's `model` says, since its head was fitted with them."""
+    folder = resolved.folder
+    opened = resolved.open(trust_remote_code=job.model.trust_remote_code)
+    tokenizer = opened.load_tokenizer(chat=False)
+    model = opened.load_weights(dtype, device=ctx.device, quantization=job.model.quantization, pooling="embed")
+    head = DecisionHead.from_folder(folder)
+    if head is None:
+        found = f"is an embedder with a question, but has no {HEAD_FILE}"
+        raise ArtifactError(f"target `{label}`", found, hint="copy or export the whole model again")
+
+    pooler = Pooler(folder, TextEncoder(read_pooling_spec(folder, "embed"), tokenizer))
+    return evaluate_model(
+        model,
+        tokenizer,
+        replace(held_out, pooler=pooler),
+        job.evaluate,
+        adapter=None,
+        device=ctx.device,
+        progress=with_label(label, ctx.report_progress),
+        decisions=DecisionTarget(PosedQuestion.from_folder(folder), head=head),
+    )
 
 
 def _select_on_model(

@@ -7,7 +7,7 @@ from pathlib import Path
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, Target
-from lmray.models.chat import RECORDED_FIELDS
+from lmray.models.chat import HEAD_FILE, RECORDED_FIELDS
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
@@ -29,11 +29,16 @@ def get_artifact_ref(target: Target) -> str | None:
 
 def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> EvaluateJob:
     """The job that scores `version` as `job` scores `target`. The version is its last target, and runs on its own base
-    model, with its own tokenizer. Raises ConfigError if the job's engine cannot run it."""
+    model, with its own tokenizer. An embedder with a head keeps only the task `decision`. Raises ConfigError if the
+    job's engine cannot run it."""
     ref = get_artifact_ref(target)
     replaced_base = SavedBase.needed_by(Artifacts(open_store(job.storage)).find(ref)) if ref else None
     is_merged = target.adapter is None and replaced_base is not None
     base = SavedBase.needed_by(version)
+
+    decisions = tuple(task for task in job.evaluate.tasks if task.needs == "decisions")
+    if decisions and HEAD_FILE in version.files:  # an embedder has no loss per token, and runs on no engine here
+        job = job.model_copy(update={"evaluate": job.evaluate.model_copy(update={"tasks": decisions, "engine": None})})
 
     model = job.model
     if base is None or is_merged:
@@ -60,7 +65,7 @@ def make_version_job(job: EvaluateJob, target: Target, version: Artifact) -> Eva
 def replace_base(spec: ModelSpec, base: SavedBase) -> ModelSpec:
     """`spec` with the model `base`, set up as an adapter was trained on it."""
     section = base.to_model_section()
-    return _change_spec(spec, {name: section.get(name) for name in ("source", "revision", *BASE_SETTINGS)})
+    return _change_spec(spec, {name: section.get(name) for name in ("source", "revision", "prompts", *BASE_SETTINGS)})
 
 
 def _make_full_model_spec(spec: ModelSpec, version: Artifact, *, keeps_quantization: bool) -> ModelSpec:

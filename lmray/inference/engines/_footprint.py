@@ -47,7 +47,7 @@ def estimate_footprint(
     dtype = planned
     num_gpus = 1
     pooling = engine.choose_pooling(folder, job.model.source) if engine is not None else None
-    if job.kind == "evaluate" and job.evaluate.is_pooling:
+    if job.kind == "evaluate" and any(task.needs in ("pooling", "decisions") for task in job.evaluate.tasks):
         pooling = find_pooling_task(folder)
     whole_config = load_config(folder, trust_remote_code=trust_remote_code, pooling=pooling)
     config = whole_config.get_text_config()

@@ -13,8 +13,10 @@ from lmray.pipeline.gates import evaluate_gates
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
+from lmray.testing.jobs import write_jsonl
 from lmray.train.record import read_record
 from lmray.train.reporting.compare import RunComparison
+from tests.pooling_models import WORDS, save_model
 from tests.unit.pipeline.conftest import PROMOTE, TRAIN
 
 
@@ -170,3 +172,45 @@ def test_a_score_of_training_is_compared_on_the_base_that_both_have(check_gate, 
 def test_without_room_each_version_keeps_its_base_with_a_warning(check_gate, caplog, candidate, production, expected):
     assert check_gate(candidate, production, fits=False) == expected
     assert "on nf4" in caplog.text and "on unquantized" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "second"), [("sft", "embed"), ("embed", "sft")])
+def test_an_embedder_and_a_language_model_compare_by_decisions_and_never_by_loss(
+    tiny_model, tmp_path, make, first, second
+):
+    sections = {
+        "sft": {"model": {"source": str(tiny_model)}, "evaluate": {"tasks": ["loss", "decision"]}},
+        "embed": {
+            "model": {"source": str(save_model(tmp_path / "encoder", "encoder")), "prompts": {"query": "app "}},
+            "evaluate": {"tasks": ["decision"]},
+        },
+    }
+    ran = []
+
+    def write(name, numbers):
+        rows = [{"text": f"{WORDS[number % 3]} {number}", "label": "abc"[number % 3]} for number in numbers]
+        mapping = {"name": "decision", "instructions": "Team?", "choices": ["a", "b", "c"]}
+        return [{"source": str(write_jsonl(tmp_path / name, rows)), "mapping": mapping}]
+
+    def run(job, **options):
+        ran.append(job.name)
+        return run_in_process(job, **options)
+
+    def release(name, method, test_rows):
+        data = {"train": write("train.jsonl", range(24)), "eval": {"sources": write("test.jsonl", test_rows)}}
+        job = {"kind": "train", "method": method, "train": {"max_steps": 2}, "output": {"artifact": "colours"}}
+        job |= sections[method] | {"data": data | {"over_long": "truncate"}}
+        gate = ["eval.log_loss <= production.eval.log_loss + 99", "eval.loss <= production.eval.loss + 99"]
+        whole = make({"train": {"job": job, "gate": gate}, "promote": PROMOTE}, name=name)
+        context = LocalContext(run_folder(whole), scratch=tmp_path / "scratch")
+        return pipeline(whole, context, StepExecutor(run)).details["steps"]["train"]
+
+    old = release("old", first, range(100, 112))
+    log_loss, loss = release("same", second, range(100, 112))["gate"]
+    assert log_loss["passed"] and log_loss["bound"] == pytest.approx(old["metrics"]["eval.log_loss"] + 99)
+    assert not loss["passed"] and loss["bound"] is None
+
+    log_loss, loss = release("new", second, range(200, 212))["gate"]
+    assert log_loss["passed"] and "new.train.production" in ran
+    assert not loss["passed"] and loss["bound"] is None
