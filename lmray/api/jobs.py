@@ -67,13 +67,14 @@ def new_job(
             trained on, and `validation`, else `test`, is validated on.
         model: The base model, as a Hub id or a folder. The default is the base model of the artifact `name`, if that
             exists; else a model that suits the GPUs. On CPUs it is a small model for trying lmray, which is also taken,
-            with a warning, if the model for the GPUs cannot be reached.
+            with a warning, if the model for the GPUs cannot be reached. For a table of labels, it may be an embedder,
+            which gets a linear head.
         name: The name of the run and its artifact. The default is the file's name or, for rows in memory, `data-`
             followed by their digest.
         mapping: The columns to train on, such as `{"prompt": "question", "completion": "answer"}`. By default they are
             guessed.
         generate: For a column of labels, train the model to write the labels in a chat, instead of for `/v1/decisions`.
-        embed: Train an embedder, or the reranker that `model` names.
+        embed: Train an embedder for search, or the reranker that `model` names.
         sheet: The sheet of a spreadsheet. The default is the first visible sheet.
         header_row: The row with the column names. By default it is detected.
         encoding: The encoding of the files, if it is not UTF-8.

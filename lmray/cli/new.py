@@ -34,9 +34,10 @@ DATA_HELP = (
 )
 MODEL_HELP = (
     "Base model: a Hub id, or a folder. Default: that of the artifact, if it exists; else a Qwen3 that suits the GPUs; "
-    f"on CPUs, {DEFAULT_MODEL}, or {DEFAULT_VISION_MODEL} for images."
+    f"on CPUs, {DEFAULT_MODEL}, or {DEFAULT_VISION_MODEL} for images. For a table of labels it may be an embedder, "
+    f"like {DEFAULT_EMBEDDER}, which gets a linear head."
 )
-EMBED_HELP = f"Train an embedder, by default {DEFAULT_EMBEDDER}, or the reranker that --model names."
+EMBED_HELP = f"Train an embedder for search, by default {DEFAULT_EMBEDDER}, or the reranker that --model names."
 MAPPING_HELP = (
     "The columns of DATA, as in a job: '{prompt: COLUMN, completion: COLUMN}', or with --embed "
     "'{name: retrieval, query: COLUMN, document: COLUMN}'. Default: guessed."
@@ -112,6 +113,7 @@ def train(
             eval=eval or [],
             overrides=list(filter(is_override, arguments)),
             has_terminal=can_ask(),
+            has_shell=CLIENT.get() is None,
         )
     _print_scaffold(replace(scaffold, findings=tuple(map(to_command_line, scaffold.findings))), "job.yaml")
 

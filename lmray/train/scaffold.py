@@ -131,6 +131,7 @@ TAIL = """\
 resources: {gpus_per_worker: auto, on_oom: halve}  # a GPU if the machine or cluster that runs this has one
 output: {artifact: $name}  # the name under which the result is registered and served
 """
+GENERATE_NOTE = "           with `--generate`, it writes the label as text instead, in a chat"
 SAMPLE_SIZE = 1000
 """Number of examples tokenized to choose `max_length`."""
 MIN_PACKED_EXAMPLES = 1000
@@ -156,7 +157,7 @@ class DataDraft:
     sources: tuple[DataSource, ...]
     examples: DatasetSplits
     values: dict[str, Any]
-    """The values of `render_train_job` that follow from the data."""
+    """The values of `render_train_job` that follow from the data. A `template` among them takes the place of TRAIN."""
     notes: tuple[str, ...]
 
     @property
@@ -211,7 +212,9 @@ def scaffold_draft(draft: DataDraft, *, name: str, machines: Sequence[Machine]) 
         plan = make_plan(first, prepared, machines=machines)
     with suppress(CapacityError):  # reported below
         max_micro_batch = estimate(first, plan).max_micro_batch
-        values["rows"] = _choose_micro_batch(max_micro_batch, chosen.global_batch_size, on_gpu=on_gpu)
+        values["rows"] = _choose_micro_batch(
+            max_micro_batch, chosen.global_batch_size, on_gpu=on_gpu, couples_rows=first.method.pooling == "embed"
+        )
 
     job, plan = _plan_with_free_name(values, chosen, prepared, machines)
     summary = _summarize(job, plan, chosen)
@@ -247,14 +250,17 @@ def choose_for_draft(draft: TrainJob, workload: Workload, overrides: Sequence[st
     return keep_saving_by_steps(chosen) if args.save_interval_s is None or "save_steps" in given else chosen
 
 
-def _choose_micro_batch(max_micro_batch: int | None, batch_size: int, *, on_gpu: bool) -> int:
+def _choose_micro_batch(
+    max_micro_batch: int | None, batch_size: int, *, on_gpu: bool, couples_rows: bool = False
+) -> int:
     """As many sequences as fit, since the file may run on a GPU; but no more than each of eight GPUs gets of a large
-    step, since it may run on a laptop too. `max_micro_batch` is None if the memory is unknown."""
+    step, since it may run on a laptop too. `max_micro_batch` is None if the memory is unknown. A loss that
+    `couples_rows` gets whole steps if they fit, since it runs all other micro-batches twice."""
     if max_micro_batch is None:
         return BATCH_SIZE
     if not on_gpu and max_micro_batch > 2:  # other programs need host memory too, and a CPU gains nothing from it
         max_micro_batch = max(2, max_micro_batch // 4)
-    share = max(BATCH_SIZE, math.ceil(batch_size / BATCH_SIZE))
+    share = batch_size if couples_rows else max(BATCH_SIZE, math.ceil(batch_size / BATCH_SIZE))
     if share <= max_micro_batch:
         return share
     return 2 ** int(math.log2(max(1, max_micro_batch)))
@@ -512,7 +518,7 @@ def _describe_decision(source: GuessedSource) -> list[str]:
     return [
         f"labels     column `{mapping.label}` has {len(mapping.choices)}: the model will give a probability for each, "
         "at /v1/decisions",
-        "           with `--generate`, it writes the label as text instead, in a chat",
+        GENERATE_NOTE,
     ]
 
 
@@ -658,7 +664,7 @@ def render_train_job(values: Mapping[str, Any], chosen: Hyperparameters | None, 
         fill_template(MODEL, **values),
         *(f"    - {to_inline_yaml(source)}\n" for source in values["sources"]),
         eval_section + GROUPED * is_grouped,
-        fill_template(TRAIN, batch_size=batch_size, rank=rank, **values),
+        fill_template(values.get("template", TRAIN), batch_size=batch_size, rank=rank, **values),
         render_reasons(chosen) if chosen else "",
         fill_template(EVALUATE, **values) if evaluates and eval_section else "",
         fill_template(TAIL, **values),
@@ -713,9 +719,9 @@ def _summarize(job: TrainJob, plan: TrainPlan, chosen: Hyperparameters) -> list[
     steps = f"steps      {plan.steps} in {epochs:g} epoch(s), {workload.num_eval} examples held out"
     if chosen.early_stopping_patience:
         steps += ", with early stopping"
+    over_long = f"{data.truncated} longer ones cut" if job.method.pooling else f"{data.dropped} longer ones dropped"
     return [
-        f"lengths    {data.tokens_median} (median), {data.tokens_max} (longest) tokens per example, "
-        f"{data.dropped} longer ones dropped",
+        f"lengths    {data.tokens_median} (median), {data.tokens_max} (longest) tokens per example, {over_long}",
         *describe_images(data),
         *describe_labels(data),
         *describe_unread(data.findings),

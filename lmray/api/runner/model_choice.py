@@ -198,13 +198,16 @@ def require_store(location: str) -> Iterator[None]:
         raise ArtifactError(f"store {location}", found, hint=hint) from None
 
 
-def find_kept_base(name: str, tasks: Collection[ModelTask], *, has_images: bool) -> ModelChoice | str | None:
+def find_kept_base(
+    name: str, tasks: Collection[ModelTask], *, has_images: bool, may_have_head: bool = False
+) -> ModelChoice | str | None:
     """Returns the base model of the artifact `name`: of its version in production, else of its newest version.
 
     Args:
         name: The artifact that the new job registers.
         tasks: What a version must do for its base model to suit the new job.
         has_images: Whether the new job needs a model that takes images.
+        may_have_head: Whether an embedder that decides suits the new job too.
 
     Returns:
         None if there is no such artifact, and a warning if the job cannot use the artifact's base model.
@@ -235,7 +238,7 @@ def find_kept_base(name: str, tasks: Collection[ModelTask], *, has_images: bool)
     label = f"`{name}@production`" if is_in_production else f"`{version.ref}`"
 
     consequence = "so its next version gets another base model; `--name NAME` starts another artifact"
-    if saved.task not in tasks:
+    if saved.task not in tasks and not (may_have_head and saved.has_head):
         return f"warning    artifact {label} has the task `{saved.task}`, unlike this job, {consequence}"
     if base.source is None:
         return f"warning    artifact {label} does not name its base model, {consequence}"

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from lmray.api.runner.hints import reword_errors
 from lmray.api.runner.model_choice import (
+    INDENT,
     ModelChoice,
     SmallestGpu,
     choose_by_hardware,
@@ -20,8 +22,9 @@ from lmray.api.runner.model_choice import (
     take_small_model,
     trains_all_weights,
 )
-from lmray.errors import ConfigError
+from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.models.default_models import (
+    MULTILINGUAL_EMBEDDER,
     NO_THINKING,
     PIPELINE_MODELS,
     SMALL_EMBEDDER,
@@ -45,6 +48,8 @@ DEFAULT_TEACHER = SMALL_TEACHER.source
 LANGUAGE_TASKS: tuple[ModelTask, ...] = ("generate", "decide", "reward")
 """The tasks of the artifacts whose base model is a language model."""
 NODE_SELECTORS = ("accelerator_type", "label_selector")
+ROW_OVERRIDES = ("data.train.", "data.eval.", "data.bad_rows=", "evaluate.group_by=", "evaluate.max_examples=")
+"""The overrides that choose the trained and the scored rows, for any model."""
 
 
 def scaffold_training(
@@ -63,6 +68,7 @@ def scaffold_training(
     eval: Sequence[str] = (),
     overrides: Sequence[str] = (),
     has_terminal: bool = False,
+    has_shell: bool = False,
 ) -> Scaffold:
     """Generates the file of a training job, or of a pipeline that writes the training data first.
 
@@ -73,6 +79,7 @@ def scaffold_training(
         on_cluster: Plan for the nodes of the cluster that this process runs on.
         overrides: Changes to the training job, like `data.bad_rows=skip`.
         has_terminal: Stop if the model that suits the GPUs cannot be reached, instead of taking the small model.
+        has_shell: Suggest whole commands, since the user's shell finds the data under the same names.
     """
     if not (data or documents or unlabeled):
         raise ConfigError(
@@ -108,9 +115,33 @@ def scaffold_training(
         return _scaffold_pipeline(
             inputs, model, teacher, name, embed=embed, on_cluster=on_cluster, has_terminal=has_terminal
         )
+    command = _list_arguments(inputs, mapping, reading) if has_shell else None
     return _scaffold_job(
-        inputs, model, name, embed=embed, generate=generate, on_cluster=on_cluster, has_terminal=has_terminal
+        inputs,
+        model,
+        name,
+        embed=embed,
+        generate=generate,
+        on_cluster=on_cluster,
+        has_terminal=has_terminal,
+        command=command,
     )
+
+
+def _list_arguments(inputs: PipelineInputs, mapping: object, reading: Mapping[str, str | int | None]) -> list[str]:
+    """The words of the user's command that choose the rows. The other words may be for one model only."""
+    from lmray.config.writer import to_inline_yaml
+
+    words = ["lmray", "new", "train", *inputs.labeled]
+    words += [override for override in inputs.overrides if override.startswith(ROW_OVERRIDES)]
+    if mapping is not None:
+        words += ["--mapping", to_inline_yaml(mapping)]
+    for source in inputs.eval:
+        words += ["--eval", source]
+    for option, value in reading.items():
+        if value is not None:
+            words += [f"--{option.replace('_', '-')}", str(value)]
+    return words
 
 
 def _check_mapping(name: str, *, embed: bool, generates: bool) -> None:
@@ -136,6 +167,8 @@ def _scaffold_pipeline(
     if not embed:
         teacher = teacher or model
     model = model or _get_overridden_model(inputs.overrides)
+    if model is not None and not embed and _is_pooling_model(model):
+        _refuse_writing(model, "--unlabeled" if inputs.unlabeled else "--documents without `--embed`")
 
     # A pipeline is not planned, so a cluster is only probed if a choice depends on its GPUs.
     @cache
@@ -182,11 +215,14 @@ def _scaffold_job(
     generate: bool,
     on_cluster: bool,
     has_terminal: bool,
+    command: Sequence[str] | None,
 ) -> Scaffold:
+    """`command` is the result of `_list_arguments`, if the user has a shell."""
     from lmray.data.chat.reasoning_turns import DisabledReasoningError
     from lmray.data.guess import has_images
     from lmray.train.scaffold import scaffold_train_job
     from lmray.train.scaffold_embed import scaffold_embed_job
+    from lmray.train.scaffold_head import scaffold_head_job
 
     takes_images = not embed and any(has_images(source, **inputs.options) for source in inputs.labeled)
     machines, gpu = _survey(on_cluster, inputs.overrides)
@@ -201,10 +237,26 @@ def _scaffold_job(
         small = SMALL_VISION_MODEL if takes_images else SMALL_MODEL
         is_full = trains_all_weights(inputs.overrides)
         choose_new = partial(choose_by_hardware, models, small, gpu, has_terminal=has_terminal, is_full=is_full)
-        choice = _choose_model(name, inputs.overrides, LANGUAGE_TASKS, choose_new, has_images=takes_images)
+        choice = _choose_model(
+            name,
+            inputs.overrides,
+            LANGUAGE_TASKS,
+            choose_new,
+            has_images=takes_images,
+            may_have_head=not (generate or takes_images),
+        )
+
+    has_head = not embed and _is_pooling_model(choice.source)
+    if has_head and generate:
+        _refuse_writing(choice.source, "--generate")
+    if embed:
+        scaffold_job = scaffold_embed_job
+    elif has_head:
+        scaffold_job = scaffold_head_job
+    else:
+        scaffold_job = partial(scaffold_train_job, generate=generate)
 
     def write(choice: ModelChoice) -> Scaffold:
-        scaffold_job = scaffold_embed_job if embed else partial(scaffold_train_job, generate=generate)
         scaffold = scaffold_job(
             inputs.labeled,
             model=choice.source,
@@ -214,7 +266,10 @@ def _scaffold_job(
             overrides=choice.list_overrides(inputs.overrides),
             **inputs.options,
         )
-        return replace(scaffold, findings=(*choice.findings, *scaffold.findings))
+        findings = [*choice.findings, *scaffold.findings]
+        if gpu is None and not (embed or has_head):
+            findings += _suggest_embedder(scaffold, name, command)
+        return replace(scaffold, findings=tuple(findings))
 
     try:
         return write(choice)
@@ -223,6 +278,47 @@ def _scaffold_job(
         if choice.is_kept or choice.settings != NO_THINKING:
             raise
         return write(replace(choice, settings={}))
+
+
+def _is_pooling_model(source: str) -> bool:
+    from lmray.models.loading.source import find_model
+    from lmray.models.pooling.spec import find_pooling_task
+
+    try:
+        return find_pooling_task(find_model(source, weights=False).folder) is not None
+    except (ArtifactError, RemoteError):  # whatever needs the model reports this
+        return False
+
+
+def _refuse_writing(source: str, option: str) -> NoReturn:
+    found = f"needs a model that writes, and `{source}` is an embedder or a reranker"
+    raise ConfigError(option, found, hint="leave it out, or name a language model with `--model OWNER/NAME`")
+
+
+def _suggest_embedder(scaffold: Scaffold, name: str, command: Sequence[str] | None) -> list[str]:
+    """The findings that offer an embedder in place of the language model of `scaffold`, if that model decides."""
+    from lmray.config import Document
+    from lmray.config.reader import parse_value
+    from lmray.data.examples import read_examples
+    from lmray.job import decode_job
+    from lmray.store.storage.target import format_local_option
+    from lmray.train.scaffold_head import choose_embedder
+
+    data = decode_job(Document("the draft", parse_value(scaffold.text, "the draft"))).data
+    if data.question is None:
+        return []
+
+    source = choose_embedder(read_examples(data).train)
+    lines = ["embedder   on CPUs, an embedder with a linear head trains faster on labels, and is often more accurate"]
+    if source == MULTILINGUAL_EMBEDDER:
+        lines.append(f"{INDENT}the inputs do not seem to be English, so this one is multilingual")
+
+    # Under a name of its own, the result can be evaluated beside the language model's.
+    other_name = f"{name[:55]}-embedder"
+    if command is None:
+        return [*lines, f"{INDENT}to try it, repeat this with `--model {source}` and `--name {other_name}`"]
+    words = shlex.join([*command, "--model", source, "--name", other_name])
+    return [*lines, f"{INDENT}{words}{format_local_option()} > {other_name}.yaml"]
 
 
 def _get_overridden_model(overrides: Sequence[str]) -> str | None:
@@ -242,10 +338,13 @@ def _choose_model(
     choose_new: Callable[[], ModelChoice],
     *,
     has_images: bool = False,
+    may_have_head: bool = False,
 ) -> ModelChoice:
     """The base model of the artifact that the job `name` registers, if the job can keep it; else `choose_new()`."""
     artifact = read_overridden(overrides, "output").get("artifact", name)
-    kept = find_kept_base(artifact, tasks, has_images=has_images) if isinstance(artifact, str) else None
+    kept = None
+    if isinstance(artifact, str):
+        kept = find_kept_base(artifact, tasks, has_images=has_images, may_have_head=may_have_head)
     if isinstance(kept, ModelChoice):
         return kept
 

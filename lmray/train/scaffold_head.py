@@ -1,0 +1,114 @@
+"""Generates the job in which an embedder learns to decide, and chooses the embedder to suggest for a table.
+
+The job reads and splits the rows as a language model's job does, so that the scores of the two compare.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+from lmray.config.writer import Scaffold
+from lmray.data.base import Example
+from lmray.data.guess_language import is_english
+from lmray.data.tokenization.decisions import get_input
+from lmray.errors import ArtifactError, ConfigError
+from lmray.evaluate.completions import sample_evenly
+from lmray.job.hyperparameters import RANK
+from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER
+from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.pooling.spec import require_pooling_task
+from lmray.models.shape import read_shape
+from lmray.scheduling.resources.hardware import Machine
+from lmray.train.scaffold import GENERATE_NOTE, SAMPLE_SIZE, DataDraft, read_draft, scaffold_draft
+from lmray.train.scaffold_embed import MAX_FULL_BYTES
+
+TRAIN = """\
+  over_long: truncate  # an input beyond the embedder's length is cut, in training as at an endpoint
+method: embed  # draws the texts of a label together; then a linear head is fitted on their embeddings
+adapter: $adapter
+train:
+  global_batch_size: $batch_size  # rows in a step, with any number of workers; other labels are a row's negatives
+  per_device_train_batch_size: $rows  # at most; on out-of-memory (OOM), halve this
+"""
+MAX_UNKNOWN_SHARE = 0.1
+"""The share of unknown tokens from which a job is warned of. Japanese has about twice as many for an English model."""
+
+
+def scaffold_head_job(
+    sources: Sequence[str],
+    *,
+    model: str,
+    name: str,
+    machines: Sequence[Machine] = (),
+    eval: Sequence[str] = (),
+    overrides: Sequence[str] = (),
+    **options: Any,
+) -> Scaffold:
+    """A job file that tunes the embedder `model` on the labels of `sources`, and fits its head. The arguments are those
+    of `scaffold_train_job`.
+
+    Raises:
+        ArtifactError: The model is no embedder.
+        ConfigError: The data is no table of labels.
+    """
+    found = find_model(model, weights=False)
+    if require_pooling_task(found.folder, model) == "rerank":
+        hint = f"add `--embed` to train it on queries and documents; for labels, use `--model {SMALL_EMBEDDER.source}`"
+        raise ArtifactError(f"model `{model}`", "is a reranker, which neither writes nor decides", hint=hint)
+
+    draft = read_draft(sources, decides=True, takes_images=False, eval=eval, overrides=overrides, **options)
+    _check_labels(draft, model)
+
+    is_large = read_shape(found.folder, dtype="float32", pooling="embed").weights_bytes > MAX_FULL_BYTES
+    values = {
+        "template": TRAIN,
+        "model": {"source": model},
+        "adapter": {"name": "lora", "r": RANK, "lora_alpha": 32, "target_modules": "all-linear"}
+        if is_large
+        else "full",
+        "evaluate": {"tasks": ["decision"]},
+    }
+    notes = [note for note in draft.notes if note != GENERATE_NOTE]
+    notes += _warn_of_language(found, _sample_inputs(draft.examples.train))
+    draft = replace(draft, values=draft.values | values, notes=tuple(notes))
+    return scaffold_draft(draft, name=name, machines=machines)
+
+
+def _check_labels(draft: DataDraft, model: str) -> None:
+    if draft.decides:
+        return
+
+    hint = "name a language model with `--model OWNER/NAME`, or add `--embed` to train a search"
+    if draft.examples.findings.get("generated"):
+        reason = "a model has written some of the rows"
+    else:
+        reason = "no column has a few labels, one for each text"
+        hint = f"if one has, name it: `mapping: {{name: decision, input: COLUMN, label: COLUMN}}`; else {hint}"
+    found = f"is an embedder, which decides but cannot write, and {reason}"
+    raise ConfigError(f"model `{model}`", found, allowed="a table of texts with 2 to 255 labels", hint=hint)
+
+
+def _warn_of_language(model: ResolvedModel, texts: Sequence[str]) -> Iterator[str]:
+    tokenizer = load_tokenizer(model.folder, chat=False)
+    encoded = tokenizer(list(texts), add_special_tokens=False, verbose=False)["input_ids"]
+    num_unknown = sum(ids.count(tokenizer.unk_token_id) for ids in encoded)
+    share = num_unknown / max(1, sum(map(len, encoded)))
+
+    hint = f"`--model {MULTILINGUAL_EMBEDDER}` reads many languages"
+    if share > MAX_UNKNOWN_SHARE:
+        found = f"{share:.0%} of the inputs' tokens are unknown to {model.source}, which cannot tell them apart"
+        yield f"warning    {found}; {hint}"
+    elif model.source == SMALL_EMBEDDER.source and not is_english(texts):
+        yield f"warning    the inputs do not seem to be English, and {model.source} knows little else; {hint}"
+
+
+def choose_embedder(examples: Sequence[Example]) -> str:
+    """The small embedder that reads the inputs of the decisions `examples`."""
+    return SMALL_EMBEDDER.source if is_english(_sample_inputs(examples)) else MULTILINGUAL_EMBEDDER
+
+
+def _sample_inputs(examples: Sequence[Example]) -> list[str]:
+    return [get_input(example) for example in sample_evenly(examples, SAMPLE_SIZE)]

@@ -1,0 +1,136 @@
+"""`lmray new train` and `lmray new sweep` for an embedder that decides, and how they lead there."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+import lmray
+from lmray.api.runner.in_process import run_in_process
+from lmray.data.examples import read_examples
+from lmray.evaluate.baseline_report import format_next_run
+from lmray.job import load
+from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER
+from lmray.store.artifacts.artifact import Artifacts
+from lmray.store.storage.store import open_store
+from lmray.testing.jobs import write_jsonl
+from tests.pooling_models import WORDS, add_head, save_model
+from tests.unit.cli.test_new_model import SMALL, h100, publish  # noqa: F401  fixtures
+
+EMBEDDER = SMALL_EMBEDDER.source
+ROWS = [
+    {"text": f"my {WORDS[index % 3]} {index}", "team": ("Cards", "fees", "rates")[index % 3]} for index in range(60)
+]
+JAPANESE = [
+    {"text": f"{['紛失', '請求', '為替'][index % 3]}です {index}", "team": "abc"[index % 3]} for index in range(30)
+]
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def files(publish, tmp_path):  # noqa: F811
+    publish(EMBEDDER, save_model(tmp_path / "encoder", "encoder"))
+    write_jsonl(Path("tickets.jsonl"), [*ROWS, {"text": "card " * 80, "team": "cards"}])
+    write_jsonl(Path("ja.jsonl"), JAPANESE)
+
+
+def save(result, name="job.yaml"):
+    assert result.code == 0, result.err
+    Path(name).write_text(result.out, encoding="utf-8")
+    return load(name)
+
+
+def test_the_suggested_command_writes_a_job_on_the_language_models_rows(cli):
+    mapping = '{name: decision, input: text, label: team, instructions: "Who\'s it for?"}'
+    result = cli("new", "train", "tickets.jsonl", "--mapping", mapping, "data.eval.split=0.3", "adapter.r=4")
+    chat = save(result)
+    assert chat.model.source == SMALL
+
+    _, *words = shlex.split(re.search(r"lmray new train .*(?= > )", result.err)[0])
+    result = cli(*words)
+    job = save(result)
+    assert (job.model.source, job.method.name, job.output.artifact) == (EMBEDDER, "embed", "tickets-embedder")
+    assert [task.name for task in job.evaluate.tasks] == ["decision"] and job.data.over_long == "truncate"
+    assert job.data.question == chat.data.question and job.data.question.choices == ("Cards", "fees", "rates")
+    assert list(read_examples(job.data).eval) == list(read_examples(chat.data).eval)
+    assert job.micro_batch_size == job.global_batch_size
+    assert "1 longer ones cut" in result.err
+    assert not re.search("--generate|lmray new train|unknown to|English", result.err)
+    assert lmray.new_job("tickets.jsonl", model=EMBEDDER).method == job.method
+
+
+def test_other_languages_get_a_multilingual_embedder_or_a_warning(cli):
+    assert f"--model {MULTILINGUAL_EMBEDDER}" in cli("new", "train", "ja.jsonl").err
+    warning = re.search(r"warning .*tokens are unknown.*", cli("new", "train", "ja.jsonl", "--model", EMBEDDER).err)
+    assert f"--model {MULTILINGUAL_EMBEDDER}" in warning[0]
+
+
+def test_no_embedder_is_suggested_for_gpus_or_for_written_answers(cli, request):
+    assert "embedder" not in cli("new", "train", "tickets.jsonl", "--generate").err
+    request.getfixturevalue("h100")
+    result = cli("new", "train", "tickets.jsonl", "--model", SMALL)
+    assert result.code == 0 and "an embedder" not in result.err
+
+
+def test_what_needs_a_model_that_writes_is_refused(cli):
+    reranker = save_model(Path("reranker").absolute(), "reranker")
+    for words, facts in [
+        (["faq.jsonl", "--model", EMBEDDER], ["no column has a few labels", "--embed", "--mapping"]),
+        (["tickets.jsonl", "--model", EMBEDDER, "--generate"], ["--generate", "is an embedder"]),
+        (["--unlabeled", "tickets.jsonl", "--model", EMBEDDER], ["--unlabeled", "is an embedder"]),
+        (["tickets.jsonl", "--model", reranker], ["is a reranker", "--embed"]),
+    ]:
+        result = cli("new", "train", *words)
+        assert result.code and not result.out and all(fact in result.err for fact in facts), result.err
+
+
+def test_an_artifact_keeps_its_embedder_only_if_that_decides(cli, tmp_path):
+    artifacts = Artifacts(open_store())
+    base = {"source": str(tmp_path / "encoder")}
+    artifacts.register("search", tmp_path / "encoder", base=base, kind="model")
+    artifacts.register("tickets", add_head(save_model(tmp_path / "tuned", "encoder")), base=base, kind="model")
+
+    job = save(cli("new", "train", "tickets.jsonl"))
+    assert (job.model.source, job.method.name) == (base["source"], "embed")
+    for words in (["--generate"], ["--name", "search"]):
+        result = cli("new", "train", "tickets.jsonl", *words)
+        assert save(result).model.source == SMALL and "gets another base model" in result.err
+
+
+def test_a_sweep_ranks_by_the_decisions_and_compares_only_embedders(cli, tmp_path):
+    job = save(cli("new", "train", "tickets.jsonl", "--model", EMBEDDER))
+    sweep = save(cli("new", "sweep", "job.yaml"), "sweep.yaml")
+    low, high = sweep.space["train.learning_rate"].loguniform
+    assert dict(sweep.objectives) == {"eval.log_loss": "min"} and low < job.train.learning_rate < high
+    assert cli("check", "sweep.yaml").code == 0
+
+    other = save_model(tmp_path / "decoder", "decoder")
+    sweep = save(cli("new", "sweep", "job.yaml", "--base", other), "bases.yaml")
+    assert next(iter(sweep.objectives)) == "eval.accuracy"
+    assert cli("check", "bases.yaml").code == 0
+
+    assert "only embedders" in cli("new", "sweep", "job.yaml", "--base", SMALL).err
+    assert "neither quantizes nor prunes" in cli("new", "sweep", "job.yaml", "--compress").err
+
+
+@pytest.mark.slow
+def test_a_language_model_that_loses_leads_to_an_embedder_whose_scores_compare(cli):
+    job = save(cli("new", "train", "tickets.jsonl", "data.eval.split=0.4", "train.max_steps=1"))
+    result = run_in_process(job)
+    command = format_next_run(result.run, result.details["baselines"]["embedder"])
+    assert "method=embed" in Path(result.run, "report.html").read_text(encoding="utf-8")
+
+    suggested = load(*shlex.split(command)[2:])
+    generated = save(cli("new", "train", "tickets.jsonl", "data.eval.split=0.4", "--model", EMBEDDER))
+    for name in ("learning_rate", "num_train_epochs", "global_batch_size", "metric_for_best_model", "max_steps"):
+        assert getattr(suggested.train, name) == getattr(generated.train, name)
+
+    second = run_in_process(suggested.changed({"train.max_steps": 2}))
+    chat, embedder = (one.details["origin"]["score_digests"] for one in (result, second))
+    assert chat["eval.accuracy"] == embedder["eval.accuracy"] and chat["eval.loss"] != embedder["eval.loss"]
+
+    compared = cli("evaluate", "tickets", "tickets-embedder", "--tasks", "decision", "--data", "tickets.jsonl")
+    assert compared.code == 0, compared.err
