@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from lmray.cli.output import format_table
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_bytes, human_count, human_seconds
-from lmray.evaluate.baseline_report import format_next_run, list_baseline_facts
+from lmray.evaluate.baseline_report import format_next_run, list_baseline_facts, list_next_runs
 from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.evaluate.group_scores import describe_worst_groups
 from lmray.evaluate.headline import choose_headline_metric
@@ -96,19 +96,20 @@ def _format_baselines(result: Result, access: StoreAccess | None, width: int) ->
     """The comparison with the baselines, and the command to try if the model does not beat them."""
     lines = [line for label, text in list_baseline_facts(result) for line in _wrap(label, text, width)]
     baselines = result.details.get("baselines", {})
-    if access is None or not baselines.get("scores") or "next" not in baselines:
+    if access is None or not baselines.get("scores"):
         return lines
 
-    next_run = baselines["next"]
-    purpose = f"to {next_run['purpose']}"
-    if access.command is not None:
-        command = redact_urls(access.command.format(next_run["overrides"]))
-    elif access.is_remote:
-        purpose += ", submit the job again with"
-        command = shlex.join(f"{key}={value}" for key, value in next_run["overrides"].items())
-    else:
-        command = format_next_run(result.run, next_run)
-    return [*lines, *_wrap("try", f"{purpose}:\n{command}", width)]
+    for next_run in list_next_runs(baselines):
+        purpose = f"to {next_run['purpose']}"
+        if access.command is not None:
+            command = redact_urls(access.command.format(next_run["overrides"]))
+        elif access.is_remote:
+            purpose += ", submit the job again with"
+            command = shlex.join(f"{key}={value}" for key, value in next_run["overrides"].items())
+        else:
+            command = format_next_run(result.run, next_run)
+        lines += _wrap("try", f"{purpose}:\n{command}", width)
+    return lines
 
 
 def _wrap(label: str, text: str, width: int, max_lines: int | None = None) -> list[str]:

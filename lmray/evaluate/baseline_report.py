@@ -85,6 +85,8 @@ class Baselines(TypedDict):
     notes: list[str]
     """Sentences on what the baselines were not fitted on, and on baselines that do not apply."""
     next: NotRequired[NextRun]
+    embedder: NotRequired[NextRun]
+    """The run of an embedder with a head, beside `next`, for a language model that decides."""
     suspects: NotRequired[SuspectCounts]
     unseen: NotRequired[UnseenRows]
 
@@ -149,6 +151,11 @@ def describe_verdict(baselines: Baselines, target: str, subject: str) -> str | N
     return verdict
 
 
+def list_next_runs(baselines: Baselines) -> list[NextRun]:
+    """What to try next, the cheapest first."""
+    return [next_run for next_run in (baselines.get("embedder"), baselines.get("next")) if next_run is not None]
+
+
 def format_next_run(run: str, next_run: NextRun) -> str:
     """The command for `next_run`, on a machine that has the folder `run`."""
     overrides = [f"{key}={value}" for key, value in next_run["overrides"].items()]
@@ -193,13 +200,14 @@ def render_training_baselines(result: Result | None, folder: Path) -> Iterator[s
     baselines: Baselines = result.details["baselines"]
     yield from _render_comparison(baselines, {"tuned": result.metrics}, {"tuned": "The tuned model"})
 
-    if (next_run := baselines.get("next")) is not None:
+    if next_runs := list_next_runs(baselines):
         elsewhere = (
             "Run it where you started this run. On a cluster, add the overrides to the command that you submitted."
         )
         yield NEXT_RUN_START
-        yield render_paragraph(f"To {next_run['purpose']}:")
-        yield render_preformatted(format_next_run(result.run, next_run))
+        for next_run in next_runs:
+            yield render_paragraph(f"To {next_run['purpose']}:")
+            yield render_preformatted(format_next_run(result.run, next_run))
         yield render_paragraph(elsewhere, "quiet")
         yield "</div>"
     if (suspects := baselines.get("suspects")) is not None:

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from functools import partial
 
 from lmray.common.redaction import redact_urls
+from lmray.components.adapters.full import Full
+from lmray.components.methods.embed import Embed
 from lmray.config import dump
 from lmray.config.writer import to_inline_yaml
 from lmray.errors import ConfigError
@@ -18,11 +20,19 @@ from lmray.evaluate.suspect_labels import SUSPECTS_FILE, save_suspect_labels
 from lmray.evaluate.task_choice import SAMPLE_SIZE, choose_tasks
 from lmray.inference.engines._native.slot_core import check_layer_types
 from lmray.job import TrainJob
-from lmray.models.default_models import SMALL_MODEL, SMALL_TEACHER
+from lmray.job.hyperparameters import Workload, choose_settings, keep_saving_by_steps, select_by_decisions
+from lmray.models.default_models import (
+    LARGER_EMBEDDER,
+    MULTILINGUAL_EMBEDDER,
+    SMALL_EMBEDDER,
+    SMALL_MODEL,
+    SMALL_TEACHER,
+)
 from lmray.store.storage.files import sha256_json
 from lmray.train.final_evaluation import check_stop
 from lmray.train.finished import FinishedTrainer
 from lmray.train.planning.seen_rows import find_seen_rows, list_parents
+from lmray.train.scaffold_head import choose_embedder
 
 MAX_STEM_CHARS = 52
 """A name of this length has room for a suffix."""
@@ -62,7 +72,11 @@ def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Bas
     unbeaten = find_unbeaten(baselines, "tuned")
     if unbeaten is not None and trainer.plan.steps and not is_perfect(baselines["scores"][unbeaten], "tuned"):
         has_peaked = trainer.monitor.best_step is not None and trainer.monitor.best_step < trainer.state.step
-        baselines["next"] = choose_next_run(job, has_peaked=has_peaked)
+        embedder = choose_embedder(prepared.examples.train) if job.data.question is not None else None
+        baselines["next"] = choose_next_run(job, has_peaked=has_peaked, embedder=embedder)
+        if embedder is not None and not job.method.pooling:
+            num_train = len(prepared.examples.train)
+            baselines["embedder"] = make_embedder_run(job, embedder, num_train, len(prepared.examples.eval))
 
     if outcome.suspects is not None and LINEAR_CLASSIFIER in baselines["scores"]:
         save = partial(save_suspect_labels, ctx.folder, outcome.suspects)
@@ -78,18 +92,26 @@ def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Bas
     return baselines
 
 
-def choose_next_run(job: TrainJob, *, has_peaked: bool) -> NextRun:
+def choose_next_run(job: TrainJob, *, has_peaked: bool, embedder: str | None = None) -> NextRun:
     """The change that is most likely to help a model that does not beat the baselines, and that fits the same machine.
-    `has_peaked` says that a validation before the last one was the best."""
-    stem = job.name
-    if len(stem) > MAX_STEM_CHARS:  # merely cut, a name that ends in a suffix would be proposed again
-        stem = f"{stem[: MAX_STEM_CHARS - 7]}-{sha256_json(stem)[:6]}"
+    `has_peaked` says that a validation before the last one was the best. `embedder` is the small one that reads the
+    language of the job's decisions."""
     if _can_take_larger_model(job):
-        overrides = {"name": f"{stem}-larger", "model.source": SMALL_TEACHER.source}
-        if job.output is not None:  # an endpoint cannot serve versions of two base models under one name
-            overrides["output.artifact"] = f"{job.output.artifact[:MAX_STEM_CHARS]}-larger"
+        overrides = _rename(job, "larger") | {"model.source": SMALL_TEACHER.source}
         return NextRun(purpose="train a larger model", overrides=overrides)
 
+    if embedder is not None and job.model.source == SMALL_EMBEDDER.source:
+        if embedder == MULTILINGUAL_EMBEDDER:
+            purpose = "train a multilingual embedder, since the inputs do not seem to be English"
+            overrides = _rename(job, "multilang") | {"model.source": MULTILINGUAL_EMBEDDER}
+        else:
+            purpose = "train a larger embedder"
+            overrides = _rename(job, "larger") | {"model.source": LARGER_EMBEDDER}
+        if job.model.revision:
+            overrides["model.revision"] = "null"
+        return NextRun(purpose=purpose, overrides=overrides)
+
+    stem = _shorten_name(job.name)
     if has_peaked:
         overrides = {"name": f"{stem}-slower", "train.learning_rate": to_inline_yaml(job.train.learning_rate / 2)}
         return NextRun(purpose="halve the learning rate, since the validation peaked early", overrides=overrides)
@@ -100,6 +122,58 @@ def choose_next_run(job: TrainJob, *, has_peaked: bool) -> NextRun:
     else:
         overrides["train.num_train_epochs"] = to_inline_yaml(2 * job.train.num_train_epochs)
     return NextRun(purpose="train twice as long", overrides=overrides)
+
+
+def make_embedder_run(job: TrainJob, source: str, num_train: int, num_eval: int) -> NextRun:
+    """The changes that train the small embedder `source` and its head on the rows of a language model's `job`, with
+    the hyperparameters of `lmray new train`."""
+    # `null` empties a section, whose settings were for the language model. The overrides after it fill it again.
+    overrides = _rename(job, "embedder") | {
+        "model": "null",
+        "model.source": source,
+        "method": "embed",
+        "adapter": "full",
+        "data.over_long": "truncate",
+        "evaluate.tasks": "[decision]",
+    }
+    for applies, key, value in (
+        (job.data.packing, "data.packing", "false"),
+        (job.data.replay, "data.replay", "null"),
+        (job.evaluate.engine, "evaluate.engine", "null"),
+        (job.sharding.name != "auto", "sharding", "auto"),
+        (job.quantize, "output.quantize", "null"),
+        (job.output and job.output.merge_base, "output.merge_base", "null"),
+    ):
+        if applies:
+            overrides[key] = value
+
+    draft = job.model_copy(update={"method": Embed(), "adapter": Full()})
+    workload = Workload(num_train, num_train, num_eval, num_parameters=SMALL_EMBEDDER.download_bytes // 4).with_method(
+        draft
+    )
+    chosen = select_by_decisions(keep_saving_by_steps(choose_settings(workload)), num_eval)
+    overrides["train"] = "null"
+    overrides["train.global_batch_size"] = str(chosen.global_batch_size)
+    overrides["train.per_device_train_batch_size"] = str(chosen.global_batch_size)
+    for name in chosen.reasons:
+        overrides[f"train.{name}"] = to_inline_yaml(getattr(chosen, name))
+    return NextRun(
+        purpose="train an embedder with a linear head, which is cheaper and often better", overrides=overrides
+    )
+
+
+def _rename(job: TrainJob, suffix: str) -> dict[str, str]:
+    """The overrides that name the run of another base model, and its artifact."""
+    overrides = {"name": f"{_shorten_name(job.name)}-{suffix}"}
+    if job.output is not None:  # an endpoint cannot serve versions of two base models under one name
+        overrides["output.artifact"] = f"{job.output.artifact[:MAX_STEM_CHARS]}-{suffix}"
+    return overrides
+
+
+def _shorten_name(name: str) -> str:
+    if len(name) <= MAX_STEM_CHARS:
+        return name
+    return f"{name[: MAX_STEM_CHARS - 7]}-{sha256_json(name)[:6]}"  # merely cut, it would be proposed again
 
 
 def _can_take_larger_model(job: TrainJob) -> bool:

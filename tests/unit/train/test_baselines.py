@@ -12,10 +12,17 @@ from lmray.evaluate.baseline_report import format_next_run
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.suspect_labels import SUSPECTS_FILE, read_suspect_labels
 from lmray.job import TrainJob, load
-from lmray.models.default_models import SMALL_MODEL, SMALL_TEACHER
+from lmray.models.default_models import (
+    LARGER_EMBEDDER,
+    MULTILINGUAL_EMBEDDER,
+    SMALL_EMBEDDER,
+    SMALL_MODEL,
+    SMALL_TEACHER,
+)
+from lmray.models.spec import ModelSpec
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
-from lmray.train.baselines import choose_next_run
+from lmray.train.baselines import choose_next_run, make_embedder_run
 
 TEAMS = ("card", "loan", "payroll")
 MAPPING = {"name": "decision", "input": "ticket", "label": "team", "instructions": "Team?", "choices": TEAMS}
@@ -119,3 +126,33 @@ def test_the_next_run_is_a_valid_job_that_keeps_the_earlier_run():
     assert follow(other, has_peaked=True).train.learning_rate == 1e-5
     assert follow(other, has_peaked=False).train.num_train_epochs == 3
     assert follow(follow(other, has_peaked=False), has_peaked=False).train.num_train_epochs == 6
+
+
+def test_the_advice_for_an_embedder_fits_an_embedder_and_the_language():
+    data = {"train": [{"source": "a.csv", "mapping": MAPPING}], "over_long": "truncate"}
+    fields = {"name": "a" * 64, "data": data, "method": "embed", "output": {"artifact": "b" * 64}}
+    job = TrainJob.model_validate(fields | {"model": {"source": SMALL_EMBEDDER.source}})
+
+    def follow(job: TrainJob, embedder: str) -> TrainJob:
+        overrides = choose_next_run(job, has_peaked=False, embedder=embedder)["overrides"]
+        return job.changed({key: parse_value(value, key) for key, value in overrides.items()})
+
+    assert follow(job, SMALL_EMBEDDER.source).model.source == LARGER_EMBEDDER
+    multilingual = follow(job, MULTILINGUAL_EMBEDDER)
+    assert multilingual.model.source == MULTILINGUAL_EMBEDDER and multilingual.output != job.output
+    assert follow(multilingual, MULTILINGUAL_EMBEDDER).train.num_train_epochs == 2 * job.train.num_train_epochs
+
+
+def test_the_embedders_run_drops_what_was_for_the_language_model():
+    fields = {
+        "name": "a",
+        "model": {"source": "x", "quantization": "nf4", "chat_template_kwargs": {"enable_thinking": False}},
+        "data": {"train": [{"source": "a.csv", "mapping": MAPPING}], "eval": {"split": 0.1}, "packing": True},
+        "train": {"max_steps": 3, "neftune_noise_alpha": 5},
+        "evaluate": {"tasks": ["loss", "decision"], "group_by": ["language"]},
+        "output": {"artifact": "a", "quantize": "merged"},
+    }
+    overrides = make_embedder_run(TrainJob.model_validate(fields), "y", 500, 50)["overrides"]
+    job = TrainJob.model_validate(fields).changed({key: parse_value(value, key) for key, value in overrides.items()})
+    assert (job.model, job.method.name, job.train.max_steps) == (ModelSpec(source="y"), "embed", None)
+    assert (job.evaluate.group_by, job.output.artifact) == (("language",), "a-embedder")
