@@ -22,6 +22,7 @@ from lmray.job.space import MODEL_KEY, with_values
 from lmray.job.task_scores import list_task_scores
 from lmray.models.chat import ChatSettings
 from lmray.models.loading.source import find_model
+from lmray.models.pooling.spec import find_pooling_task
 from lmray.models.rope import get_max_positions
 from lmray.models.shape import read_shape
 from lmray.models.spec import ModelSpec
@@ -60,9 +61,15 @@ def choose_section(job: TrainJob, source: str) -> ModelSection:
 
     Raises:
         ArtifactError: If the model cannot be found or read.
+        ConfigError: If one of the two models would decide with a head, and the other with a token.
     """
     examples = prepare_training(job).examples
     model = find_model(source, storage=job.storage, weights=False)
+    if job.data.question is not None and find_pooling_task(model.folder) != job.method.pooling:
+        found = f"{source} is another kind of model than {job.model.source}, and all trials have one `method`"
+        hint = f"train it with `lmray new train FILE --model {source}`, then compare the results with `lmray evaluate`"
+        raise ConfigError("--base", found, allowed="only embedders, or only language models", hint=hint)
+
     chat = ChatSettings(tokens=_select_used_tokens(job.model.add_tokens, examples))
     with suppress(ConfigError):  # its template lacks the variables, such as Qwen3's `enable_thinking`
         with_variables = replace(chat, kwargs=job.model.chat_template_kwargs)
@@ -99,6 +106,9 @@ def _select_used_tokens(tokens: Sequence[str], examples: DatasetSplits) -> tuple
 
 def choose_shared_data(job: TrainJob, sections: Sequence[ModelSection]) -> dict[str, int | bool]:
     """The changes to the `data` of `job` that the other models need, to train on the rows that its own model gets."""
+    if job.method.pooling:  # each embedder has its own length, and none packs
+        return {}
+
     own = prepare_training(job)
     others = [
         prepare_training(with_values(job, {MODEL_KEY: section}).changed({"data.packing": False}))
@@ -143,7 +153,7 @@ def choose_score(job: TrainJob, sections: Sequence[ModelSection]) -> tuple[str, 
 
     if (score := _find_task_score(job, prepared)) is not None:
         return score, []
-    if job.method.pooling:
+    if job.method.pooling and not job.fits_head:
         tasks = ["retrieval"]
     elif job.data.question is not None:
         tasks = ["decision"]

@@ -195,7 +195,10 @@ def choose_metric(job: TrainJob, probes: Sequence[Probe]) -> tuple[str, str | No
         if is_score and is_common and find_mismatch(probes, metric) is None:
             return metric, None
 
-    if job.method.pooling and not job.evaluate.tasks:
+    if job.fits_head:
+        metric = "eval.accuracy"
+        task = "decision"
+    elif job.method.pooling and not job.evaluate.tasks:
         metric = "eval.ndcg_at_10"
         task = "retrieval"
     elif job.method.is_generative and all(probe.has_completions for probe in probes):

@@ -336,8 +336,10 @@ def _describe_base_models(
             findings.append(f"base       {source}: {facts}, about {human_seconds(times[-1])} a trial")
 
         if (num_more := num_cut - min(cut_counts)) > 0:
-            found = f"{num_more} more training row(s) exceed {job.data.max_length} of its tokens"
-            findings.append(f"warning    {source} is at a disadvantage: {found}; see `data.max_length`")
+            found = f"{num_more} more training row(s) exceed {job.data.max_length} of its tokens; see `data.max_length`"
+            if job.method.pooling:  # its own length may be far below the job's
+                found = f"{num_more} more training row(s) are too long for it"
+            findings.append(f"warning    {source} is at a disadvantage: {found}")
     return findings, sum(times) if len(times) == len(sections) else None
 
 
@@ -375,6 +377,10 @@ def scaffold_compression(job: TrainJob, path: str, *, name: str | None, bases: S
         path: The path by which the sweep's file refers to the file of `job`.
         bases: Smaller base models to try beside the job's own model.
     """
+    if job.fits_head:
+        found = "does not apply to an embedder, which lmray neither quantizes nor prunes"
+        raise ConfigError("--compress", found, hint="leave it out; `--base MODEL` compares a smaller embedder")
+
     prunes = job.method.prunes or _can_prune(job)
     changes = _list_changes(job, prune=prunes, remaining=1.0, bases=bases)
     if job.output is None:
