@@ -157,7 +157,7 @@ class DataDraft:
     sources: tuple[DataSource, ...]
     examples: DatasetSplits
     values: dict[str, Any]
-    """The values of `render_train_job` that follow from the data. A `template` among them takes the place of TRAIN."""
+    """The values of `render_train_job` that follow from the data. A `train_template` among them replaces TRAIN."""
     notes: tuple[str, ...]
 
     @property
@@ -664,7 +664,7 @@ def render_train_job(values: Mapping[str, Any], chosen: Hyperparameters | None, 
         fill_template(MODEL, **values),
         *(f"    - {to_inline_yaml(source)}\n" for source in values["sources"]),
         eval_section + GROUPED * is_grouped,
-        fill_template(values.get("template", TRAIN), batch_size=batch_size, rank=rank, **values),
+        fill_template(values.get("train_template", TRAIN), batch_size=batch_size, rank=rank, **values),
         render_reasons(chosen) if chosen else "",
         fill_template(EVALUATE, **values) if evaluates and eval_section else "",
         fill_template(TAIL, **values),

@@ -64,7 +64,7 @@ def scaffold_head_job(
 
     is_large = read_shape(found.folder, dtype="float32", pooling="embed").weights_bytes > MAX_FULL_BYTES
     values = {
-        "template": TRAIN,
+        "train_template": TRAIN,
         "model": {"source": model},
         "adapter": {"name": "lora", "r": RANK, "lora_alpha": 32, "target_modules": "all-linear"}
         if is_large

@@ -12,6 +12,7 @@ import lmray
 from lmray.api.runner.in_process import run_in_process
 from lmray.data.examples import read_examples
 from lmray.evaluate.baseline_report import format_next_run
+from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import load
 from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER
 from lmray.store.artifacts.artifact import Artifacts
@@ -130,7 +131,11 @@ def test_a_language_model_that_loses_leads_to_an_embedder_whose_scores_compare(c
 
     second = run_in_process(suggested.changed({"train.max_steps": 2}))
     chat, embedder = (one.details["origin"]["score_digests"] for one in (result, second))
-    assert chat["eval.accuracy"] == embedder["eval.accuracy"] and chat["eval.loss"] != embedder["eval.loss"]
+    assert chat["eval.accuracy"] == embedder["eval.accuracy"] and "eval.loss" not in embedder
 
-    compared = cli("evaluate", "tickets", "tickets-embedder", "--tasks", "decision", "--data", "tickets.jsonl")
-    assert compared.code == 0, compared.err
+    command = EvaluateCommand(["tickets", "tickets-embedder"], "decision", ["tickets.jsonl"], split=0.4)
+    details = run_in_process(make_job(command)).details
+    assert details["seen_rows"] == {"tickets": 0, "tickets-embedder": 0}
+    assert details["score_digests"]["tickets-embedder"]["eval.accuracy"] == embedder["eval.accuracy"]
+    log_loss = details["targets"]["tickets-embedder"]["eval.log_loss"]
+    assert log_loss == pytest.approx(second.metrics["eval.log_loss"], abs=1e-5)

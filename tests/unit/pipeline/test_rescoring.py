@@ -202,6 +202,8 @@ def test_an_embedder_and_a_language_model_compare_by_decisions_and_never_by_loss
         job = {"kind": "train", "method": method, "train": {"max_steps": 2}, "output": {"artifact": "colours"}}
         job |= sections[method] | {"data": data | {"over_long": "truncate"}}
         gate = ["eval.log_loss <= production.eval.log_loss + 99", "eval.loss <= production.eval.loss + 99"]
+        if name == "old":
+            gate = []
         whole = make({"train": {"job": job, "gate": gate}, "promote": PROMOTE}, name=name)
         context = LocalContext(run_folder(whole), scratch=tmp_path / "scratch")
         return pipeline(whole, context, StepExecutor(run)).details["steps"]["train"]
