@@ -287,7 +287,7 @@ def draft_data(
 
     section, resolved = choose_model_section(examples, model, found, on_gpu=on_gpu)
     notes += [f"template   {reason}" for reason in describe_remedy(section)]
-    values = draft.values | {"model": section}
+    values: dict[str, Any] = draft.values | {"model": section}
     values["method"] = "sft" if examples.has_chats else "pretrain"
     sides = ChosenRejected(examples.train) if get_data_kind(method) == "pairs" else None
     values |= choose_data_settings(examples, resolved, measured=sides)

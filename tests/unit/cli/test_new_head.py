@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 from pathlib import Path
@@ -15,8 +16,14 @@ from lmray.evaluate.baseline_report import format_next_run
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import load
 from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER
+from lmray.models.saved import SavedModel
+from lmray.programs import open_local_context, run_program
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
+from lmray.sweep.program import run_sweep
+from lmray.sweep.record import read_trials
+from lmray.sweep.sampler import sample_next_values
+from lmray.sweep.step import advance_trial
 from lmray.testing.jobs import write_jsonl
 from tests.pooling_models import WORDS, add_head, save_model
 from tests.unit.cli.test_new_model import SMALL, h100, publish  # noqa: F401  fixtures
@@ -28,7 +35,6 @@ ROWS = [
 JAPANESE = [
     {"text": f"{['紛失', '請求', '為替'][index % 3]}です {index}", "team": "abc"[index % 3]} for index in range(30)
 ]
-pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(autouse=True)
@@ -44,6 +50,7 @@ def save(result, name="job.yaml"):
     return load(name)
 
 
+@pytest.mark.integration
 def test_the_suggested_command_writes_a_job_on_the_language_models_rows(cli):
     mapping = '{name: decision, input: text, label: team, instructions: "Who\'s it for?"}'
     result = cli("new", "train", "tickets.jsonl", "--mapping", mapping, "data.eval.split=0.3", "adapter.r=4")
@@ -63,12 +70,14 @@ def test_the_suggested_command_writes_a_job_on_the_language_models_rows(cli):
     assert lmray.new_job("tickets.jsonl", model=EMBEDDER).method == job.method
 
 
+@pytest.mark.integration
 def test_other_languages_get_a_multilingual_embedder_or_a_warning(cli):
     assert f"--model {MULTILINGUAL_EMBEDDER}" in cli("new", "train", "ja.jsonl").err
     warning = re.search(r"warning .*tokens are unknown.*", cli("new", "train", "ja.jsonl", "--model", EMBEDDER).err)
     assert f"--model {MULTILINGUAL_EMBEDDER}" in warning[0]
 
 
+@pytest.mark.slow
 def test_no_embedder_is_suggested_for_gpus_or_for_written_answers(cli, request):
     assert "embedder" not in cli("new", "train", "tickets.jsonl", "--generate").err
     request.getfixturevalue("h100")
@@ -76,6 +85,7 @@ def test_no_embedder_is_suggested_for_gpus_or_for_written_answers(cli, request):
     assert result.code == 0 and "an embedder" not in result.err
 
 
+@pytest.mark.integration
 def test_what_needs_a_model_that_writes_is_refused(cli):
     reranker = save_model(Path("reranker").absolute(), "reranker")
     for words, facts in [
@@ -88,6 +98,7 @@ def test_what_needs_a_model_that_writes_is_refused(cli):
         assert result.code and not result.out and all(fact in result.err for fact in facts), result.err
 
 
+@pytest.mark.integration
 def test_an_artifact_keeps_its_embedder_only_if_that_decides(cli, tmp_path):
     artifacts = Artifacts(open_store())
     base = {"source": str(tmp_path / "encoder")}
@@ -101,6 +112,7 @@ def test_an_artifact_keeps_its_embedder_only_if_that_decides(cli, tmp_path):
         assert save(result).model.source == SMALL and "gets another base model" in result.err
 
 
+@pytest.mark.slow
 def test_a_sweep_ranks_by_the_decisions_and_compares_only_embedders(cli, tmp_path):
     job = save(cli("new", "train", "tickets.jsonl", "--model", EMBEDDER))
     sweep = save(cli("new", "sweep", "job.yaml"), "sweep.yaml")
@@ -139,3 +151,36 @@ def test_a_language_model_that_loses_leads_to_an_embedder_whose_scores_compare(c
     assert details["score_digests"]["tickets-embedder"]["eval.accuracy"] == embedder["eval.accuracy"]
     log_loss = details["targets"]["tickets-embedder"]["eval.log_loss"]
     assert log_loss == pytest.approx(second.metrics["eval.log_loss"], abs=1e-5)
+
+
+class RungEngine:
+    """Takes each trial from rung to rung, without a scheduler that stops one."""
+
+    def __init__(self, sweep):
+        self.sweep = sweep
+
+    def make_proposer(self, log):
+        return lambda trials: sample_next_values(self.sweep, trials)
+
+    def fit(self, search):
+        while (trial := search.next_trial()) is not None:
+            report = {"step": 0, "done": False}
+            while not report["done"]:
+                report = advance_trial(self.sweep, trial.id, report["step"], self._train)
+                assert math.isfinite(report[next(iter(self.sweep.objectives))]), report
+                search.record_report(trial.id, report)
+
+    def _train(self, job, place, until):
+        with open_local_context(job, place, has_report=False) as context:
+            run_program(job, context, until=until)
+
+
+@pytest.mark.slow
+def test_the_winner_of_a_generated_sweep_decides(cli):
+    save(cli("new", "train", "tickets.jsonl", "--model", EMBEDDER, "train.max_steps=5", "data.eval.split=0.3"))
+    sweep = save(cli("new", "sweep", "job.yaml", "--budget", "2"), "sweep.yaml")
+    sweep = sweep.changed({"job.resources.gpus_per_worker": 0})  # a runner would resolve `auto`
+    result = run_sweep(sweep, RungEngine(sweep), progress=False)
+    artifacts = Artifacts(open_store())
+    assert SavedModel.from_artifact(artifacts, artifacts.find(result.artifact)).has_head
+    assert [trial.step for trial in read_trials(Path(result.run))] == [5, 5]
