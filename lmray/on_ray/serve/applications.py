@@ -188,7 +188,11 @@ class ServeApplications:
         versions = [version for plan in plans for version in list_versions(plan)]
         if keeps_others:
             versions += self.lease.versions
-        self.lease.hold(versions, [stage for plan in plans for stage in list_stages(plan)])
+        stages = [stage for plan in plans for stage in list_stages(plan)]
+        # An unmerged adapter's next version may need replicas, and a promotion then looks for this lease.
+        unmerged = [plan.unmerged for plan in plans if plan.unmerged is not None]
+        stages += [f"{model.name}@{model.stage}" for model in unmerged if model.stage]
+        self.lease.hold(versions, stages)
 
     def _report_phase(self, group: ReplicaGroup | None) -> None:
         if group is None:

@@ -104,7 +104,7 @@ class LeaseHolder:
     def _is_due(self, wanted: Lease) -> bool:
         written = self._written
         if written is None:
-            return bool(wanted.versions or wanted.follows)
+            return bool(wanted.versions or wanted.stages or wanted.follows)
         if replace(written, renewed_at=wanted.renewed_at) != wanted:
             return True
         return abs(self._clock() - written.renewed_at) >= RENEW_S
