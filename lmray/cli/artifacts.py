@@ -67,6 +67,8 @@ def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
             rows.append(summary | {"score": asdict(score) if score else None, "endpoints": served_by})
 
             cells = summary | {"owner": format_owner(version.owner), "score": score}
+            if summary["decides"]:
+                cells["kind"] = f"{version.kind},decides"
             cells["rows"] = score.digest[:6] if score and score.digest else None
             cells["endpoints"] = "?" if served_by is None else ",".join(served_by)
             lines.append([cells[column] or "-" for column in COLUMNS])
@@ -89,6 +91,7 @@ def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson 
     value = asdict(version)
     if not version.origin:
         del value["origin"]
+    value["decides"] = _decides(version)
     value["registered"] = registry.read_registration_time(version)
     endpoints = find_endpoints(registry.store)
     value["endpoints"] = None if endpoints is None else endpoints.get(version.ref, [])
@@ -141,6 +144,8 @@ def add(
     kind_text = f", an adapter of {summary['base']}" if added.artifact.kind == "adapter" else ", a full model"
     if added.pooling is not None:
         kind_text = f", {LABELS[added.pooling]}"
+        if summary["decides"]:
+            kind_text += " that decides"
     stage_text = f", now {name}@{stage}" if stage else ""
     emit(summary, f"{added.artifact.ref}{kind_text}{stage_text}", as_json=as_json)
 
@@ -335,10 +340,18 @@ def _warn_of_endpoints(registry: Artifacts, version: Artifact, stage: str) -> di
     return {"warnings": warnings} if warnings else {}
 
 
+def _decides(artifact: Artifact) -> bool:
+    """Whether it is a decision model: a language model with a trained question, or an embedder with a head."""
+    from lmray.models.chat import DECISION_FILE
+
+    return DECISION_FILE in artifact.files
+
+
 def _summarize(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:
     return {
         "artifact": artifact.ref,
         "kind": artifact.kind,
+        "decides": _decides(artifact),
         "stages": ",".join(stage for stage, version in stages.items() if version == artifact.id) or "-",
         "base": artifact.base.get("source", "-"),
         "size": human_bytes(artifact.num_bytes),

@@ -20,7 +20,7 @@ from lmray.common.units import human_count
 from lmray.errors import ArtifactError, LmrayError
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.call import ModelCall
-from lmray.models.chat import CALL_FILE, DECISION_FILE
+from lmray.models.chat import CALL_FILE, DECISION_FILE, HEAD_FILE
 from lmray.models.exporting.export import ADAPTER_FORMATS
 from lmray.models.kinds import CausalLm, ImageTextToText, get_model_kind
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation, parse_cached_repo_id
@@ -50,6 +50,23 @@ TASK_NOTES = {
     "embed": "It is an embedder: `encode_query` and `encode_document` turn texts into vectors.",
     "rerank": "It is a reranker: `predict` scores pairs of a query and a document.",
 }
+HEAD_NOTE = (
+    f"It is an embedder that decides: a linear head in `{HEAD_FILE}` gives each choice in `{DECISION_FILE}` a "
+    "probability. Served by lmray, it answers at `/v1/decisions`."
+)
+HEAD_CODE = f"""\
+model = SentenceTransformer(str(folder))
+head = load_file(folder / "{HEAD_FILE}")
+question = json.loads((folder / "{DECISION_FILE}").read_text(encoding="utf-8"))
+temperature = (question["calibration"] or {{}}).get("temperature", 1.0)
+
+
+def decide(texts):
+    cut = {{"text": {{"max_length": int(head["max_length"]), "truncation": True}}}}  # as in training
+    embeddings = model.encode_query(texts, processing_kwargs=cut, convert_to_tensor=True).float().cpu()
+    features = normalize(embeddings[:, : head["weight"].shape[1]], dim=1)
+    probabilities = ((features @ head["weight"].T + head["bias"]) / temperature).softmax(dim=1)
+    return [dict(zip(question["choices"], row)) for row in probabilities.tolist()]"""
 POOLING_CLASSES = {"embed": "SentenceTransformer", "rerank": "CrossEncoder"}
 HYPERPARAMETERS = (
     "data.max_length", "train.learning_rate", "train.optim.name", "train.lr_scheduler_type.name",
@@ -68,7 +85,8 @@ _ID = re.compile(r"[\w.\-]+/[\w.\-]+", re.ASCII)
 
 @dataclass(frozen=True)
 class ModelCard:
-    """The card of `artifact`, published as `repo` in `format`; `folder` holds the exported files."""
+    """The card of `artifact`, published as `repo` in `format`; `folder` holds the exported files. `repo` is empty for
+    an embedder with a head that stays in that folder."""
 
     artifacts: Artifacts
     artifact: Artifact
@@ -78,7 +96,8 @@ class ModelCard:
 
     def render(self) -> str:
         head = yaml.safe_dump(self._make_front_matter(), sort_keys=False, allow_unicode=True)
-        parts = [f"# {self.repo.partition('/')[2]}", self._render_summary(), *self._render_sections()]
+        title = self.repo.partition("/")[2] or self.artifact.name
+        parts = [f"# {title}", self._render_summary(), *self._render_sections()]
         return f"---\n{head}---\n\n" + "\n\n".join(parts) + "\n"
 
     @cached_property
@@ -152,7 +171,9 @@ class ModelCard:
                 yield name.removeprefix("eval."), f"{value:.4g}", shown, metric.help if metric else ""
 
     def _render_usage(self) -> Iterator[str]:
-        if note := TASK_NOTES.get(self._saved.task):
+        if self._saved.has_head:
+            yield HEAD_NOTE
+        elif note := TASK_NOTES.get(self._saved.task):
             yield note
         call = ModelCall.from_folder(self.folder) or ModelCall()
         if call.system_message:
@@ -172,10 +193,13 @@ class ModelCard:
             return
         yield "With lmray, to evaluate, serve or fine-tune it:"
         base_flag = f" --base {self.base.source or 'FOLDER'}" if self.format == "peft" else ""
-        yield f"```sh\nlmray artifacts add {HUB_PREFIX}{self.repo} --name {self.artifact.name}{base_flag}\n```"
+        source = f"{HUB_PREFIX}{self.repo}" if self.repo else "."
+        yield f"```sh\nlmray artifacts add {source} --name {self.artifact.name}{base_flag}\n```"
 
     def _list_loading_lines(self) -> list[str]:
         """The Python code that loads the model with the head of its task."""
+        if self._saved.has_head:
+            return self._list_head_lines()
         if pooling := self._saved.pooling:
             model_class = POOLING_CLASSES[pooling]
             return [f"from sentence_transformers import {model_class}", "", f'model = {model_class}("{self.repo}")']
@@ -201,6 +225,19 @@ class ModelCard:
         else:
             lines += [f'model = {auto_class}.from_pretrained("{self.repo}")']
         return [*lines, f'{name} = {loader}.from_pretrained("{tokenizer}")']
+
+    def _list_head_lines(self) -> list[str]:
+        """The Python code that gives the probabilities of `/v1/decisions`."""
+        imports = [
+            "from safetensors.torch import load_file",
+            "from sentence_transformers import SentenceTransformer",
+            "from torch.nn.functional import normalize",
+        ]
+        folder = 'Path(".")  # the folder of this file'
+        if self.repo:
+            imports.insert(0, "from huggingface_hub import snapshot_download")
+            folder = f'Path(snapshot_download("{self.repo}"))'
+        return ["import json", "from pathlib import Path", "", *imports, "", f"folder = {folder}", HEAD_CODE]
 
     @cached_property
     def _takes_images(self) -> bool:

@@ -30,6 +30,7 @@ from lmray.models.loading.hub import HUB_PREFIX, HubLocation
 from lmray.models.loading.load import load_config, load_empty_model, load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.pooling.encoder import TextEncoder
+from lmray.models.pooling.head import DecisionHead
 from lmray.models.pooling.layout import MODULES, list_module_files
 from lmray.models.pooling.spec import PoolingTask, check_merged, find_pooling_task, read_pooling_spec
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model
@@ -202,6 +203,7 @@ def _check_model(folder: Path, pooling: PoolingTask | None) -> None:
     tokenizer = load_tokenizer(folder, chat=False)
     if pooling is not None:
         TextEncoder(read_pooling_spec(folder, pooling), tokenizer)
+        DecisionHead.from_folder(folder)
     config = load_config(folder, pooling=pooling)
     if getattr(config, "quantization_config", None) is not None:  # packed weights have other shapes
         return
