@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import openai
 import torch
+from safetensors.numpy import load_file
 from tokenizers.processors import TemplateProcessing
 from transformers import (
     BertConfig,
@@ -144,6 +145,17 @@ def load_theirs(folder: Path):
     library = import_module("sentence_transformers")  # takes seconds
     is_reranker = "SequenceClassification" in (folder / "config.json").read_text()
     return (library.CrossEncoder if is_reranker else library.SentenceTransformer)(str(folder), device="cpu").eval()
+
+
+def decide_as_theirs(folder: Path, texts: list[str]) -> np.ndarray:
+    """The probabilities of the head from `add_head` for each text, with the embeddings of sentence-transformers."""
+    head = load_file(folder / "decision_head.safetensors")
+    model = load_theirs(folder)
+    model.max_seq_length = int(head["max_length"][0])
+    embeddings = model.encode_query(texts)
+    features = embeddings / np.linalg.norm(embeddings, axis=1, keepdims=True)
+    odds = np.exp((features @ head["weight"].T + head["bias"]) / 2)
+    return odds / odds.sum(axis=1, keepdims=True)
 
 
 def find_hub_folders() -> dict[str, Path]:

@@ -1,4 +1,4 @@
-"""A saved language model in this process, which is prompted as in its training and its evaluation."""
+"""A saved language or decision model in this process, which is prompted as in its training and its evaluation."""
 
 from __future__ import annotations
 
@@ -36,9 +36,13 @@ from lmray.evaluate.decisions import read_next_logprobs
 from lmray.generate.worker import tokenize_prompt
 from lmray.inference.engines.base import SamplingParams
 from lmray.inference.engines.native import sample
+from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.decisions import ChoiceAnswer, ChoiceQuestion, make_answer
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.opened import OpenedModel
+from lmray.models.pooling.encoder import TextEncoder
+from lmray.models.pooling.pooler import Pooler
+from lmray.models.pooling.spec import read_pooling_spec
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import get_max_positions
 from lmray.store.metrics.display import display_progress
@@ -60,7 +64,7 @@ class LocalModel:
         self._opened = opened
         self._device = device or ("cuda" if torch.cuda.is_available() else "cpu")
         self._tokenizer = opened.load_tokenizer(chat=False)
-        self._max_length = get_max_positions(opened.load_config())
+        self._max_length = None if opened.saved.has_head else get_max_positions(opened.load_config())
         self._origin = origin
 
     @cached_property
@@ -125,17 +129,29 @@ class LocalModel:
     def decide(self, items: Sequence[object], *, batch_size: int) -> list[ChoiceAnswer]:
         trained = PosedQuestion.from_folder(self._opened.adapter or self._opened.folder)
         assert trained is not None
-        prompt = DecisionPrompt(self._tokenizer, trained)
-        encoded = []
         if all(isinstance(item, Mapping) for item in items):
             items = convert_rows(items, "prompt")
-        for number, item in enumerate(items, start=1):
-            encoded.append(prompt.encode(self._read_decision_input(item, f"prompt {number}")))
+        texts = [self._read_decision_input(item, f"prompt {number}") for number, item in enumerate(items, start=1)]
+        if self._opened.saved.has_head:
+            logprobs = self._apply_head(texts, batch_size)
+        else:
+            logprobs = self._read_codes(texts, trained, batch_size)
+
+        question = ChoiceQuestion.model_validate(trained.to_request())
+        indices = range(len(trained.choices))
+        return [ChoiceAnswer.model_validate(make_answer(question, row, indices, trained)) for row in logprobs]
+
+    def _read_codes(self, texts: Sequence[str], trained: PosedQuestion, batch_size: int) -> Sequence[Sequence[float]]:
+        """The log-probabilities that a language model gives the choices of each text."""
+        prompt = DecisionPrompt(self._tokenizer, trained)
+        encoded = []
+        for number, text in enumerate(texts, start=1):
+            encoded.append(prompt.encode(text))
             self._check_length(number, len(encoded[-1]), 1)
 
         model = self._model
         with display_progress() as progress:
-            logprobs = read_next_logprobs(
+            return read_next_logprobs(
                 model,
                 encoded,
                 prompt.token_ids,
@@ -145,9 +161,26 @@ class LocalModel:
                 progress=lambda num_done: progress("deciding", num_done, len(encoded)),
             )
 
-        question = ChoiceQuestion.model_validate(trained.to_request())
-        indices = range(len(trained.choices))
-        return [ChoiceAnswer.model_validate(make_answer(question, row, indices, trained)) for row in logprobs]
+    def _apply_head(self, texts: Sequence[str], batch_size: int) -> Sequence[Sequence[float]]:
+        """The log-probabilities that an embedder's head gives the choices of each text."""
+        folder = self._opened.folder
+        encoder = TextEncoder(read_pooling_spec(folder, "embed"), self._tokenizer)
+        decider = Decider.from_folder(folder, encoder)
+        assert decider is not None
+        inputs = decider.head.encode(encoder, texts)
+        if num_cut := sum(one.is_truncated for one in inputs):
+            logger.warning(f"{num_cut} of {len(inputs)} inputs were cut to {decider.max_length} tokens, as in training")
+
+        model = self._model
+        with display_progress() as progress:
+            embeddings = Pooler(folder, encoder).pool_inputs(
+                model,
+                inputs,
+                batch_size=batch_size,
+                device=self._device,
+                progress=lambda num_done: progress("deciding", num_done, len(inputs)),
+            )
+        return decider.compute_logprobs(embeddings.cpu().numpy()).tolist()
 
     def _read_decision_input(self, item: object, where: str) -> str:
         decisions = [mapping for mapping in self._mappings if isinstance(mapping, Decision)]

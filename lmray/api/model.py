@@ -158,10 +158,10 @@ class Model:
 
         Raises:
             DataError: A prompt cannot be used.
-            ArtifactError: The model is an embedder, a reranker or a reward model.
+            ArtifactError: The model is an embedder without a head, a reranker or a reward model.
         """
         items = self._list_prompts(prompts, batch_size)
-        if self._saved.task == "decide":
+        if self._decides:
             return [format_choice(answer.choice) for answer in self.decide(items, batch_size=batch_size)]
 
         from lmray.inference.engines.base import SamplingParams
@@ -180,7 +180,7 @@ class Model:
             ArtifactError: The model was not trained for decisions.
         """
         items = self._list_prompts(inputs, batch_size)
-        if self._saved.task != "decide":
+        if not self._decides:
             raise ArtifactError(repr(self), "was not trained for decisions", hint="call `model.generate(prompts)`")
         return self._loaded.decide(items, batch_size=batch_size) if items else []
 
@@ -263,11 +263,15 @@ class Model:
             raise DataError("prompts", "is one text", hint="put it into a list: `[text]`")
         if batch_size < 1:
             raise ConfigError("batch_size", f"is {batch_size}", allowed="1 or more")
-        if self._saved.task in OTHER_TASKS:
+        if self._saved.task in OTHER_TASKS and not self._decides:
             kind, call = OTHER_TASKS[self._saved.task]
             folder = 'str(model.export("exported"))' if self.artifact else repr(str(self._source))
             raise ArtifactError(repr(self), f"is {kind}, which writes no text", hint=f"`{call.format(folder)}`")
         return list(iterate_rows(prompts))
+
+    @property
+    def _decides(self) -> bool:
+        return self._saved.task == "decide" or self._saved.has_head
 
     @cached_property
     def _saved(self) -> SavedModel:

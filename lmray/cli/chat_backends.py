@@ -69,17 +69,13 @@ def _read_key(path: Path | None) -> str | None:
 
 @contextmanager
 def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampling: Any) -> Iterator[ChatBackend]:
-    """Backend that runs `MODEL[:ADAPTER]` on the native engine, on a GPU if there is one."""
+    """Backend that runs `MODEL[:ADAPTER]` on the built-in engine, on a GPU if there is one."""
     import torch
 
-    from lmray.inference.engines.native import Native
     from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
     from lmray.inference.protocol.trained import CallDefaults, TrainedVersion
-    from lmray.models.loading.load import get_stop_token_ids
     from lmray.models.precision import resolve_dtype
-    from lmray.models.rope import get_max_positions
     from lmray.scheduling.resources.cuda import check_cuda
-    from lmray.scheduling.resources.hardware import count_usable_cores
 
     source, ref = _split_target(target)
     model = _open_target(source, ref, trust_remote_code=trust_remote_code)
@@ -89,25 +85,56 @@ def open_local_backend(target: str, *, trust_remote_code: bool = False, **sampli
     except CapacityError as error:
         print_stderr(f"running on the CPU: {error}")
     dtype, _ = resolve_dtype("auto", device)
-    loaded = model.load_weights(dtype, device=device)
-    tokenizer = model.load_tokenizer()
-    max_length = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
-    config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
-    stops = get_stop_token_ids(loaded, tokenizer)
-    engine = config.start(loaded, stop_token_ids=stops, threads=count_usable_cores(), tokenizer=tokenizer)
+    start = _start_embedder if model.saved.has_head else _start_language_model
+    engine, version = start(model, dtype, device)
     with asyncio.Runner() as runner:
         try:
             if model.adapter is not None:
                 runner.run(engine.add_adapter(ref, model.adapter))
             print_stderr(f"{target}: {model.folder}, {device}")
-            versions = {source: TrainedVersion.from_folder(tokenizer, model.folder)}
+            versions = {source: version}
             if model.adapter is not None:
-                versions[ref] = TrainedVersion.from_adapter_folder(tokenizer, model.adapter)
+                versions[ref] = TrainedVersion.from_adapter_folder(version.tokenizer, model.adapter)
             defaults = CallDefaults(read_sampling_defaults(model.folder))  # as at an endpoint
             local = _LocalBackend(engine, versions, source, sampling, defaults, _make_image_reader())
             yield ChatBackend(ref or source, lambda: [source, *([ref] if ref else [])], local.bind(runner))
         finally:
             runner.run(engine.close())
+
+
+def _start_language_model(model: OpenedModel, dtype: str, device: str) -> tuple[Engine, TrainedVersion]:
+    from lmray.inference.engines.native import Native
+    from lmray.inference.protocol.trained import TrainedVersion
+    from lmray.models.loading.load import get_stop_token_ids
+    from lmray.models.rope import get_max_positions
+    from lmray.scheduling.resources.hardware import count_usable_cores
+
+    loaded = model.load_weights(dtype, device=device)
+    tokenizer = model.load_tokenizer()
+    version = TrainedVersion.from_folder(tokenizer, model.folder)
+    max_length = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
+    config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
+    stops = get_stop_token_ids(loaded, tokenizer)
+    return config.start(loaded, stop_token_ids=stops, threads=count_usable_cores(), tokenizer=tokenizer), version
+
+
+def _start_embedder(model: OpenedModel, dtype: str, device: str) -> tuple[Engine, TrainedVersion]:
+    """Starts an embedder with a head, which answers with a label."""
+    from lmray.inference.engines.pooling import Pooling
+    from lmray.inference.protocol.decider import Decider
+    from lmray.inference.protocol.trained import TrainedVersion
+    from lmray.models.pooling.encoder import TextEncoder
+    from lmray.models.pooling.spec import read_pooling_spec
+    from lmray.scheduling.resources.hardware import count_usable_cores
+
+    tokenizer = model.load_tokenizer(chat=False)
+    decider = Decider.from_folder(model.folder, TextEncoder(read_pooling_spec(model.folder, "embed"), tokenizer))
+    assert decider is not None
+    version = replace(TrainedVersion.from_folder(tokenizer, model.folder), decider=decider)
+
+    loaded = model.load_weights(dtype, device=device, pooling="embed")
+    config = Pooling(max_batch_size=1).model_copy(update={"max_length": decider.max_length})
+    return config.start(loaded, stop_token_ids=(), threads=count_usable_cores(), tokenizer=tokenizer), version
 
 
 def _make_image_reader() -> ImageReader:
@@ -166,7 +193,9 @@ class _LocalBackend:
         [(request, prompt)] = make_engine_requests(chat, adapter, self.engine.capabilities.max_length)
         completion = chat.make_builder(prompt, ())
         num_tokens = 0
-        async with aclosing(self.engine.submit(request)) as events:
+        submit = self.engine.submit
+        events = submit(request) if version.decider is None else version.decider.stream_label(request, submit)
+        async with aclosing(events):
             async for event in events:
                 num_tokens += event.num_tokens
                 delta = completion.push(event)

@@ -24,6 +24,7 @@ from lmray.generate.teacher import TeacherPrompts, describe_synthesis
 from lmray.generate.tool_calls import check_tool_format
 from lmray.inference.engines._native.grammar import find_grammar_error, json_grammar
 from lmray.inference.engines.base import EngineConfig, SamplingParams
+from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.pooling import ROUTES
 from lmray.inference.protocol.sampling_defaults import (
     SamplingDefaults,
@@ -34,7 +35,7 @@ from lmray.inference.protocol.sampling_defaults import (
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.job.synthesize import has_server_teacher
 from lmray.models.call import ModelCall
-from lmray.models.chat import DECISION_FILE
+from lmray.models.chat import DECISION_FILE, HEAD_FILE
 from lmray.models.kinds import get_image_inputs
 from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
@@ -142,11 +143,13 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     model = find_job_model(job, [job.adapter] if job.adapter else ())
     pooling = _plan_pooling(job, model)
     prompts = _read_input(job, model, plan)
-    tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
-    if pooling is not None:
-        TextEncoder(pooling, tokenizer)  # refuses here a tokenizer that the workers would refuse
+    needs_template = prompts.has_chats and pooling is None
+    tokenizer = load_tokenizer(model.folder, chat=needs_template, trust_remote_code=job.model.trust_remote_code)
+    decider = None
+    if pooling is not None:  # refuses here a tokenizer or a head that the workers would refuse
+        decider = Decider.from_folder(model.folder, TextEncoder(pooling, tokenizer))
     add_template_shims(tokenizer, prompts.features)
-    if prompts.has_chats:
+    if needs_template:
         check_responses(tokenizer, f"model `{job.model.source}`", action="read the answers of")
     if isinstance(prompts, TeacherPrompts) and prompts.first_with_tools is not None:
         check_tool_format(tokenizer, f"model `{job.model.source}`", row=prompts.first_with_tools)
@@ -165,9 +168,10 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         check_not_prequantized(meta_model.config, model.folder, quantization=job.model.quantization)
     if job.model.quantization:
         check_quantizable(meta_model, job.model.quantization)
-    resolve_engine(job).fit_to(meta_model).check(
-        meta_model, {adapter.name: adapter.folder for adapter in adapters.values()}
-    )
+    engine = resolve_engine(job).fit_to(meta_model)
+    engine.check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})
+    if decider is not None and prompts.has_chats:
+        decider.check_engine_length(engine.max_length)
     if prompts.first_image is not None:
         _check_takes_images(job, meta_model, tokenizer, prompts.first_image)
     make_sampling_params(job, 0, 0)
@@ -242,8 +246,11 @@ def _plan_pooling(job: BatchJob, model: ResolvedModel) -> PoolingSpec | None:
     """Raises ConfigError if the model is an embedder or a reranker, and the job has no requests for one."""
     if (task := job.engine.choose_pooling(model.folder, job.model.source)) is None:
         return check_no_prompts(job.model)
-    if not isinstance(job, GenerateJob) or job.requests is None or job.requests.endpoint != ROUTES[task] or job.adapter:
-        hint = f"give it `requests: {{source: FILE, endpoint: {ROUTES[task]}}}`, and no adapter"
+    routes = [ROUTES[task]]
+    if (model.folder / HEAD_FILE).is_file():  # a chat returns its label
+        routes = [ROUTES[None], "/v1/responses", *routes]
+    if not isinstance(job, GenerateJob) or job.requests is None or job.requests.endpoint not in routes or job.adapter:
+        hint = f"give it `requests: {{source: FILE, endpoint: {routes[0]}}}`, and no adapter"
         raise ConfigError("model.source", f"is {LABELS[task]}, which generates no text", hint=hint)
     return read_pooling_spec(model.folder, task, job.model)
 

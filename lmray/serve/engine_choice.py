@@ -12,7 +12,7 @@ from lmray.component_types import ENGINES
 from lmray.config import Document, decode
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.inference.engines._vllm.installation import MIN_TESTED_VERSION, REQUIREMENT, Installation, find_installation
-from lmray.inference.engines.base import EngineConfig, get_context_length
+from lmray.inference.engines.base import DEFAULT_MAX_LENGTH, EngineConfig, get_context_length
 from lmray.inference.engines.best_available import BestAvailable
 from lmray.inference.engines.llama_cpp import LlamaCpp
 from lmray.inference.engines.vllm import Vllm
@@ -176,6 +176,9 @@ def _make_engine(name: str, job: SingleModelJob, model: PreTrainedModel, min_len
     fields = {field: getattr(job.engine, field) for field in known & job.engine.model_fields_set}
     if name == "pooling":  # several models may share one `engine` section
         fields.pop("max_adapters", None)
+    if get_pooling_task(model.config) is not None:
+        if min_length > DEFAULT_MAX_LENGTH:
+            fields.setdefault("max_length", min_length)
     elif name != "vllm":
         length = max(job.engine.max_length, min_length)
         fields.setdefault("max_length", min(length, get_context_length(model) or length))

@@ -134,6 +134,10 @@ class ServePlan:
     unmerged: UnmergedModel | None = field(default=None, repr=False)
     """While its version is in `adapters`, `source` and `model_name` are those of that adapter's base model."""
     request_defaults: RequestDefaults = field(default=NO_OVERRIDES, repr=False)
+    binding_fields: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    """From `list_binding_fields`."""
+    fixed_length: int | None = field(default=None, repr=False, compare=False)
+    """From `get_fixed_length`."""
 
     def resolve_sampling_defaults(self) -> SamplingDefaults:
         """The defaults for requests to the base model and its adapters, merged or not. Raises ArtifactError."""
@@ -172,6 +176,11 @@ def should_hide_torch(plans: Sequence[ServePlan]) -> bool:
     """Whether a gateway of `plans` calls `hide_torch_from_transformers`. A plug-in's filter may run a model."""
     has_plugins = any(not type(one).__module__.startswith("lmray.") for plan in plans for one in plan.filters)
     return {plan.image_backend for plan in plans} - {None} == {"numpy"} and not has_plugins
+
+
+def get_binding_fields(plan: ServePlan) -> tuple[str, ...]:
+    """The fields of its job for which the model of `plan` must stay a language model, or stay an embedder."""
+    return plan.binding_fields if plan.fine_tuning is None else (*plan.binding_fields, "fine_tuning")
 
 
 def get_artifact_ref(source: str) -> str | None:

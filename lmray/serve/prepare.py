@@ -17,13 +17,15 @@ from lmray.errors import ArtifactError, CapacityError, ConfigError, LmrayError
 from lmray.inference.engines._vllm.defaults import Gpu, GpuDefaults, choose_defaults, list_open_fields
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.engines.best_available import BestAvailable
+from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.sampling_defaults import read_sampling_defaults
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.job.serve import SingleModelJob, find_own_adapter
+from lmray.models.chat import HEAD_FILE
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
-from lmray.models.saved import SavedBase
+from lmray.models.saved import SavedBase, SavedModel
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.engine_choice import Availability, EngineChoice, choose_engine, find_availability, get_preferred_engine
@@ -50,9 +52,10 @@ from lmray.serve.gpu_memory import fit_to_gpu
 from lmray.serve.keys import ApiKey
 from lmray.serve.later_adapters import list_template_targets, sample_later_adapters
 from lmray.serve.models.compatibility import StoredAdapters
-from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan
+from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan, get_artifact_ref, get_binding_fields
+from lmray.serve.replacement import changes_kind, check_keeps_head, check_unbound, get_fixed_length, list_binding_fields
 from lmray.serve.trained_length import compute_needed_length, find_length_warning, read_served_calls
-from lmray.serve.unmerged import plan_unmerged, swap_adapter
+from lmray.serve.unmerged import FULL_MODEL_REASON, plan_unmerged, swap_adapter
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.artifacts.served import ServedAdapter
 from lmray.store.artifacts.stages import STAGES
@@ -140,10 +143,12 @@ def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, s
             if plan.gpu_defaults and apply_choice(one, plan.engine_choice).engine.name == "vllm":
                 nodes = replace(nodes, gpus=(plan.gpu_defaults.gpu,))  # it has started with the sizes for this one
             prepare = partial(_prepare_model, name=key, settings=settings, pinned={"source": source}, nodes=nodes)
+            may_change_kind = _check_replacement(plan, source)
             plan = prepare(one)
             if (swapped := swap_adapter(one, running[key], plan)) is not None:
                 return {**running, key: swapped}
-            _check_same_task(plan, running[key])
+            if not may_change_kind:
+                _check_same_task(plan, running[key])
             plan = _keep_length(one, plan, running[key], prepare)
             _warn_of_fallback(plan, running[key])
         elif name in plan.merged:
@@ -188,6 +193,33 @@ def parse_stage(job: SingleModelJob) -> ArtifactRef | None:
         return None
     name, _, stage = job.model.source.removeprefix(ARTIFACT_PREFIX).partition("@")
     return ArtifactRef(name, stage) if stage in STAGES else None
+
+
+def _check_replacement(old: ServePlan, source: str) -> bool:
+    """Returns whether the version `source` and that of `old` are of two kinds that apps call alike. Raises
+    ArtifactError if it cannot replace that one; see `lmray.serve.replacement`."""
+    old_ref = get_artifact_ref(old.source if old.unmerged is None else old.unmerged.source)
+    new_ref = get_artifact_ref(source)
+    if old_ref is None or new_ref is None:
+        return False
+
+    registry = Artifacts(open_store(old.store))
+    after = registry.find(new_ref)
+    if old.pooling is None and HEAD_FILE not in after.files:  # a damaged version must not block its own replacement
+        return False
+    try:
+        before = registry.find(old_ref)
+    except ArtifactError:
+        return False
+
+    saved = SavedModel.from_artifact(registry, after)
+    if changes_kind(SavedModel.from_artifact(registry, before), saved):
+        hint = f"`lmray new serve {after.name}` writes a job without that; then `lmray endpoints update CONFIG`"
+        check_unbound(after, get_binding_fields(old), hint=hint)
+        return True
+    if saved.task == "embed":
+        check_keeps_head(before, after)
+    return False
 
 
 def _check_same_task(new: ServePlan, old: ServePlan) -> None:
@@ -323,8 +355,10 @@ def _prepare_model(
     job = assume_first_versions(job)
     prepare = partial(_prepare_base, settings=settings, nodes=nodes)
     if (own := find_own_adapter(job)) is None:
-        return prepare(job, name, pinned=pinned)
-    return plan_unmerged(job, own, name, (pinned or {}).get("source") or job.model.source, prepare)
+        plan = prepare(job, name, pinned=pinned)
+    else:
+        plan = plan_unmerged(job, own, name, (pinned or {}).get("source") or job.model.source, prepare)
+    return replace(plan, binding_fields=list_binding_fields(job), fixed_length=get_fixed_length(job))
 
 
 def _prepare_base(
@@ -343,8 +377,9 @@ def _prepare_base(
     base = find_job_model(job, _get_chat_adapters(job))
     pooling = _plan_pooling(job, base)
     tokenizer = load_tokenizer(base.folder, chat=pooling is None)
-    if pooling is not None:
-        TextEncoder(pooling, tokenizer)  # refuses here a tokenizer that the gateway would refuse
+    decider = None
+    if pooling is not None:  # refuses here a tokenizer or a head that the gateway would refuse
+        decider = Decider.from_folder(base.folder, TextEncoder(pooling, tokenizer))
     draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
     model_name = name or _get_model_name(job, base)
@@ -373,7 +408,7 @@ def _prepare_base(
         **settings,
     )
     plan.resolve_sampling_defaults()  # refuses here what the gateway would refuse
-    return _plan_engine(job, plan, model, base, draft)
+    return _plan_engine(job, plan, model, base, draft, decider)
 
 
 def _find_image_backend(model: ResolvedModel) -> Literal["numpy", "torch"] | None:
@@ -387,7 +422,12 @@ def _find_image_backend(model: ResolvedModel) -> Literal["numpy", "torch"] | Non
 
 
 def _plan_engine(
-    job: SingleModelJob, plan: ServePlan, model: PreTrainedModel, base: ResolvedModel, draft: ResolvedModel | None
+    job: SingleModelJob,
+    plan: ServePlan,
+    model: PreTrainedModel,
+    base: ResolvedModel,
+    draft: ResolvedModel | None,
+    decider: Decider | None,
 ) -> ServePlan:
     """`plan` with its engine and that one's sizes, and with the adapters, which are checked against it."""
     store = open_store(job.storage)
@@ -400,7 +440,11 @@ def _plan_engine(
     targets = list_template_targets(job, plan, base.folder) if candidate == "vllm" else {}
 
     calls = read_served_calls(job, base.folder)
-    choice = _choose_engine(job, plan, model, later, targets, min_length=compute_needed_length(calls))
+    # An embedder's length is where texts are cut, so another would change their embeddings.
+    min_length = compute_needed_length(calls) if plan.pooling is None else 0
+    if decider is not None:
+        min_length = decider.max_length
+    choice = _choose_engine(job, plan, model, later, targets, min_length=min_length)
     job = apply_choice(job, choice)
     gpu_defaults = _choose_gpu_defaults(job, plan.model_name, model, store, nodes.gpus)
     job = apply_defaults(job, gpu_defaults)
@@ -421,7 +465,9 @@ def _plan_engine(
         nodes.availability.check_templates(engine, model, targets)
         for error in _find_refused_adapters(engine.fit_to(model), model, later, nodes.availability):
             logger.warning("%s %s, so it and others like it will not be served", error.where, error.found)
-    if warning := find_length_warning(calls, max_length):
+    if decider is not None:
+        decider.check_engine_length(max_length)
+    elif warning := find_length_warning(calls, max_length):
         logger.warning("model `%s`: %s", plan.model_name, warning)
 
     plan = replace(plan, max_length=max_length, gpu_defaults=gpu_defaults or smaller_cache)
@@ -438,7 +484,10 @@ def _plan_pooling(job: SingleModelJob, model: ResolvedModel) -> PoolingSpec | No
             load_config(model.folder)  # says which engine it needs, before it is asked for a chat template
         return None
     if job.adapters:
-        found = f"{LABELS[task]} gets no adapters and no canary: the outputs of two versions do not compare"
+        reason = "the outputs of two versions do not compare"
+        if (model.folder / HEAD_FILE).is_file():
+            reason = FULL_MODEL_REASON
+        found = f"{LABELS[task]} gets no adapters and no canary: {reason}"
         raise ConfigError("adapters", found, hint="serve the other version as an entry of `models`, with its own name")
     return read_pooling_spec(model.folder, task, job.model)
 

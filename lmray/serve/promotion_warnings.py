@@ -13,10 +13,11 @@ from dataclasses import replace
 from lmray.data.question import PosedQuestion, format_choice
 from lmray.errors import ArtifactError
 from lmray.inference.engines.base import DEFAULT_MAX_LENGTH
-from lmray.models.call import DECISION_ROUTE, ModelCall
-from lmray.models.chat import CALL_FILES, DECISION_FILE
+from lmray.models.call import DECISION_ROUTE, EMBED_ROUTE, ModelCall
+from lmray.models.chat import CALL_FILES, DECISION_FILE, HEAD_FILE
 from lmray.models.pooling.spec import LABELS
 from lmray.models.saved import SavedBase, SavedModel
+from lmray.serve.replacement import changes_kind, check_keeps_head, check_unbound
 from lmray.serve.stage_followers import Follower, list_followers
 from lmray.serve.trained_length import compute_needed_length
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
@@ -88,6 +89,8 @@ def _read_call(registry: Artifacts, version: Artifact, *, like: Artifact) -> Mod
     if question is not None:
         labels = tuple(map(format_choice, question.choices))
         return replace(call, route=DECISION_ROUTE, decoding="greedy", labels=labels)
+    if HEAD_FILE in like.files and SavedModel.from_artifact(registry, version).task == "embed":
+        return replace(call, route=EMBED_ROUTE)
     return call if other.route == DECISION_ROUTE else replace(call, route=other.route)
 
 
@@ -119,7 +122,7 @@ def _find_warnings(registry: Artifacts, version: Artifact, stage: str) -> Iterat
 def _find_obstacle(registry: Artifacts, follower: Follower, version: Artifact, stage: str) -> ArtifactError | None:
     if follower.form in ("model", "unmerged"):
         try:
-            _check_model(registry, follower, version)
+            _check_model(registry, follower, version, stage)
         except ArtifactError as error:
             return error
         return None
@@ -154,14 +157,24 @@ def _suggest_replicas(follower: Follower, name: str, stage: str) -> str:
     return f"`{command}` writes a job that serves it; take its models into yours, then `lmray endpoints update CONFIG`"
 
 
-def _check_model(registry: Artifacts, follower: Follower, version: Artifact) -> None:
+def _check_model(registry: Artifacts, follower: Follower, version: Artifact, stage: str) -> None:
     """Raises ArtifactError if `version` cannot replace a base model."""
     saved = SavedModel.from_artifact(registry, version)
     where = str(saved)
     task = "rerank" if saved.task == "reward" else saved.pooling  # an endpoint serves every classifier as a reranker
-    if task != follower.task:
+    served = None
+    if follower.version is not None and "embed" in (task, follower.task):
+        served = registry.find(follower.version)
+
+    is_exchange = served is not None and changes_kind(SavedModel.from_artifact(registry, served), saved)
+    if is_exchange and follower.binding_fields is not None:
+        check_unbound(version, follower.binding_fields, hint=_suggest_replicas(follower, version.name, stage))
+    elif task != follower.task:
         found = f"is {LABELS[task] if task else 'a language model'}, so it does not answer at the same route"
         raise ArtifactError(where, found, hint=f"serve it apart: lmray new serve {version.ref} --name {task or 'chat'}")
+    elif served is not None:
+        check_keeps_head(served, version)
+    _check_head_length(registry, follower, version)
 
     is_unmerged = follower.form == "unmerged" and saved.is_adapter
     if is_unmerged:
@@ -174,6 +187,20 @@ def _check_model(registry: Artifacts, follower: Follower, version: Artifact) -> 
         if not (base.digest == saved.base.digest if is_unmerged else _is_artifact(base, version)):
             hint = f"promote a version of `{adapter.name}` that fits it, and the endpoint takes both"
             raise ArtifactError(where, f"does not fit the endpoint's adapter `{ref}`", hint=hint)
+
+
+def _check_head_length(registry: Artifacts, follower: Follower, version: Artifact) -> None:
+    """Raises ArtifactError if `version` has a head, whose inputs are longer than the endpoint's engine takes."""
+    content = registry.read_file(version, HEAD_FILE)
+    if content is None or follower.fixed_length is None:
+        return
+    from lmray.models.pooling.head import DecisionHead  # imports NumPy
+
+    needed = DecisionHead.from_bytes(content, f"{version.ref}: {HEAD_FILE}").max_length
+    if needed > follower.fixed_length:
+        found = f"decides on inputs of up to {needed} tokens, and the endpoint takes {follower.fixed_length}"
+        hint = f"lmray endpoints update CONFIG engine.max_length={needed}"
+        raise ArtifactError(f"artifact `{version.ref}`", found, hint=hint)
 
 
 def _is_artifact(base: SavedBase, model: Artifact) -> bool:

@@ -174,7 +174,8 @@ def _make_entry(group: Versions, saved: Mapping[ArtifactRef, SavedModel], *, is_
     """An entry of `models`. Adapters get the chat settings of the first that the user named, else of the newest."""
     ref = next(iter(group)) if is_named else max(group, key=lambda ref: group[ref].created)
     alone = {"name": ref.name, "model": {"source": f"{ARTIFACT_PREFIX}{ref}"}}
-    if len(group) == 1 and ref.at in STAGES and saved[ref].is_language_model:
+    may_become_adapter = saved[ref].is_language_model or saved[ref].has_head
+    if len(group) == 1 and ref.at in STAGES and may_become_adapter:
         return alone | {"adapters": [{"artifact": ref.name, "stage": ref.at}]}
     if not saved[ref].is_adapter:
         return alone
@@ -200,7 +201,7 @@ def _describe(group: Versions, saved: Mapping[ArtifactRef, SavedModel], entry: M
             lines.append(f"adapter    {ref}: {artifact.ref}")
         if is_colleague(artifact.owner):
             lines.append(f"owner      {artifact.ref} was made by {format_owner(artifact.owner)}")
-        if saved[ref].task == "decide":
+        if saved[ref].task == "decide" or saved[ref].has_head:
             lines.append(f"decisions  {ref}: a chat returns its label, and /v1/decisions the probabilities too")
     if len(group) > 1:
         lines.append("           these follow only adapters of this model; `lmray new serve NAME` also a pruned model")

@@ -45,11 +45,16 @@ class Follower:
     """That of an embedder or a reranker."""
     adapters: tuple[str, ...]
     """What the base model's named adapters follow."""
+    binding_fields: tuple[str, ...] | None = None
+    """From `get_binding_fields`. None for an endpoint of an earlier release, which knows no embedder that decides."""
+    fixed_length: int | None = None
+    """From `get_fixed_length`."""
 
 
 def describe_following(plan: ServePlan, versions: Iterable[str]) -> dict[str, Any]:
     """A base model's entry in a lease. `versions`: those that it and its adapters serve, canaries aside."""
-    from lmray.serve.plan import get_stage_ref  # imports the sections of a job, which registry commands do not need
+    # It imports the sections of a job, which registry commands do not need.
+    from lmray.serve.plan import get_binding_fields, get_stage_ref
 
     adapters = [
         {"artifact": one.artifact, "stage": one.stage, "merged": one.merged, "canary": one.canary and one.canary.stage}
@@ -64,6 +69,8 @@ def describe_following(plan: ServePlan, versions: Iterable[str]) -> dict[str, An
         "adapters": adapters,
         "requirements": _encode_requirements(plan.adapter_requirements),
         "merged_requirements": _encode_requirements(plan.merged_requirements),
+        "binding_fields": list(get_binding_fields(plan)),
+        "fixed_length": plan.fixed_length,
     }
 
 
@@ -116,6 +123,8 @@ def _find_follower(endpoint: str, base: Mapping[str, Any], name: str, stage: str
         requirements=_decode_requirements(base["merged_requirements" if form == "merged" else "requirements"]),
         task=base["task"],
         adapters=tuple(str(ArtifactRef(one["artifact"], one["stage"])) for one in named),
+        binding_fields=tuple(base["binding_fields"]) if "binding_fields" in base else None,
+        fixed_length=base.get("fixed_length"),
     )
 
 

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from lmray.common.logs import get_logger
-from lmray.errors import ArtifactError
+from lmray.errors import ArtifactError, ConfigError
 from lmray.job.serve import SingleModelJob
+from lmray.models.chat import HEAD_FILE
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
 from lmray.models.saved import SavedBase
 from lmray.models.spec import ModelSpec
@@ -24,6 +25,7 @@ from lmray.store.artifacts.served import ServedAdapter
 from lmray.store.artifacts.stages import STAGES
 from lmray.store.storage.store import open_store
 
+FULL_MODEL_REASON = "each version is a full model, which needs replicas of its own"
 logger = get_logger(__name__)
 
 
@@ -65,6 +67,12 @@ def plan_unmerged(
             plan = prepare(on_base, f"{artifact.name}/base" if is_name_taken else "")
             return replace(plan, served=job.adapters, unmerged=unmerged)
         logger.info("%s: %s is merged into its base model: %s", job.name, artifact.ref, reason)
+
+    if own.canary is not None and HEAD_FILE in artifact.files:
+        where = f"adapters.{job.adapters.index(own)}.canary"
+        trial = f"lmray new serve {artifact.name}@{own.canary.stage} --name trial"
+        hint = f"remove it, and try a version on an endpoint of its own: {trial}"
+        raise ConfigError(where, f"an embedder gets no canary: {FULL_MODEL_REASON}", hint=hint)
 
     model = job.model.model_copy(update={"source": unmerged.source})
     plan = prepare(job.model_copy(update={"model": model, "adapters": others}), artifact.name)

@@ -11,6 +11,7 @@ from lmray.data.question import format_choice
 from lmray.data.tokenization.decisions import DecisionPrompt
 from lmray.errors import LmrayError
 from lmray.inference.protocol.completion import CompletionBuilder
+from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.failures import RequestError
 from lmray.inference.protocol.openai import ChatRequest
 
@@ -19,7 +20,7 @@ _HARMLESS_FIELDS = ("messages", "max_tokens", "max_completion_tokens", "response
 """The reply satisfies these fields, or the request is refused. A label counts as one token."""
 
 
-def make_decision_request(request: ChatRequest, prompt: DecisionPrompt) -> ChatRequest:
+def make_decision_request(request: ChatRequest, prompt: DecisionPrompt | Decider) -> ChatRequest:
     """The request for the likeliest code after the last message. Raises RequestError if no label answers `request`."""
     found = f"`{request.model}` is a decision model, which answers a user's text with a label"
     if request.messages[-1].role != "user" or request.image_sources:
@@ -52,7 +53,9 @@ def list_unused_fields(request: ChatRequest) -> list[str]:
 class LabelBuilder(CompletionBuilder):
     """Turns the one token of a decision into the label that the token stands for."""
 
-    def __init__(self, tokenizer: PreTrainedTokenizerBase, prompt: DecisionPrompt, filters: Sequence[TextFilter]):
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, prompt: DecisionPrompt | Decider, filters: Sequence[TextFilter]
+    ):
         super().__init__(tokenizer, filters=filters)
         self._prompt = prompt
         self._label: str | None = None

@@ -156,7 +156,8 @@ AnyQuestion = Annotated[PredicateQuestion | ChoiceQuestion | ScoreQuestion, Fiel
 
 
 class DecisionRequest(RequestModel):
-    """Get a probability for each choice of some questions about an input."""
+    """Get a probability for each choice of some questions about an input, from a language model or from an embedder
+    that was trained to decide."""
 
     model: Annotated[str, Field(min_length=1, max_length=MAX_NAME)]
     input: str | Annotated[Items[DecisionItem], Field(min_length=1)]
@@ -192,7 +193,8 @@ def rewrite_question(question: Question, rewrite: Rewrite) -> Question:
 def match_question(question: Question, trained: PosedQuestion, *, param: str, model: str) -> list[int]:
     """The index of each choice of `question` among those of `trained`. Raises RequestError for anything that the
     trained prompt would leave out: the model would answer another question than it was asked."""
-    hint = f"`GET /v1/models/{model}` has its `question`; ask other questions of a model that is not tuned for one"
+    other = "a model that is not tuned for one" if trained.codes else "a language model, as this embedder has only one"
+    hint = f"`GET /v1/models/{model}` has its `question`; ask other questions of {other}"
     if question.instructions.strip() != trained.instructions.strip():
         found = f"`{model}` was trained on other instructions"
         raise RequestError(f"{param}.instructions", found, allowed=_quote(trained.instructions), hint=hint)

@@ -26,6 +26,7 @@ from lmray.data.tokenization.spans import encode
 from lmray.errors import LmrayError
 from lmray.inference.engines.base import Request
 from lmray.inference.protocol.completion import CompletionBuilder, DelayedStops, Delta, TokenizedPrompt
+from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.decision_chat import LabelBuilder, list_unused_fields, make_decision_request
 from lmray.inference.protocol.failures import RequestError, make_too_long_error
 from lmray.inference.protocol.json_text import map_json_values
@@ -171,6 +172,11 @@ class ChatFormat:
             return self._prompting.decision.question.preamble
         messages = supply_system_message(self._messages, self._prompting.system_message)
         return messages[0]["content"] if len(messages) > len(self._messages) else ""
+
+    @property
+    def embedded_text(self) -> str | None:
+        """The input of an embedder that decides; None for a language model."""
+        return self._messages[-1]["content"] if isinstance(self._prompting.decision, Decider) else None
 
     def rewrite(self, change: Callable[[str], str]) -> bool:
         """Covers messages and tool call arguments, but not tool definitions, which the application wrote."""
@@ -449,6 +455,8 @@ def make_engine_requests(
     prompts = form.tokenize_prompts()
     body = form.request
     is_single = len(prompts) * body.n == 1
+    if isinstance(form, ChatFormat) and form.embedded_text is not None:
+        max_length += 1  # the input may fill the context, in which a head's label takes no place
     for prompt in prompts:
         remaining = max_length - len(prompt.ids)
         if remaining < max(body.min_tokens, min(1, body.get_max_tokens(1))):

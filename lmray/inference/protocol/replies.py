@@ -64,7 +64,7 @@ class ModelCard(ResponseModel):
     supports_images: bool = False
     """Present if messages to it may have `image_url` parts."""
     task: Literal["embed", "rerank"] | None = None
-    """Present for an embedder or a reranker."""
+    """Present for an embedder or a reranker, but not for an embedder that decides."""
     question: dict[str, Any] | None = None
     """The question that it was trained on, as `/v1/decisions` takes it. Not in the list of all models."""
     version: str | None = None

@@ -14,6 +14,7 @@ from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, RequestDefa
 from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.data.question import PosedQuestion
 from lmray.data.tokenization.decisions import DecisionPrompt
+from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.openai import ChatRequest, GenerationRequest
 from lmray.inference.protocol.sampling_defaults import MAX_NEW_TOKENS, SamplingDefaults
 from lmray.models.call import ModelCall
@@ -29,6 +30,8 @@ class TrainedVersion:
     tokenizer: PreTrainedTokenizerBase
     call: ModelCall | None = None
     question: PosedQuestion | None = None
+    decider: Decider | None = None
+    """The head of an embedder, which has no chat template."""
 
     @classmethod
     def from_folder(cls, tokenizer: PreTrainedTokenizerBase, folder: Path) -> TrainedVersion:
@@ -51,7 +54,9 @@ class TrainedVersion:
         return self if tokenizer.chat_template == self.tokenizer.chat_template else replace(self, tokenizer=tokenizer)
 
     @cached_property
-    def decision(self) -> DecisionPrompt | None:
+    def decision(self) -> DecisionPrompt | Decider | None:
+        if self.decider is not None:
+            return self.decider
         return None if self.question is None else DecisionPrompt(self.tokenizer, self.question)
 
 
@@ -63,7 +68,7 @@ class Prompting:
     """It is put before a conversation that has none."""
     as_row: bool = False
     """Whether the messages and tools are read by the code that reads a training row."""
-    decision: DecisionPrompt | None = None
+    decision: DecisionPrompt | Decider | None = None
     """The prompt of a decision model, which takes the conversation's place."""
 
 

@@ -3,6 +3,8 @@
 A tuned model's prompt and temperature belong to its version, and which version answers is known only afterwards: it
 may be a fallback, or a replica in a rolling update. So the prompt is built for the version of the traffic split. If
 another one answers, its own temperature is applied; and if it has another prompt, it is asked again with that.
+
+An embedder has no prompt. The replicas embed the input, and the gateway applies the head.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import hashlib
 import json
 import math
 import uuid
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -26,14 +28,17 @@ from lmray.data.tokenization.decisions import DecisionPrompt, pose_question
 from lmray.errors import LmrayError, RemoteError
 from lmray.inference.engines.base import Request as EngineRequest
 from lmray.inference.engines.base import SamplingParams, TokenEvent
+from lmray.inference.protocol.decider import Decider, make_embedding_request
 from lmray.inference.protocol.decisions import DecisionRequest, make_answer, match_question, rewrite_question
 from lmray.inference.protocol.failures import RequestError, make_too_long_error
 from lmray.inference.protocol.fields import ignored_header
 from lmray.inference.protocol.openai import parse_request
+from lmray.models.call import EMBED_ROUTE
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.disconnect import merge_streams
 from lmray.serve.http.intake import Intake, check_task, make_version_header, resolve_model
+from lmray.serve.http.pooling import run_pooling_batches
 from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.http.routed_model import ModelTokenizers
@@ -82,15 +87,68 @@ class DecisionRoutes:
         request = await self._intake.run_by_size(http, len(content), parse)
         route = await resolve_model(http, request.model, key)
         stats.model = route.label
-        check_task(route, None)
+        tokenizers = await route.model.get_tokenizers()
 
-        decision = _Decision(http, self._intake, request, route, await route.model.get_tokenizers())
-        prompts = await self._intake.run_in_thread(http, decision.prepare)
-        await charge_prompt(sum(map(len, prompts.ids)))
-        body = await decision.answer(prompts)
+        if tokenizers.decider is not None:
+            body = await self._decide_by_head(http, request, route, tokenizers.decider, charge_prompt)
+            version = None
+        else:
+            _check_language_model(route)
+            decision = _Decision(http, self._intake, request, route, tokenizers)
+            prompts = await self._intake.run_in_thread(http, decision.prepare)
+            await charge_prompt(sum(map(len, prompts.ids)))
+            body = await decision.answer(prompts)
+            version = decision.version
 
-        headers = ignored_header(request.ignored_fields()) | make_version_header(route, decision.version)
+        headers = ignored_header(request.ignored_fields()) | make_version_header(route, version)
         return Response(json.dumps(body), media_type="application/json", headers=headers)
+
+    async def _decide_by_head(
+        self,
+        http: Request,
+        request: DecisionRequest,
+        route: Route,
+        decider: Decider,
+        charge_prompt: Callable[[int], Awaitable[None]],
+    ) -> dict[str, Any]:
+        """The response's body. One embedding answers all questions."""
+        stats: RequestStats = http.state.stats
+        text = request.get_input_text()
+        trained = decider.question
+
+        def prepare() -> tuple[tuple[int, ...], list[list[int]]]:
+            filtered = text
+            if filters := route.model.settings.filters:
+                filtered = PromptFilters(filters, decider.encoder.tokenizer).filter_text(text, stats, "input")
+            readings = [
+                match_question(asked.to_question(), trained, param=f"questions.{index}", model=request.model)
+                for index, asked in enumerate(request.questions)
+            ]
+            return decider.encode(filtered), readings
+
+        size = len(text) + len(request.questions) * len(trained.choices)
+        ids, readings = await self._intake.run_by_size(http, size, prepare)
+        await charge_prompt(len(ids))
+
+        response_id = _make_id()
+        embeddings = await run_pooling_batches(http, route.model, [make_embedding_request(response_id, ids)])
+        [logprobs] = decider.compute_logprobs(embeddings).tolist()
+        answers = [
+            make_answer(asked, logprobs, indices, trained)
+            for asked, indices in zip(request.questions, readings, strict=True)
+        ]
+        stats.num_completion_tokens = 1  # a label counts as one token, whichever kind of model decides
+        return _render(response_id, request, answers, trained, stats, num_cached_tokens=0)
+
+
+def _check_language_model(route: Route) -> None:
+    """Raises RequestError for a reranker, and for an embedder, which has no head if it comes here."""
+    pooling = route.model.settings.pooling
+    if pooling is not None and pooling.task == "embed":
+        allowed = "a language model, or an embedder that was trained on labels"
+        hint = f"it answers at `{EMBED_ROUTE}`; `lmray new train TABLE --model EMBEDDER` writes a job that fits a head"
+        raise RequestError("model", f"`{route.label}` is an embedder without a head", allowed=allowed, hint=hint)
+    check_task(route, None)
 
 
 async def describe_trained_question(route: Route) -> dict[str, Any]:
@@ -273,20 +331,31 @@ class _Decision:
             for asked, (prompt_index, indices) in zip(self._request.questions, prompts.readings, strict=True)
         ]
 
-        # A round that another version's prompt made necessary is the endpoint's own affair.
-        num_input_tokens = self._stats.num_prompt_tokens
-        num_cached_tokens = min(sum(event.num_cached_tokens for event in events), num_input_tokens)
         self._stats.num_completion_tokens = len(events)
-        usage = {
-            "input_tokens": num_input_tokens,
-            "input_tokens_details": {"cached_tokens": num_cached_tokens, "cache_write_tokens": 0},
-            "output_tokens": len(events),
-            "output_tokens_details": {"reasoning_tokens": 0},
-            "total_tokens": num_input_tokens + len(events),
-        }
-        is_calibrated = prompts.trained is not None and prompts.trained.calibration is not None
-        model = self._request.model
-        return {"id": self._id, "model": model, "answers": answers, "calibrated": is_calibrated, "usage": usage}
+        num_cached = sum(event.num_cached_tokens for event in events)
+        return _render(self._id, self._request, answers, prompts.trained, self._stats, num_cached_tokens=num_cached)
+
+
+def _render(
+    response_id: str,
+    request: DecisionRequest,
+    answers: Sequence[Mapping[str, object]],
+    trained: PosedQuestion | None,
+    stats: RequestStats,
+    *,
+    num_cached_tokens: int,
+) -> dict[str, Any]:
+    # A round that another version's prompt made necessary is the endpoint's own affair.
+    num_cached_tokens = min(num_cached_tokens, stats.num_prompt_tokens)
+    usage = {
+        "input_tokens": stats.num_prompt_tokens,
+        "input_tokens_details": {"cached_tokens": num_cached_tokens, "cache_write_tokens": 0},
+        "output_tokens": stats.num_completion_tokens,
+        "output_tokens_details": {"reasoning_tokens": 0},
+        "total_tokens": stats.num_tokens,
+    }
+    is_calibrated = trained is not None and trained.calibration is not None
+    return {"id": response_id, "model": request.model, "answers": answers, "calibrated": is_calibrated, "usage": usage}
 
 
 def _make_id() -> str:

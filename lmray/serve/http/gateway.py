@@ -124,7 +124,7 @@ async def _describe_call(name: str, route: Route) -> dict[str, JsonValue]:
 
     question = None if version.question is None else version.question.to_request()
     described: dict[str, JsonValue] = {"route": call.route, "request": call.make_request(name, question)}
-    if route.model.settings.pooling is None:
+    if route.model.settings.pooling is None or version.decider is not None:
         described["decoding"] = call.decoding
         described["labels"] = list(call.labels)
         described["max_row_tokens"] = call.max_row_tokens
@@ -185,7 +185,7 @@ class _StatusRoutes:
             "parent": model.name if route.adapter else None,
             "max_model_len": model.settings.max_length,
         }
-        if model.settings.pooling is not None:
+        if model.settings.pooling is not None and model.decider is None:  # to apps, a decision model is of one kind
             card["task"] = model.settings.pooling.task
         if route.adapter_ref is not None:
             card["version"] = route.adapter_ref.partition("@")[2]

@@ -45,7 +45,14 @@ from lmray.models.vision.processor import get_image_processor
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.body import check_text_length, parse_body, read_body
 from lmray.serve.http.disconnect import await_unless_disconnected, merge_streams
-from lmray.serve.http.intake import MAX_INLINE_SIZE, Intake, check_task, make_version_header, resolve_model
+from lmray.serve.http.intake import (
+    MAX_INLINE_SIZE,
+    Intake,
+    check_can_chat,
+    check_task,
+    make_version_header,
+    resolve_model,
+)
 from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.rendering import ChoicesRenderer, Renderer, render_body, stream_events
 from lmray.serve.http.request_stats import RequestStats
@@ -168,7 +175,10 @@ class GenerationRoutes:
         parsed = await self._read_request(http, parse)
         route = await resolve_model(http, parsed.request.model, key)
         stats.model = route.label
-        check_task(route, None)
+        if isinstance(parsed.request, ChatRequest):
+            await check_can_chat(route)
+        else:
+            check_task(route, None)
 
         group = RequestGroup(route.stage, stats.key)
         prompts = await self._tokenize_for_split(http, parsed, route, group)

@@ -14,6 +14,7 @@ from lmray.inference.protocol.failures import RequestError
 from lmray.inference.protocol.fields import VERSION_HEADER
 from lmray.inference.protocol.pooling import ROUTES
 from lmray.inference.protocol.trained import TrainedVersion
+from lmray.models.call import CHAT_ROUTE, DECISION_ROUTE
 from lmray.models.pooling.spec import LABELS, PoolingTask
 from lmray.serve.http.auth import Authenticator
 from lmray.serve.http.disconnect import await_unless_disconnected
@@ -148,7 +149,19 @@ def check_task(route: Route, task: PoolingTask | None) -> None:
         return
 
     found = f"`{route.label}` is {_describe_task(model_task)}"
-    raise RequestError("model", found, allowed=_describe_task(task), hint=f"it answers at `{ROUTES[model_task]}`")
+    hint = f"it answers at `{ROUTES[model_task]}`"
+    if route.model.decider is not None:
+        hint += f", and decides at `{DECISION_ROUTE}` and `{CHAT_ROUTE}`"
+    raise RequestError("model", found, allowed=_describe_task(task), hint=hint)
+
+
+async def check_can_chat(route: Route) -> None:
+    """Raises RequestError unless the model of `route` is a language model, or an embedder that answers with a label.
+    Raises RemoteError if an embedder's files cannot be loaded."""
+    if route.model.settings.pooling is not None:
+        await route.model.get_tokenizers()  # which loads its head
+    if route.model.decider is None:
+        check_task(route, None)
 
 
 def _describe_task(task: PoolingTask | None) -> str:

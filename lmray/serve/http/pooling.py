@@ -75,7 +75,7 @@ class PoolingRoutes:
 
         num_tokens = sum(len(batch.prompt_ids) for batch in batches)
         await charge_prompt(num_tokens)
-        outputs = await self._run_pooling_batches(http, model, batches)
+        outputs = await run_pooling_batches(http, model, batches)
 
         usage = {"prompt_tokens": num_tokens, "total_tokens": num_tokens}
         served_name = model.name
@@ -89,35 +89,34 @@ class PoolingRoutes:
         headers = ignored_header(request.ignored_fields()) | make_version_header(route)
         return Response(body, media_type="application/json", headers=headers)
 
-    async def _run_pooling_batches(
-        self, http: Request, model: RoutedModel, batches: Sequence[EngineRequest]
-    ) -> np.ndarray:
-        """Runs `batches` on the replicas, and returns a row of outputs for each input, in the order of the inputs.
-        Raises LmrayError if an output is not finite."""
-        stats: RequestStats = http.state.stats
-        timeout_s = self._settings.limits.answer_timeout_s
-        group = RequestGroup(key=stats.key)
-        if len(batches) == 1 and model.batcher.takes(batches[0]):
-            streams = [model.batcher.stream(batches[0])]
-        else:
-            streams = [model.stream(batch, group) for batch in batches]
-        events = merge_streams(
-            http,
-            streams,
-            max_concurrent=NUM_POOLING_PARTS,
-            timeout_s=timeout_s,
-            get_allowance_s=model.get_start_allowance_s,
-        )
-        stats.exit_stack.push_async_callback(events.aclose)
 
-        buffers = [b""] * len(batches)
-        async for index, event in events:  # batches finish in any order
-            buffers[index] = event.outputs
-        # There are no tokens, so the time until all outputs are here counts as the time to first token.
-        stats.record_event(TokenEvent("", None), None)
+async def run_pooling_batches(http: Request, model: RoutedModel, batches: Sequence[EngineRequest]) -> np.ndarray:
+    """Runs `batches` on the replicas, and returns a row of outputs for each input, in the order of the inputs.
+    Raises LmrayError if an output is not finite."""
+    stats: RequestStats = http.state.stats
+    timeout_s = model.settings.limits.answer_timeout_s
+    group = RequestGroup(key=stats.key)
+    if len(batches) == 1 and model.batcher.takes(batches[0]):
+        streams = [model.batcher.stream(batches[0])]
+    else:
+        streams = [model.stream(batch, group) for batch in batches]
+    events = merge_streams(
+        http,
+        streams,
+        max_concurrent=NUM_POOLING_PARTS,
+        timeout_s=timeout_s,
+        get_allowance_s=model.get_start_allowance_s,
+    )
+    stats.exit_stack.push_async_callback(events.aclose)
 
-        num_inputs = sum(len(batch.pooling.lengths) for batch in batches if batch.pooling)
-        outputs = np.frombuffer(b"".join(buffers), np.float32).reshape(num_inputs, -1)
-        if not np.isfinite(outputs).all():  # JSON has neither NaN nor infinity
-            raise LmrayError(model.name, "the model's outputs are not finite", hint="set `model.dtype: float32`")
-        return outputs
+    buffers = [b""] * len(batches)
+    async for index, event in events:  # batches finish in any order
+        buffers[index] = event.outputs
+    # There are no tokens, so the time until all outputs are here counts as the time to first token.
+    stats.record_event(TokenEvent("", None), None)
+
+    num_inputs = sum(len(batch.pooling.lengths) for batch in batches if batch.pooling)
+    outputs = np.frombuffer(b"".join(buffers), np.float32).reshape(num_inputs, -1)
+    if not np.isfinite(outputs).all():  # JSON has neither NaN nor infinity
+        raise LmrayError(model.name, "the model's outputs are not finite", hint="set `model.dtype: float32`")
+    return outputs

@@ -43,6 +43,11 @@ class PromptFilters:
         if not self._rejecting:
             return
 
+        # An embedder's tokens do not give back the text: it may be lowercased, split at punctuation, and cut.
+        if isinstance(formatted, ChatFormat) and formatted.embedded_text is not None:
+            self._reject(formatted.embedded_text, stats, formatted.param)
+            return
+
         # A match in the version's own system message would reject every request, and no client could avoid it.
         supplied = formatted.supplied_text.strip() if isinstance(formatted, ChatFormat) else ""
         for prompt in prompts:

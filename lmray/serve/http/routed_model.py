@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
@@ -13,6 +13,7 @@ from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, RemoteError
 from lmray.inference.engines.base import Request, TokenEvent
 from lmray.inference.protocol.completion import Backend
+from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.trained import TrainedVersion
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.vision.processor import ImageProcessor, get_image_processor
@@ -40,6 +41,8 @@ class ModelTokenizers:
     """The folder that records the call of the only model, if that is not the folder of its tokenizer."""
     needs_system_role: bool = False
     """Whether the job supplies a system message, which the template of a version may not have a place for."""
+    decider: Decider | None = None
+    """The head of the only model, if that is an embedder with one."""
     _versions: dict[tuple[str, str | None], TrainedVersion] = field(default_factory=dict, init=False)
 
     def select(self, name: str) -> PreTrainedTokenizerBase:
@@ -62,7 +65,7 @@ class ModelTokenizers:
         except (ArtifactError, OSError) as error:  # which names paths that clients must not see
             logger.error("the chat template or the call of `%s` cannot be read: %s", ref or name, error)
             raise RemoteError(name, "its chat template or its call cannot be read; see the gateway's log") from error
-        if self.needs_system_role:
+        if self.needs_system_role and self.decider is None:
             version = version.with_system_role()
 
         if len(self._versions) >= MAX_OPEN_VERSIONS:
@@ -78,7 +81,9 @@ class ModelTokenizers:
         if ref is not None:
             return TrainedVersion(tokenizer, question=self.questions.find_in_artifact(ref))
         folder = self.call_folder or tokenizer.name_or_path
-        return TrainedVersion.from_folder(tokenizer, Path(folder)) if folder else TrainedVersion(tokenizer)
+        if not folder:
+            return TrainedVersion(tokenizer)
+        return replace(TrainedVersion.from_folder(tokenizer, Path(folder)), decider=self.decider)
 
 
 class RoutedModel:
@@ -92,6 +97,9 @@ class RoutedModel:
         self.image_processor: ImageProcessor | None = None
         self.encoder: TextEncoder | None = None
         """The text encoder of an embedder or a reranker, once its tokenizer is loaded."""
+        self.decider: Decider | None = None
+        """The head of an embedder, once its tokenizer is loaded. It always belongs to the embeddings, also in a rolling
+        update: a gateway serves one version, and passes on nothing from the replicas of another."""
         self.batcher = EmbeddingBatcher(
             lambda request: self.stream(request, RequestGroup()),
             max_inputs=settings.max_inputs_per_call,
@@ -113,6 +121,9 @@ class RoutedModel:
         tokenizers.base("")  # the first call may change its settings, which is not thread-safe
         self.image_processor = get_image_processor(tokenizers.base) if self.settings.supports_images else None
         self.encoder = self.settings.pooling and TextEncoder(self.settings.pooling, tokenizers.base)
+        if self.encoder is not None and tokenizers.base.name_or_path:
+            self.decider = Decider.from_folder(Path(tokenizers.base.name_or_path), self.encoder)
+            tokenizers = replace(tokenizers, decider=self.decider)
         self._tokenizers = tokenizers
         return tokenizers
 
@@ -151,5 +162,11 @@ class RoutedModel:
 
     def stream(self, request: Request, group: RequestGroup) -> AsyncGenerator[TokenEvent, None]:
         """Streams the tokens of `request`. Only a fleet routes and retries; any other backend is a single engine."""
+        if self.decider is not None and request.pooling is None:
+            return self.decider.stream_label(request, self.stream_embedding)
         backend = self.backend
         return backend.stream(request, group) if isinstance(backend, Fleet) else backend.stream(request)
+
+    def stream_embedding(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+        """Streams the one event of a pooling `request`, which joins those of other clients if it is small."""
+        return self.batcher.stream(request) if self.batcher.takes(request) else self.stream(request, RequestGroup())

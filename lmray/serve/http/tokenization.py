@@ -19,7 +19,7 @@ from lmray.inference.protocol.trained import TrainedVersion
 from lmray.models.vision.processor import get_image_processor
 from lmray.serve.http.body import check_text_length, parse_body, read_body
 from lmray.serve.http.disconnect import await_unless_disconnected
-from lmray.serve.http.intake import Intake, check_task, resolve_model
+from lmray.serve.http.intake import Intake, check_can_chat, resolve_model
 from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.http.settings import GatewaySettings
@@ -103,7 +103,7 @@ class TokenizationRoutes:
         self, http: Request, request: TokenizeChatRequest, route: Route, version: TrainedVersion
     ) -> ChatFormat:
         """The conversation with its images, whose size decides their number of tokens."""
-        check_task(route, None)
+        await check_can_chat(route)
 
         def make_format() -> ChatFormat:
             prompting = route.model.settings.call_defaults.choose_prompting(version)

@@ -20,7 +20,7 @@ from lmray.serve.http.audit import audit, get_actor
 from lmray.serve.http.auth import get_auth
 from lmray.serve.http.body import parse_body, read_body
 from lmray.serve.http.extension import GatewayParts
-from lmray.serve.http.intake import check_task
+from lmray.serve.http.intake import check_can_chat, check_task
 from lmray.serve.http.routing import ModelRouter, Route
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import find_merged_source
@@ -74,7 +74,10 @@ class _BatchRoutes:
         request = await call(lambda: BatchRequest.parse(parse_body(content)))
         model = await call(self._read_model, team, request, quota.max_stored_bytes)
         route = await self._router.resolve(model, get_auth(http).authenticate(http))
-        check_task(route, next((task for task, path in ROUTES.items() if path == request.endpoint), None))
+        if request.endpoint in (ROUTES[None], "/v1/responses"):
+            await check_can_chat(route)
+        else:
+            check_task(route, next((task for task, path in ROUTES.items() if path == request.endpoint), None))
         plan = self._plans[route.model.name]
         assert plan.fine_tuning is not None
         record = BatchRecord(

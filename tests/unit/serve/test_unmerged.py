@@ -9,27 +9,35 @@ import pytest
 import yaml
 from peft import LoraConfig, get_peft_model
 
+from lmray.data.question import PosedQuestion
+from lmray.errors import ConfigError
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.first_promotion import initialize_stages
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
+from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.fleet.stages import StageFollower, record_last_served
+from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.prepare import plan_promotion, prepare_models
+from lmray.serve.promotion_warnings import list_promotion_warnings
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.store.artifacts.artifact import Artifact, Artifacts
+from lmray.store.artifacts.leases import LeaseHolder
 from lmray.store.audit.log import record
 from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from tests.pooling_models import add_head, save_model
 from tests.unit.serve.deployments import FakeDeployments
 
 
 class Endpoint:
     """The driver of a generated job, on fake deployments."""
 
-    def __init__(self, *names: str, max_replicas: int = 1):
+    def __init__(self, *names: str, max_replicas: int = 1, changes: dict | None = None):
         job = ServeJob.model_validate(yaml.safe_load(scaffold_serve_job(names, name="endpoint", has_gpus=True).text))
+        job = job.changed(changes or {})
         self.job = job.changed({"autoscaling.max_replicas": max_replicas}).resolve_gpus(Cluster((NodeSpec(2),)))
         initialize_stages(self.job)
         plans = prepare_models(self.job, is_running=True)
@@ -43,6 +51,27 @@ class Endpoint:
         Artifacts(open_store()).promote(version.ref, "production")
         self.deployments.done.clear()
         self.follower.poll()
+
+    def promote_with_warnings(self, version: Artifact) -> list[str]:
+        """What `lmray artifacts promote` says, from the leases of this endpoint."""
+        store = open_store()
+        [plan] = self.rollout.serving.plans.values()
+        catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements)
+        catalog.refresh()
+        versions = ServedVersions([plan], [catalog], lambda adapters: None)
+        versions.poll()
+        driver = LeaseHolder(store, self.job.name, "driver")
+        driver.hold([version.ref], [f"{version.name}@production"])
+
+        self.promote(version)
+        warnings = list_promotion_warnings(Artifacts(store), version, "production")
+        versions.stop()
+        driver.release()
+        return warnings
+
+    def get_served_ref(self) -> str:
+        [group] = self.rollout.serving.list_groups()
+        return group.followed_source.removeprefix("artifact:")
 
     def describe(self) -> dict[str, tuple[str, dict[str, str]]]:
         return {group.name: (group.plan.source, group.plan.adapters) for group in self.rollout.serving.list_groups()}
@@ -176,3 +205,80 @@ def test_generated_job_promotes_neither_a_refused_version_nor_a_colleagues_unles
 
     Endpoint("theirs", "refused")
     assert set(filter(registry.stages, owners)) == {"submitted", "mine", "theirs"}
+
+
+@pytest.fixture
+def embed(tmp_path):
+    def embed(seed: int, *, max_length: int | None = 32) -> Artifact:
+        """Without `max_length`, it has no head."""
+        folder = save_model(tmp_path / f"embedder-{seed}", "encoder", seed=seed)
+        if max_length is not None:
+            add_head(folder, max_length=max_length)
+        return Artifacts(open_store()).register("router", folder, base={}, kind="model")
+
+    return embed
+
+
+@pytest.fixture
+def deciders(tmp_path, tiny_model) -> list[Artifact]:
+    """An adapter and a full model that have the question of `add_head`."""
+    question = PosedQuestion("Which team?", ("billing", "cards", "other"), ("A", "B", "C"), "Which team?")
+    adapter = tiny_adapter_folder(tiny_model, tmp_path / "deciding-adapter", seed=1)
+    full = tiny_model_folder(tmp_path / "deciding-model", intermediate_size=32)
+    question.save(adapter)
+    question.save(full)
+
+    registry = Artifacts(open_store())
+    base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest}
+    return [registry.register("router", adapter, base=base), registry.register("router", full, base={}, kind="model")]
+
+
+@pytest.mark.integration
+def test_embedders_with_a_head_and_language_models_replace_each_other(embed, deciders):
+    adapter, full = deciders
+    first = embed(1)
+    endpoint = Endpoint("router")
+    assert endpoint.get_served_ref() == first.ref
+
+    for version in (adapter, embed(2), first, full, first):
+        assert endpoint.promote_with_warnings(version) == []
+        assert endpoint.get_served_ref() == version.ref
+
+    kept, changed_call = endpoint.promote_with_warnings(embed(3, max_length=None))
+    assert "without a head" in kept and "/v1/embeddings" in changed_call
+    assert endpoint.get_served_ref() == first.ref
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("changes", "field"),
+    [
+        ({"engine": "native"}, "engine.name"),
+        ({"engine.max_length": 128}, "engine.max_length"),
+        ({"adapters": [{"artifact": "router", "stage": "production", "canary": {}}]}, "adapters.0.canary"),
+    ],
+)
+def test_job_for_one_kind_keeps_its_version_and_the_promotion_says_so(changes, field, embed, deciders):
+    adapter, _ = deciders
+    Artifacts(open_store()).promote(adapter.ref, "production")
+    endpoint = Endpoint("router", changes=changes)
+    embedder = embed(1)
+
+    [warning] = endpoint.promote_with_warnings(embedder)
+    assert field in warning and "lmray new serve router@production --name endpoint" in warning
+    assert endpoint.get_served_ref() == adapter.ref and field in endpoint.follower.errors.popitem()[1]
+
+    previous = (endpoint.job, endpoint.rollout.serving.plans)
+    [updated] = prepare_models(Endpoint("router@production").job, is_running=True, previous=previous).values()
+    assert updated.source == f"artifact:{embedder.ref}"
+
+
+@pytest.mark.integration
+def test_embedder_gets_no_canary_and_no_version_with_longer_inputs_than_its_engine_takes(embed):
+    first = embed(1)
+    endpoint = Endpoint("router", changes={"engine.max_length": 32})
+    [warning] = endpoint.promote_with_warnings(embed(2, max_length=40))
+    assert "engine.max_length=40" in warning and endpoint.get_served_ref() == first.ref
+
+    with pytest.raises(ConfigError, match="no canary"):
+        Endpoint("router", changes={"adapters": [{"artifact": "router", "stage": "production", "canary": {}}]})

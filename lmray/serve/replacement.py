@@ -1,0 +1,78 @@
+"""Whether a running endpoint can replace its model by a version of another kind. Its driver enforces this rule, and
+`lmray artifacts promote` foretells it from the store alone.
+
+A language model and an embedder replace each other only if the embedder has a head: both then take chats and decisions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from lmray.errors import ArtifactError
+from lmray.inference.engines.base import DEFAULT_MAX_LENGTH
+from lmray.models.chat import HEAD_FILE
+from lmray.models.saved import SavedModel
+from lmray.store.artifacts.artifact import Artifact
+
+if TYPE_CHECKING:
+    from lmray.job.serve import SingleModelJob
+
+_GENERAL_MODEL_FIELDS = ("source", "revision", "dtype")
+_GENERAL_AUTO_FIELDS = ("max_batch_size", "max_length", "max_adapters")
+
+
+def changes_kind(old: SavedModel, new: SavedModel) -> bool:
+    """Whether one is a language model, and the other an embedder with a head."""
+    return (old.has_head and new.is_language_model) or (old.is_language_model and new.has_head)
+
+
+def get_fixed_length(job: SingleModelJob) -> int | None:
+    """The `engine.max_length` of every version; None if the endpoint chooses one for each."""
+    engine = job.engine
+    if engine.name == "best_available" and "max_length" not in engine.model_fields_set:
+        return None
+    return engine.max_length
+
+
+def list_binding_fields(job: SingleModelJob) -> tuple[str, ...]:
+    """The fields of `job` that suit only a language model, or only an embedder."""
+    from lmray.job.serve import find_own_adapter  # registry commands do not need the sections of a job
+
+    engine = job.engine
+    fields = []
+    if engine.name not in ("best_available", "auto", "vllm"):
+        fields.append("engine.name")
+    if get_fixed_length(job) not in (None, DEFAULT_MAX_LENGTH):
+        fields.append("engine.max_length")
+    if engine.name == "auto":
+        for name, field in type(engine).model_fields.items():
+            if name not in _GENERAL_AUTO_FIELDS and getattr(engine, name) != field.default:
+                fields.append(f"engine.{name}")
+
+    changed = job.model.model_dump(exclude_defaults=True)
+    fields += [f"model.{name}" for name in changed if name not in _GENERAL_MODEL_FIELDS]
+
+    own = find_own_adapter(job)
+    if any(adapter != own for adapter in job.adapters):
+        fields.append("adapters")
+    if own is not None and own.canary is not None:
+        fields.append(f"adapters.{job.adapters.index(own)}.canary")
+    return tuple(fields)
+
+
+def check_unbound(new: Artifact, binding_fields: Sequence[str], *, hint: str) -> None:
+    """Raises ArtifactError if the endpoint's job has fields that bind it to the other kind of model than `new`."""
+    if binding_fields:
+        kind = "an embedder" if HEAD_FILE in new.files else "a language model"
+        names = ", ".join(f"`{name}`" for name in binding_fields)
+        found = f"is {kind}, and the endpoint's job is bound to the other kind of model by {names}"
+        raise ArtifactError(f"artifact `{new.ref}`", found, hint=hint)
+
+
+def check_keeps_head(old: Artifact, new: Artifact) -> None:
+    """Raises ArtifactError if the embedder `new` would refuse the decisions that the embedder `old` answers."""
+    if HEAD_FILE in old.files and HEAD_FILE not in new.files:
+        found = "is an embedder without a head, so it does not answer at /v1/decisions"
+        hint = f"serve it apart: lmray new serve {new.ref} --name embed"
+        raise ArtifactError(f"artifact `{new.ref}`", found, hint=hint)
