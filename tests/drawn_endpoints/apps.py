@@ -39,6 +39,8 @@ class Apps:
     async def wait_for_stage(self, stage: str, version: Version | None) -> None:
         """Returns once `version` answers under the stage's name, or for None once nothing does."""
         request = Request(COMPLETIONS, {"model": f"{ARTIFACT}@{stage}", "prompt": "Help", "max_tokens": 1})
+        if version is not None and version.oracle.refuses(request.body):
+            request = Request(CHAT, {"model": request.body["model"]} | version.tickets[0].ordinary_chat)
         expected = (404, "") if version is None else (200, version.id)
         deadline = time.monotonic() + TIMEOUT_S
         while True:
@@ -194,6 +196,8 @@ class Apps:
 
     async def _leave(self, gone: asyncio.Event) -> None:
         request = draw_endless_request(self._generator.choice(list(self.served)), self._generator)
+        if any(version.oracle.refuses(request.body) for version in self.served[request.body["model"]].staged):
+            return  # an embedder has no endless answer
         status, content = await client.send_and_leave(self._endpoint.app, request, gone)
         was_cancelled = status in (None, 200, 499) and b'"length"' not in content
         self._outcome.check("disconnect", was_cancelled, True, (status, content[-200:], request))

@@ -54,11 +54,13 @@ def parse_options(words: Iterable[str]) -> dict[str, str]:
 def make_draw(seed: int, number: int, fixed: Mapping[str, str], overrides: Iterable[str] = ()) -> Draw:
     """Draws the axes that `fixed` leaves open. Raises ValueError if the fixed options exclude each other."""
     generator = Random(f"{seed}/{number}")
+    # This axis has its own random numbers, so that it leaves the draws without an embedder as they are.
+    generators = {"embedder": Random(f"{seed}/{number}/embedder")}
     conflict = None
     for _ in range(MAX_ATTEMPTS):
         names = {}
         for axis, weights in AXES.items():
-            (name,) = generator.choices(list(weights), list(weights.values()))
+            (name,) = generators.get(axis, generator).choices(list(weights), list(weights.values()))
             names[axis] = fixed.get(axis, name)
         conflict = _find_conflict(names)
         if conflict is None:
@@ -70,6 +72,11 @@ def _find_conflict(names: Mapping[str, str]) -> str | None:
     are_unmerged = names["form"] in UNMERGED_FORMS and names["next_form"] in UNMERGED_FORMS
     if not are_unmerged and (names["canary"] != "none" or names["neighbors"] == "yes"):
         return "a canary and neighbors need two unmerged adapters"
+    if names["embedder"] != "none":
+        if names["canary"] != "none" or names["neighbors"] == "yes":
+            return "an embedder gets no canary and no neighbors"
+        if names["engine"] not in ("generated", "small_batch"):
+            return "this engine's settings are those of a language model"
     if names["neighbors"] == "yes" and names["template"] == "none":
         return "neighbors need the base model's chat template"
     if names["family"] != "llama" and names["engine"] in ("small_cache", "lookup"):

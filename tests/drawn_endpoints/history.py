@@ -19,8 +19,15 @@ from tests.drawn_endpoints.base_models import write_base_model
 from tests.drawn_endpoints.checks import Outcome, Served
 from tests.drawn_endpoints.draw import Draw
 from tests.drawn_endpoints.endpoint import NEIGHBORS, Endpoint
-from tests.drawn_endpoints.tickets import TASKS
-from tests.drawn_endpoints.versions import ARTIFACT, Version, open_base_model, register_neighbor, train_version
+from tests.drawn_endpoints.tickets import TASKS, Task
+from tests.drawn_endpoints.versions import (
+    ARTIFACT,
+    Version,
+    open_base_model,
+    register_neighbor,
+    train_embedder,
+    train_version,
+)
 from tests.vllm.program import VARIABLES as VLLM_VARIABLES
 
 STAGING = f"{ARTIFACT}@staging"
@@ -50,6 +57,12 @@ def walk(draw: Draw, folder: Path) -> Outcome:
     return outcome
 
 
+def _train(draw: Draw, base: Path, run: str, task: Task, form: str) -> Version:
+    if draw["embedder"] not in (run, "both"):
+        return train_version(draw, base, run, task, form)
+    return train_embedder(draw, run, TASKS["decision"] if task.instructions is None else task)
+
+
 class _History:
     def __init__(self, draw: Draw, base: Path, outcome: Outcome):
         self._draw = draw
@@ -58,8 +71,8 @@ class _History:
 
         task = TASKS[draw["task"]]
         next_task = task if draw["next_task"] == "same" else TASKS[draw["next_task"]]
-        self._first = train_version(draw, base, "first", task, draw["form"])
-        self._second = train_version(draw, base, "second", next_task, draw["next_form"])
+        self._first = _train(draw, base, "first", task, draw["form"])
+        self._second = _train(draw, base, "second", next_task, draw["next_form"])
         self._registry.promote(self._first.ref, "production")
 
         versions = {ARTIFACT: self._first}

@@ -8,6 +8,7 @@ from tests.drawn_endpoints.tickets import TASKS, Json
 MAX_TOKENS = 48
 """The longest answer that is compared. Every trained answer is shorter."""
 CONTEXT_TOKENS = 512
+EMBEDDED_TOKENS = 32
 
 PRETRAINING_STEPS = {"long": 400, "short": 60}
 """A long pretraining teaches tool calls and reasoning. A short one is cheap, and leaves the answers malformed."""
@@ -91,5 +92,7 @@ AXES: dict[str, dict[str, int]] = {
     "defaults": dict.fromkeys(DEFAULTS, 1) | {"version": 9},
     "canary": {"none": 1, "promoted": 2, "withdrawn": 1},
     "neighbors": {"no": 1, "yes": 1},
+    "embedder": {"none": 6, "first": 1, "second": 1, "both": 1},
 }
-"""The weight of each option, by axis. `next_task` and `next_form` are those of the second version."""
+"""The weight of each option, by axis. `next_task` and `next_form` are those of the second version. `embedder` names the
+versions that are an embedder with a head in place of their form; their task is then a decision."""

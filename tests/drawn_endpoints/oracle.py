@@ -13,12 +13,20 @@ from pathlib import Path
 
 import torch
 from peft import PeftModel
+from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.drawn_endpoints.answers import Answer, parse_chat_answer
 from tests.drawn_endpoints.draw import Draw
-from tests.drawn_endpoints.options import GENERATION_CONFIGS, JOB_SYSTEM_MESSAGE, JOB_TEMPERATURE, MAX_TOKENS
+from tests.drawn_endpoints.options import (
+    EMBEDDED_TOKENS,
+    GENERATION_CONFIGS,
+    JOB_SYSTEM_MESSAGE,
+    JOB_TEMPERATURE,
+    MAX_TOKENS,
+)
 from tests.drawn_endpoints.tickets import LABELS, Json, Task
+from tests.pooling_models import load_theirs
 
 TOLERANCE = 1e-3
 """Of a log-probability in float32. Two tokens that are closer than this are a tie."""
@@ -183,6 +191,33 @@ class Oracle:
             if starts:
                 return text[: min(starts)], num_tokens, True
         return text, len(ids), ids[-1] == self._tokenizer.eos_token_id
+
+
+class EmbedderOracle(Oracle):
+    """An embedder with a head, by sentence-transformers. It completes no text."""
+
+    def __init__(self, draw: Draw, folder: Path, task: Task):
+        self._draw = draw
+        self._task = task
+        self._instructions = task.instructions
+        self._head = load_file(folder / "decision_head.safetensors")
+        self._model = load_theirs(folder)
+        self._model.max_seq_length = EMBEDDED_TOKENS
+
+    def refuses(self, body: Json) -> bool:
+        return "prompt" in body or super().refuses(body)
+
+    def render(self, body: Json) -> str:
+        return body["input"] if "questions" in body else body["messages"][-1]["content"]
+
+    def encode(self, body: Json) -> tuple[int, ...]:
+        return tuple(self._model.tokenizer.encode(self.render(body), truncation=True, max_length=EMBEDDED_TOKENS))
+
+    def predict(self, body: Json) -> Prediction:
+        embedding = self._model.encode_query(self.render(body), convert_to_tensor=True, normalize_embeddings=True)
+        logprobs_L = (self._head["weight"] @ embedding + self._head["bias"]).log_softmax(-1)
+        answer = Answer(LABELS[int(logprobs_L.argmax())], logprobs=logprobs_L.tolist())
+        return Prediction(answer, num_tokens=1, has_tie=_measure_margin(logprobs_L) < TOLERANCE)
 
 
 def _measure_margin(scores: torch.Tensor) -> float:

@@ -17,7 +17,8 @@ from tests.drawn_endpoints.history import walk
 
 PLAIN = (
     "pretraining=short family=llama template=chatml generation_config=penalty task=labels form=lora next_task=same "
-    "next_form=lora scoring=whole engine=generated gateway=generated defaults=version canary=none neighbors=no"
+    "next_form=lora scoring=whole engine=generated gateway=generated defaults=version canary=none neighbors=no "
+    "embedder=none"
 )
 ON_EVERY_PUSH = {
     "decision-canary": "next_task=decision canary=promoted template=no_system",
@@ -26,6 +27,9 @@ ON_EVERY_PUSH = {
 AIMED = {
     "dropped-role": "template=no_system defaults=job task=tools next_task=plain canary=promoted neighbors=yes",
     "tools-to-open-ended": "task=sorted_tools next_task=open_ended canary=withdrawn",
+    "decision-to-embedder": "task=column_decision embedder=second",
+    "embedder-to-chat": "task=decision embedder=first next_task=tools next_form=full defaults=job gateway=monitor",
+    "two-embedders": "task=decision next_task=column_decision embedder=both engine=small_batch",
     "qlora-to-full": "form=qlora next_task=columns next_form=full scoring=cut",
 }
 

@@ -17,9 +17,10 @@ from lmray.store.storage.store import open_store
 from lmray.testing.jobs import write_jsonl
 from tests.drawn.running import train
 from tests.drawn_endpoints.draw import Draw
-from tests.drawn_endpoints.options import FORMS, SCORED_TOKENS
-from tests.drawn_endpoints.oracle import Oracle
+from tests.drawn_endpoints.options import EMBEDDED_TOKENS, FORMS, SCORED_TOKENS
+from tests.drawn_endpoints.oracle import EmbedderOracle, Oracle
 from tests.drawn_endpoints.tickets import TASKS, Json, Task, Ticket, make_tickets
+from tests.pooling_models import save_model
 
 ARTIFACT = "desk"
 NUM_TRAINED = 16
@@ -62,15 +63,43 @@ def train_version(draw: Draw, base: Path, run: str, task: Task, form: str) -> Ve
         job["model"]["chat_template"] = "chatml_eos"
     if task.has_long_inputs:
         job["data"] |= {"max_length": 72, "over_long": "truncate"}
-    path = Path(f"{run}.yaml")
+    ref, folder, reported = _run(job, FORMS[form])
+    return Version(ref, Oracle(draw, base, folder, task), scored, reported)
+
+
+def train_embedder(draw: Draw, run: str, task: Task) -> Version:
+    """An embedder with a head. It cuts the inputs of two columns, at fewer tokens than it could take."""
+    tickets = make_tickets(task, NUM_SCORED + NUM_TRAINED, draw.make_generator(run))
+    scored = tickets[:NUM_SCORED]
+    job: Json = {
+        "kind": "train",
+        "name": run,
+        "method": "embed",
+        "model": {"source": str(save_model(Path(f"{run}-base").absolute(), "encoder")), "dtype": "float32"},
+        "data": {
+            "train": [_write_source(f"{run}-train.jsonl", tickets[NUM_SCORED:])],
+            "eval": {"sources": [_write_source(f"{run}-eval.jsonl", scored)]},
+            "max_length": EMBEDDED_TOKENS,
+            "over_long": "truncate",
+        },
+        "train": {"max_steps": 4, "global_batch_size": 8, "per_device_train_batch_size": 8, "learning_rate": 0.002},
+        "evaluate": {"tasks": [task.metric], "base": False},
+        "output": {"artifact": ARTIFACT},
+    }
+    ref, folder, reported = _run(job, ())
+    return Version(ref, EmbedderOracle(draw, folder, task), scored, reported)
+
+
+def _run(job: Json, overrides: tuple[str, ...]) -> tuple[str, Path, dict[str, str]]:
+    """Returns the version that `job` registers, its folder, and the answers that the run has scored."""
+    path = Path(f"{job['name']}.yaml")
     path.write_text(json.dumps(job), encoding="utf-8")
-    result = train(lmray.load(path, *FORMS[form]))
+    result = train(lmray.load(path, *overrides))
 
     lines = Path(result.run, "answers-tuned.jsonl").read_bytes().splitlines()
     reported = {record["prompt"]: record["answer"] for record in map(json.loads, lines)}
     registry = Artifacts(open_store())
-    folder = registry.checkout(registry.find(result.artifact))
-    return Version(result.artifact, Oracle(draw, base, folder, task), scored, reported)
+    return result.artifact, registry.checkout(registry.find(result.artifact)), reported
 
 
 def register_neighbor(draw: Draw, base: Path, name: str, sibling: Version) -> Version:
