@@ -13,7 +13,7 @@ import torch
 from lmray.data.base import Example
 from lmray.data.tokenization.decisions import get_input
 from lmray.errors import DivergenceError
-from lmray.evaluate.head_fit import fit_head
+from lmray.evaluate.head_fit import fit_head, spell_choice
 from lmray.job import TrainJob
 from lmray.models.pooling.head import DecisionHead, encode_inputs
 from lmray.models.pooling.pooler import Pooler
@@ -34,7 +34,8 @@ def embed_and_fit_head(
     progress: Callable[[int], None],
     check_stop: Callable[[], None] = lambda: None,
 ) -> DecisionHead:
-    """Fits a head on the embeddings that `model`, which must be in evaluation mode, gives to `rows`.
+    """Fits a head on the embeddings that `model`, which must be in evaluation mode, gives to `rows` and to the names
+    of their labels.
 
     `progress` receives the number of embedded rows. Raises DivergenceError if an embedding is not finite.
     """
@@ -43,16 +44,23 @@ def embed_and_fit_head(
     max_length = get_head_length(job, pooler.encoder)
     width = pooler.encoder.spec.truncate_dim
 
+    indices = {label: index for index, label in enumerate(question.labels)}
+    texts = [get_input(row) for row in rows]
+    targets = [indices[row.completion] for row in rows]
+    for index in sorted(set(targets)):  # a name alone is too little to answer with its choice
+        if name := spell_choice(question.choices[index]):
+            texts.append(name)
+            targets.append(index)
+
     chunks = []
     progress(0)
-    for first in range(0, len(rows), CHUNK_ROWS):
-        texts = [get_input(row) for row in rows[first : first + CHUNK_ROWS]]
+    for first in range(0, len(texts), CHUNK_ROWS):
         pooled = pooler.pool_inputs(
             model,
-            encode_inputs(pooler.encoder, texts, max_length),
+            encode_inputs(pooler.encoder, texts[first : first + CHUNK_ROWS], max_length),
             batch_size=batch_size,
             device=device,
-            progress=lambda num_done, first=first: progress(first + num_done),
+            progress=lambda num_done, first=first: progress(min(first + num_done, len(rows))),
         )
         chunks.append(pooled[:, :width].float().cpu().numpy())
 
@@ -63,6 +71,11 @@ def embed_and_fit_head(
         error.final = False  # a sweep counts the trial as diverged, but may retry it
         raise error
 
-    indices = {label: index for index, label in enumerate(question.labels)}
-    targets = [indices[row.completion] for row in rows]
-    return fit_head(embeddings_ND, targets, num_choices=len(indices), max_length=max_length, check_stop=check_stop)
+    return fit_head(
+        embeddings_ND,
+        targets,
+        num_choices=len(indices),
+        max_length=max_length,
+        num_names=len(texts) - len(rows),
+        check_stop=check_stop,
+    )
