@@ -14,7 +14,6 @@ from pathlib import Path
 import numpy as np
 import openai
 import torch
-from safetensors.numpy import load_file
 from tokenizers.processors import TemplateProcessing
 from transformers import (
     BertConfig,
@@ -89,6 +88,12 @@ def add_head(folder: Path, choices=("billing", "cards", "other"), *, max_length=
     return folder
 
 
+def read_head(folder: Path) -> dict[str, np.ndarray]:
+    """The head's file, read without lmray."""
+    fields = json.loads((folder / "decision_head.json").read_text())
+    return {name: np.array(value, np.float32) for name, value in fields.items()}
+
+
 def copy_with(source: Path, target: Path, changes: dict[str, dict | list]) -> Path:
     """A copy of a model, with other keys in the JSON files that `changes` names. A list replaces its file."""
     shutil.copytree(source, target)
@@ -149,9 +154,9 @@ def load_theirs(folder: Path):
 
 def decide_as_theirs(folder: Path, texts: list[str]) -> np.ndarray:
     """The probabilities of the head from `add_head` for each text, with the embeddings of sentence-transformers."""
-    head = load_file(folder / "decision_head.safetensors")
+    head = read_head(folder)
     model = load_theirs(folder)
-    model.max_seq_length = int(head["max_length"][0])
+    model.max_seq_length = int(head["max_length"])
     embeddings = model.encode_query(texts)
     features = embeddings / np.linalg.norm(embeddings, axis=1, keepdims=True)
     odds = np.exp((features @ head["weight"].T + head["bias"]) / 2)

@@ -10,7 +10,6 @@ from pathlib import Path
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS
-from lmray.models.chat import HEAD_FILE
 from lmray.models.loading.chat_folder import build_chat_folder
 from lmray.models.loading.source import open_saved_model
 from lmray.models.loading.tokenizer import load_tokenizer
@@ -69,7 +68,7 @@ def _check_out_files(plan: ServePlan) -> Path:
 
 def _copy_small_files(artifacts: Artifacts, artifact: Artifact, target: Path) -> None:
     for name, entry in artifact.files.items():
-        if name.endswith(".safetensors") and name != HEAD_FILE:  # the gateway applies the head
+        if name.endswith(".safetensors"):
             continue
         digest = entry["sha256"]
         if not artifacts.store.fetch(f"objects/{digest}", target / name) or sha256_file(target / name) != digest:

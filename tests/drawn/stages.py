@@ -27,7 +27,6 @@ from lmray.data.question import PosedQuestion
 from lmray.errors import LmrayError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import TrainJob
-from lmray.models.chat import HEAD_FILE
 from lmray.models.exporting.export import export
 from lmray.models.loading.quantization import disable_int8_autocast, flatten_int8_inputs, make_quantization_config
 from lmray.preflight import check_training
@@ -40,7 +39,7 @@ from tests.drawn.files import NUM_STEPS, write_job, write_model, write_preferred
 from tests.drawn.options import EARLIER_JOBS
 from tests.drawn.outputs import IMAGE, INPUTS_FILE, PROMPT, compute_outputs, encode_prompt, read_recorded
 from tests.drawn.running import make_variables, post, train
-from tests.pooling_models import load_theirs
+from tests.pooling_models import load_theirs, read_head
 from tests.support.decisions import compute_probabilities
 
 NAME = "tuned"
@@ -254,9 +253,9 @@ class DrawnJob:
 
         temperature = question.calibration.temperature if question.calibration else 1.0
         if self.draw.has("pooling"):
-            head = load_file(EXPORTED / HEAD_FILE)
+            head = read_head(EXPORTED)
             embedding = load_theirs(EXPORTED.absolute()).float().encode_query(PROMPT, normalize_embeddings=True)
-            expected = ((head["weight"] @ torch.as_tensor(embedding) + head["bias"]) / temperature).softmax(0)
+            expected = torch.as_tensor((head["weight"] @ embedding + head["bias"]) / temperature).softmax(0)
         else:
             tokenizer = transformers.AutoTokenizer.from_pretrained(EXPORTED)
             expected = compute_probabilities(self.exported, tokenizer, question, PROMPT, temperature=temperature)

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import torch
 from peft import PeftModel
-from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.drawn_endpoints.answers import Answer, parse_chat_answer
@@ -26,7 +25,7 @@ from tests.drawn_endpoints.options import (
     MAX_TOKENS,
 )
 from tests.drawn_endpoints.tickets import LABELS, Json, Task
-from tests.pooling_models import load_theirs
+from tests.pooling_models import load_theirs, read_head
 
 TOLERANCE = 1e-3
 """Of a log-probability in float32. Two tokens that are closer than this are a tie."""
@@ -200,7 +199,7 @@ class EmbedderOracle(Oracle):
         self._draw = draw
         self._task = task
         self._instructions = task.instructions
-        self._head = load_file(folder / "decision_head.safetensors")
+        self._head = {name: torch.from_numpy(value) for name, value in read_head(folder).items()}
         self._model = load_theirs(folder)
         self._model.max_seq_length = EMBEDDED_TOKENS
 

@@ -26,7 +26,15 @@ from lmray.train import head as head_module
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.pooling import MIN_ROWS_PER_LABEL, sample_head_rows
 from lmray.train.planning.prepare import prepare_training
-from tests.pooling_models import add_head, load_theirs, make_decision_job, make_decisions, make_job, save_model
+from tests.pooling_models import (
+    add_head,
+    load_theirs,
+    make_decision_job,
+    make_decisions,
+    make_job,
+    read_head,
+    save_model,
+)
 
 pytestmark = pytest.mark.integration
 OUTPUT = {"artifact": "router"}
@@ -53,12 +61,12 @@ def check_out(job, name="router") -> Path:
 
 def assert_scores_are_of(folder: Path, job, result) -> None:
     """The run's scores are those of sentence-transformers with the head and the temperatures in `folder`."""
-    head = load_file(folder / HEAD_FILE)
+    head = read_head(folder)
     question = json.loads((folder / DECISION_FILE).read_text())
     rows = prepare_training(job).examples.eval
     texts = [row.messages[0]["content"] for row in rows]
     theirs = load_theirs(folder)
-    theirs.max_seq_length = int(head["max_length"][0])
+    theirs.max_seq_length = int(head["max_length"])
     logits_EC = theirs.encode_query(texts, normalize_embeddings=True) @ head["weight"].T + head["bias"]
     logits_EC /= np.array([[question["calibration"]["fold_temperatures"][get_fold(text)]] for text in texts])
     expected_E = np.array([question["choices"].index(row.completion) for row in rows])
@@ -170,7 +178,7 @@ def test_a_job_without_validation_rows_gets_its_head_also_after_a_stop(encoder, 
     assert not (run_folder(job) / "model" / HEAD_FILE).exists()
 
     assert run_here(job, tmp_path / "scratch").status == "succeeded"
-    assert load_file(check_out(job) / HEAD_FILE)["bias"].shape == (3,)
+    assert read_head(check_out(job))["bias"].shape == (3,)
     assert PosedQuestion.from_folder(check_out(job)).calibration is None
 
 

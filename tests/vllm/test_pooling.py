@@ -29,7 +29,6 @@ def test_outputs_equal_those_of_sentence_transformers(tmp_path):
 
 
 def test_embedder_with_a_head_decides_as_with_sentence_transformers(tmp_path):
-    """vLLM would take the head's file for weights of the model, if it saw that."""
     folder = add_head(shutil.copytree(find_hub_folders()["minilm"], tmp_path / "router"))
     DecisionHead(4 * np.random.default_rng(0).normal(size=(3, 384)), np.zeros(3), max_length=64).save(folder)
     texts = [*TEXTS, "card " * 600]

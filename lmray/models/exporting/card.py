@@ -56,16 +56,18 @@ HEAD_NOTE = (
 )
 HEAD_CODE = f"""\
 model = SentenceTransformer(str(folder))
-head = load_file(folder / "{HEAD_FILE}")
+head = json.loads((folder / "{HEAD_FILE}").read_text())
+weight = torch.tensor(head["weight"])
+bias = torch.tensor(head["bias"])
 question = json.loads((folder / "{DECISION_FILE}").read_text(encoding="utf-8"))
 temperature = (question["calibration"] or {{}}).get("temperature", 1.0)
 
 
 def decide(texts):
-    cut = {{"text": {{"max_length": int(head["max_length"]), "truncation": True}}}}  # as in training
+    cut = {{"text": {{"max_length": head["max_length"], "truncation": True}}}}  # as in training
     embeddings = model.encode_query(texts, processing_kwargs=cut, convert_to_tensor=True).float().cpu()
-    features = normalize(embeddings[:, : head["weight"].shape[1]], dim=1)
-    probabilities = ((features @ head["weight"].T + head["bias"]) / temperature).softmax(dim=1)
+    features = normalize(embeddings[:, : weight.shape[1]], dim=1)
+    probabilities = ((features @ weight.T + bias) / temperature).softmax(dim=1)
     return [dict(zip(question["choices"], row)) for row in probabilities.tolist()]"""
 POOLING_CLASSES = {"embed": "SentenceTransformer", "rerank": "CrossEncoder"}
 HYPERPARAMETERS = (
@@ -229,13 +231,13 @@ class ModelCard:
     def _list_head_lines(self) -> list[str]:
         """The Python code that gives the probabilities of `/v1/decisions`."""
         imports = [
-            "from safetensors.torch import load_file",
+            "import torch",
             "from sentence_transformers import SentenceTransformer",
             "from torch.nn.functional import normalize",
         ]
         folder = 'Path(".")  # the folder of this file'
         if self.repo:
-            imports.insert(0, "from huggingface_hub import snapshot_download")
+            imports.insert(1, "from huggingface_hub import snapshot_download")
             folder = f'Path(snapshot_download("{self.repo}"))'
         return ["import json", "from pathlib import Path", "", *imports, "", f"folder = {folder}", HEAD_CODE]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from lmray.errors import ArtifactError
-from lmray.models.chat import CALL_FILES, HEAD_FILE
+from lmray.models.chat import CALL_FILES
 from lmray.models.loading.hub import HUB_PREFIX, HubLocation
 from lmray.models.pooling.layout import LAYOUT_FILES, MODULES
 from lmray.models.pooling.spec import PoolingTask, find_pooling_task
@@ -50,14 +50,7 @@ FOLDER_LAYOUTS = (
     FolderLayout(
         "model",
         "config.json",
-        (
-            "model*.safetensors",
-            "model.safetensors.index.json",
-            "generation_config.json",
-            "pruning.json",
-            *CALL_FILES,
-            HEAD_FILE,
-        ),
+        ("model*.safetensors", "model.safetensors.index.json", "generation_config.json", "pruning.json", *CALL_FILES),
         "pytorch_model*.bin",
     ),
 )

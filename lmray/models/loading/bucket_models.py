@@ -20,7 +20,7 @@ from lmray.common.heartbeat import HEARTBEAT
 from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, RemoteError
-from lmray.models.chat import CALL_FILES, HEAD_FILE
+from lmray.models.chat import CALL_FILES
 from lmray.scheduling.resources.disk import DiskNeed, check_disk
 from lmray.store.artifacts.artifact import OBJECTS, Artifact
 from lmray.store.storage.bucket_store import BucketStore, split_bucket_url
@@ -75,7 +75,6 @@ def open_bucket_model(url: str, *, code: bool) -> tuple[Path, dict[str, str]]:
         raise RemoteError(f"model `{url}`", str(error), hint="check the address and the network") from None
 
     weights = {name: file for name, file in files.items() if name.endswith(".safetensors") and "/" not in name}
-    weights.pop(HEAD_FILE, None)  # it is no shard, and a gateway needs it
     large = [files[Path(key).name]] if is_gguf else weights.values()
     weights_key = sha256_json({file.url: [file.etag, file.num_bytes] for file in large})
     variant = sha256_json({name: asdict(file) for name, file in files.items()})

@@ -26,7 +26,6 @@ from safetensors import safe_open
 from lmray.common.logs import get_logger
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError, RemoteError
-from lmray.models.chat import HEAD_FILE
 from lmray.models.loading import bucket_models
 from lmray.models.loading.hub import LOGIN_HINT
 from lmray.scheduling.resources.disk import DiskNeed, check_disk, count_bytes
@@ -68,7 +67,7 @@ def download_model(repo: str, revision: str | None, *, code: bool, weights: bool
     """Downloads config and tokenizer. Without `weights`, the shards are left to `fetch_weights` if the Hub lists their
     digests. Raises ArtifactError for a gated repository, RemoteError if the Hub keeps rate limiting, and otherwise the
     library's own errors."""
-    patterns = [*METADATA_PATTERNS, HEAD_FILE, *(["*.py"] if code else [])]
+    patterns = [*METADATA_PATTERNS, *(["*.py"] if code else [])]
     with _hide_progress(True):
         revision = _resolve_commit(repo, revision)
         folder = Path(_retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=patterns)))

@@ -1,17 +1,18 @@
 """The linear head with which an embedder decides. Training, evaluation and endpoints all apply it here.
 
+Its file is JSON, since vLLM takes every safetensors file in a model's folder for weights of that model.
+
 Imports no torch. Shapes: E texts, D the embedding, C choices.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
-from safetensors import SafetensorError
-from safetensors import numpy as safetensors_numpy
 
 from lmray.errors import ArtifactError
 from lmray.models.chat import HEAD_FILE
@@ -40,12 +41,8 @@ class DecisionHead:
         return logits_EC - np.logaddexp.reduce(logits_EC, axis=1, keepdims=True)
 
     def save(self, folder: Path) -> None:
-        tensors = {
-            "weight": np.ascontiguousarray(self.weight_CD, np.float32),
-            "bias": np.ascontiguousarray(self.bias_C, np.float32),
-            "max_length": np.array([self.max_length], np.int64),
-        }
-        write_atomic(folder / HEAD_FILE, safetensors_numpy.save(tensors))
+        fields = {"max_length": self.max_length, "bias": self.bias_C.tolist(), "weight": self.weight_CD.tolist()}
+        write_atomic(folder / HEAD_FILE, json.dumps(fields))
 
     @classmethod
     def from_folder(cls, folder: Path) -> DecisionHead | None:
@@ -58,10 +55,11 @@ class DecisionHead:
         """Raises ArtifactError unless `save` wrote `content`."""
         hint = "register the model again"
         try:
-            tensors = safetensors_numpy.load(content)
-            head = cls(tensors["weight"], tensors["bias"], int(tensors["max_length"][0]))
-        except (SafetensorError, KeyError, IndexError) as error:
-            raise ArtifactError(where, f"is corrupt: {error!r}", hint=hint) from None
+            fields = json.loads(content)
+            weight_CD = np.array(fields["weight"], np.float32)
+            head = cls(weight_CD, np.array(fields["bias"], np.float32), int(fields["max_length"]))
+        except (ValueError, TypeError, KeyError) as error:
+            raise ArtifactError(where, f"is corrupt: {error}", hint=hint) from None
 
         if head.weight_CD.ndim != 2 or head.bias_C.shape != head.weight_CD.shape[:1]:
             found = f"has a weight of the shape {head.weight_CD.shape}, and a bias of {head.bias_C.shape}"

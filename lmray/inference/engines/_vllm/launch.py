@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 import psutil
 import torch
 
-from lmray.config.places import cache_root
 from lmray.errors import ConfigError
 from lmray.inference.engines._images import ImageTokens
 from lmray.inference.engines._remote.adapters import check_applied, list_adapted_modules
@@ -43,7 +42,6 @@ from lmray.inference.engines.base import (
     get_model_folder,
     get_vocab_size,
 )
-from lmray.models.chat import HEAD_FILE
 from lmray.models.experts import find_expert_layers
 from lmray.models.hetero import HeteroConfig
 from lmray.models.loading.adapter_folder import check_adapter_folder, describe_base
@@ -51,7 +49,6 @@ from lmray.models.loading.hub_models import fetch_weights
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.models.pooling.layout import MODULES, list_modules
 from lmray.models.pooling.spec import PoolingTask, get_pooling_task, read_pooling_spec
-from lmray.store.storage.files import build_once, sha256_json
 
 if TYPE_CHECKING:
     from lmray.inference.engines._vllm.options import VllmOptions
@@ -138,9 +135,7 @@ def prepare(
     installation = installation or find_installation(engine.python)
     Support(model.config, installation, engine.arguments).check_model(with_lora=engine.max_adapters > 0)
     arguments = list_arguments(engine, model, placement)
-    folder = fetch_weights(get_model_folder(model))
-    if (folder / HEAD_FILE).is_file():
-        arguments[1] = str(_link_without_head(folder))
+    fetch_weights(get_model_folder(model))
     environment = make_environment(engine, installation, placement, threads)
     environment |= prepare_compile_cache(str(model.name_or_path), placement.device)
 
@@ -171,18 +166,6 @@ def prepare(
         start_timeout_s=engine.start_timeout_s,
         read_timeout_s=engine.read_timeout_s,
     )
-
-
-def _link_without_head(folder: Path) -> Path:
-    """A folder with links to the other files of an embedder. vLLM takes every safetensors file for model weights."""
-    paths = sorted(path for path in folder.absolute().iterdir() if path.name != HEAD_FILE)
-
-    def link(target: Path) -> None:
-        target.mkdir()
-        for path in paths:
-            (target / path.name).symlink_to(path)
-
-    return build_once(cache_root() / "models" / "headless-1" / sha256_json(list(map(str, paths)))[:32], link)
 
 
 def _choose_engine_class(engine: VllmOptions, model: HFModel) -> type[VllmEngine]:
