@@ -16,13 +16,15 @@ import pytest
 import lmray
 from lmray.cli import run_app
 from lmray.cli.chat_backends import open_local_backend
-from lmray.errors import ArtifactError, ConfigError
-from lmray.job import ServeJob
+from lmray.errors import ArtifactError, ConfigError, RunConflictError
+from lmray.generate.plan import check_can_start, plan_generation
+from lmray.job import GenerateJob, ServeJob
 from lmray.models.chat import HEAD_FILE
 from lmray.models.pooling.head import DecisionHead
 from lmray.serve.prepare import prepare_models
 from lmray.store.artifacts.artifact import Artifacts
-from lmray.store.storage.store import open_store
+from lmray.store.storage.files import write_json
+from lmray.store.storage.store import open_store, run_folder
 from tests.pooling_models import MAX_LENGTH, add_head, copy_with, decide_as_theirs, load_theirs, save_model
 from tests.unit.teams.batches.conftest import queue, read_file  # noqa: F401
 from tests.unit.teams.endpoints import LocalReplica, serve_here, to_jsonl, write_keys
@@ -254,3 +256,19 @@ def test_export_decides_again_when_it_is_added(job, tmp_path, capsys):
     assert lmray.open_model("copy", store=job.storage).decide(TEXTS) == model.decide(TEXTS)
     assert json.loads(run("show", "copy", "--json"))["decides"] is True
     assert "model,decides" in run("list")
+
+
+def test_batch_run_does_not_resume_with_another_head_on_the_same_weights(folders, tmp_path):
+    folder = shutil.copytree(folders["router"], tmp_path / "router")
+    line = {"custom_id": "a", "method": "POST", "url": CHAT, "body": make_chat("router", "card")}
+    (tmp_path / "requests.jsonl").write_bytes(to_jsonl([line]))
+    requests = {"source": str(tmp_path / "requests.jsonl"), "endpoint": CHAT}
+    job = GenerateJob.model_validate({"name": "labels", "model": {"source": str(folder)}, "requests": requests})
+    run_folder(job).mkdir(parents=True)
+    write_json(run_folder(job) / "plan.json", plan_generation(job).to_json())
+    check_can_start(job, plan_generation(job))
+
+    for changes in ({"seed": 1}, {"choices": ("fees", "cards", "other")}):
+        add_head(folder, **changes)
+        with pytest.raises(RunConflictError, match="model digest"):
+            check_can_start(job, plan_generation(job))
