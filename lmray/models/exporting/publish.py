@@ -20,6 +20,7 @@ from lmray.models.exporting.fidelity import Sequences
 from lmray.models.exporting.modelfile import MODELFILE
 from lmray.models.importing.folder import FOLDER_LAYOUTS, TOKENIZER_FILES
 from lmray.models.loading.hub import HUB_PREFIX, LOGIN_HINT, XET_HINT, HubLocation, translate_hub_errors
+from lmray.models.pooling.layout import LAYOUT_FILES
 from lmray.models.saved import CHAT_SETTINGS_FILE, SavedModel
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
@@ -28,6 +29,7 @@ from lmray.store.storage.files import write_json
 MANAGED_FILES = (
     *(name for kind in FOLDER_LAYOUTS for name in (kind.config, *kind.file_patterns)),
     *TOKENIZER_FILES,
+    *LAYOUT_FILES,  # they would make an embedder of the next language model
     "*.gguf",
     MODELFILE,
     FIDELITY_FILE,

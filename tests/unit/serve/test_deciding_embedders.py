@@ -20,12 +20,14 @@ from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.generate.plan import check_can_start, plan_generation
 from lmray.job import GenerateJob, ServeJob
 from lmray.models.chat import HEAD_FILE
+from lmray.models.exporting.publish import publish
 from lmray.models.pooling.head import DecisionHead
 from lmray.serve.prepare import prepare_models
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import open_store, run_folder
 from tests.pooling_models import MAX_LENGTH, add_head, copy_with, decide_as_theirs, load_theirs, save_model
+from tests.unit.models.hub import standing_in
 from tests.unit.teams.batches.conftest import queue, read_file  # noqa: F401
 from tests.unit.teams.endpoints import LocalReplica, serve_here, to_jsonl, write_keys
 
@@ -272,3 +274,13 @@ def test_batch_run_does_not_resume_with_another_head_on_the_same_weights(folders
         add_head(folder, **changes)
         with pytest.raises(RunConflictError, match="model digest"):
             check_can_start(job, plan_generation(job))
+
+
+def test_push_of_a_language_model_leaves_no_embedder_in_the_repository(job, tiny_model, tmp_path, monkeypatch):
+    registry = Artifacts(open_store(job.storage))
+    of_embedders = {HEAD_FILE, "modules.json", "sentence_bert_config.json"}
+    with standing_in(monkeypatch, tmp_path / "hub") as hub:
+        publish(registry, registry.find("router"), "hf:someone/router")
+        assert of_embedders <= hub.repos["someone/router"].files.keys()
+        publish(registry, registry.register("router", tiny_model, base={}, kind="model"), "hf:someone/router")
+        assert of_embedders.isdisjoint(hub.repos["someone/router"].files)
