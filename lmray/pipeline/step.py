@@ -22,6 +22,7 @@ from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of, find_references
 from lmray.launcher.removal.runs import check_export_archivable
+from lmray.models.exporting.card import write_head_card
 from lmray.models.exporting.export import export
 from lmray.pipeline.gates import (
     PRODUCTION_STAGE,
@@ -330,6 +331,7 @@ def write_artifact(
     registry = Artifacts(open_store(storage))
     version = registry.find(artifact)
     export(registry, version, folder, format, trust_remote_code=trust_remote_code, copy_base=copy_base)
+    write_head_card(registry, version, folder)
     record_in_audit_log(registry.store, "artifact.export", version.ref, folder=str(folder), format=format)
 
 

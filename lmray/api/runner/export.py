@@ -13,9 +13,8 @@ from lmray.common.logs import get_logger
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, load
 from lmray.job.base import GgufType
-from lmray.models.chat import HEAD_FILE
 from lmray.models.exporting.adapter_base import find_base_config
-from lmray.models.exporting.card import ModelCard
+from lmray.models.exporting.card import write_head_card
 from lmray.models.exporting.compressed_tensors import SCHEMES
 from lmray.models.exporting.export import ADAPTER_FORMATS, QUANTIZED_TYPES, check_export_options, export
 from lmray.models.exporting.fidelity import Fidelity
@@ -100,9 +99,7 @@ def export_to_folder(
             progress=progress,
             copy_base=destination is None,
         )
-    if HEAD_FILE in version.files:  # no library applies the head by itself, so the folder says how to
-        card = ModelCard(registry, version, "", format, target)
-        (target / "README.md").write_text(card.render(), encoding="utf-8")
+    write_head_card(registry, version, target)
     record(registry.store, "artifact.export", version.ref, folder=destination or str(target.absolute()), format=format)
 
     value: dict[str, Any] = {"artifact": version.ref, "folder": str(target), "format": format}

@@ -305,6 +305,13 @@ class PublicModel:
     """The Hub's license identifier, if known."""
 
 
+def write_head_card(artifacts: Artifacts, artifact: Artifact, folder: Path) -> None:
+    """Writes the card into the export in `folder`, if `artifact` has a head: no library applies a head by itself."""
+    if HEAD_FILE in artifact.files:
+        card = ModelCard(artifacts, artifact, "", "hf", folder)
+        (folder / "README.md").write_text(card.render(), encoding="utf-8")
+
+
 def find_public_model(source: str | None, artifacts: Artifacts) -> PublicModel:
     """The public identity of a `model.source`: empty if it is local only, and its origin's if it is registered."""
     if source is None:

@@ -22,6 +22,7 @@ from lmray.job import GenerateJob, ServeJob
 from lmray.models.chat import HEAD_FILE
 from lmray.models.exporting.publish import publish
 from lmray.models.pooling.head import DecisionHead
+from lmray.pipeline.step import write_artifact
 from lmray.serve.prepare import prepare_models
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import write_json
@@ -284,3 +285,8 @@ def test_push_of_a_language_model_leaves_no_embedder_in_the_repository(job, tiny
         assert of_embedders <= hub.repos["someone/router"].files.keys()
         publish(registry, registry.register("router", tiny_model, base={}, kind="model"), "hf:someone/router")
         assert of_embedders.isdisjoint(hub.repos["someone/router"].files)
+
+
+def test_export_of_a_pipeline_says_how_to_apply_the_head(job, tmp_path):
+    write_artifact(job.storage, "router", tmp_path / "exported", "hf")
+    assert "def decide(" in (tmp_path / "exported" / "README.md").read_text()
