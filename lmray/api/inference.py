@@ -168,6 +168,9 @@ class LocalModel:
         decider = Decider.from_folder(folder, encoder)
         assert decider is not None
         inputs = decider.head.encode(encoder, texts)
+        for number, one in enumerate(inputs, start=1):
+            if not one.ids:  # an empty text, and a tokenizer that adds no special tokens
+                raise DataError(f"prompt {number}", "has no tokens to embed", hint="remove it")
         if num_cut := sum(one.is_truncated for one in inputs):
             logger.warning(f"{num_cut} of {len(inputs)} inputs were cut to {decider.max_length} tokens, as in training")
 

@@ -58,12 +58,16 @@ class DecisionHead:
             fields = json.loads(content)
             weight_CD = np.array(fields["weight"], np.float32)
             head = cls(weight_CD, np.array(fields["bias"], np.float32), int(fields["max_length"]))
-        except (ValueError, TypeError, KeyError) as error:
+        except (ValueError, TypeError, KeyError, OverflowError) as error:
             raise ArtifactError(where, f"is corrupt: {error}", hint=hint) from None
 
         if head.weight_CD.ndim != 2 or head.bias_C.shape != head.weight_CD.shape[:1]:
             found = f"has a weight of the shape {head.weight_CD.shape}, and a bias of {head.bias_C.shape}"
             raise ArtifactError(where, found, allowed="a row and a bias for each choice", hint=hint)
+        if not (np.isfinite(head.weight_CD).all() and np.isfinite(head.bias_C).all()):
+            raise ArtifactError(where, "has numbers that are not finite", hint=hint)
+        if head.max_length < 1:
+            raise ArtifactError(where, f"has `max_length: {head.max_length}`", allowed="1 or more", hint=hint)
         return head
 
 

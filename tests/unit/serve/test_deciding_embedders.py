@@ -16,7 +16,7 @@ import pytest
 import lmray
 from lmray.cli import run_app
 from lmray.cli.chat_backends import open_local_backend
-from lmray.errors import ArtifactError, ConfigError, RunConflictError
+from lmray.errors import ArtifactError, ConfigError, DataError, RunConflictError
 from lmray.generate.plan import check_can_start, plan_generation
 from lmray.job import GenerateJob, ServeJob
 from lmray.models.chat import HEAD_FILE
@@ -290,3 +290,18 @@ def test_push_of_a_language_model_leaves_no_embedder_in_the_repository(job, tiny
 def test_export_of_a_pipeline_says_how_to_apply_the_head(job, tmp_path):
     write_artifact(job.storage, "router", tmp_path / "exported", "hf")
     assert "def decide(" in (tmp_path / "exported" / "README.md").read_text()
+
+
+@pytest.mark.parametrize("changes", [{"bias": [0, None]}, {"weight": [[1], [1e999]]}, {"max_length": 0}])
+def test_damaged_head_is_refused(changes):
+    fields = {"weight": [[1], [2]], "bias": [0, 0], "max_length": 8}
+    DecisionHead.from_bytes(json.dumps(fields).encode(), HEAD_FILE)
+    with pytest.raises(ArtifactError, match=HEAD_FILE):
+        DecisionHead.from_bytes(json.dumps(fields | changes).encode(), HEAD_FILE)
+
+
+def test_input_without_a_token_gets_no_answer(folders, tmp_path):
+    changes = {"tokenizer.json": {"post_processor": None}, "config_sentence_transformers.json": {"prompts": {}}}
+    model = lmray.open_model(copy_with(folders["short"], tmp_path / "bare", changes))
+    with pytest.raises(DataError, match="prompt 2"):
+        model.decide(["card", ""])
