@@ -178,11 +178,6 @@ def should_hide_torch(plans: Sequence[ServePlan]) -> bool:
     return {plan.image_backend for plan in plans} - {None} == {"numpy"} and not has_plugins
 
 
-def get_binding_fields(plan: ServePlan) -> tuple[str, ...]:
-    """The fields of its job for which the model of `plan` must stay a language model, or stay an embedder."""
-    return plan.binding_fields if plan.fine_tuning is None else (*plan.binding_fields, "fine_tuning")
-
-
 def get_artifact_ref(source: str) -> str | None:
     """The `NAME@VERSION` of a pinned source; None for a model from outside the registry."""
     return source.removeprefix(ARTIFACT_PREFIX) if source.startswith(ARTIFACT_PREFIX) else None

@@ -52,7 +52,7 @@ from lmray.serve.gpu_memory import fit_to_gpu
 from lmray.serve.keys import ApiKey
 from lmray.serve.later_adapters import list_template_targets, sample_later_adapters
 from lmray.serve.models.compatibility import StoredAdapters
-from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan, get_artifact_ref, get_binding_fields
+from lmray.serve.plan import PlannedDraft, ReplicaNodes, ServePlan, get_artifact_ref
 from lmray.serve.replacement import changes_kind, check_keeps_head, check_unbound, get_fixed_length, list_binding_fields
 from lmray.serve.trained_length import compute_needed_length, find_length_warning, read_served_calls
 from lmray.serve.unmerged import FULL_MODEL_REASON, plan_unmerged, swap_adapter
@@ -118,7 +118,8 @@ def prepare_models(
         plans = mark_resumed(job, plans, errors)
     if not is_running:
         check_evaluations(job)
-    return _add_fine_tuning(keep_planned_models(job, plans), plans)
+    planned = keep_planned_models(job, plans)
+    return _add_fine_tuning(planned, _add_bindings(planned, plans))
 
 
 def _describe_nodes(
@@ -158,7 +159,8 @@ def plan_promotion(job: ServeJob, running: Mapping[str, ServePlan], name: str, s
 
     merged_names = {merged_name for plan in plans.values() for merged_name in plan.merged}
     unavailable = tuple((model, cause) for model, cause in first.unavailable if model not in merged_names)
-    return _add_fine_tuning(job, {key: replace(plan, unavailable=unavailable) for key, plan in plans.items()})
+    plans = {key: replace(plan, unavailable=unavailable) for key, plan in plans.items()}
+    return _add_fine_tuning(job, _add_bindings(job, plans))
 
 
 def _keep_length(
@@ -214,8 +216,7 @@ def _check_replacement(old: ServePlan, source: str) -> bool:
 
     saved = SavedModel.from_artifact(registry, after)
     if changes_kind(SavedModel.from_artifact(registry, before), saved):
-        hint = f"`lmray new serve {after.name}` writes a job without that; then `lmray endpoints update CONFIG`"
-        check_unbound(after, get_binding_fields(old), hint=hint)
+        check_unbound(after, old.binding_fields)
         return True
     if saved.task == "embed":
         check_keeps_head(before, after)
@@ -228,6 +229,15 @@ def _check_same_task(new: ServePlan, old: ServePlan) -> None:
     if new_label != old_label:
         hint = "serve it as an entry of `models`, with its own name"
         raise ArtifactError(f"model `{new.source}`", f"is {new_label}", allowed=old_label, hint=hint)
+
+
+def _add_bindings(job: ServeJob, plans: Mapping[str, ServePlan]) -> dict[str, ServePlan]:
+    """`plans` with what `job` asks of their next versions. An update may change that for a plan that it keeps."""
+    bound = {}
+    for key, one in job.split().items():
+        fields = list_binding_fields(one, plans[key].model_name)
+        bound[key] = replace(plans[key], binding_fields=fields, fixed_length=get_fixed_length(one))
+    return bound
 
 
 def _add_fine_tuning(job: ServeJob, plans: Mapping[str, ServePlan]) -> dict[str, ServePlan]:
@@ -355,10 +365,8 @@ def _prepare_model(
     job = assume_first_versions(job)
     prepare = partial(_prepare_base, settings=settings, nodes=nodes)
     if (own := find_own_adapter(job)) is None:
-        plan = prepare(job, name, pinned=pinned)
-    else:
-        plan = plan_unmerged(job, own, name, (pinned or {}).get("source") or job.model.source, prepare)
-    return replace(plan, binding_fields=list_binding_fields(job), fixed_length=get_fixed_length(job))
+        return prepare(job, name, pinned=pinned)
+    return plan_unmerged(job, own, name, (pinned or {}).get("source") or job.model.source, prepare)
 
 
 def _prepare_base(

@@ -122,7 +122,7 @@ def _find_warnings(registry: Artifacts, version: Artifact, stage: str) -> Iterat
 def _find_obstacle(registry: Artifacts, follower: Follower, version: Artifact, stage: str) -> ArtifactError | None:
     if follower.form in ("model", "unmerged"):
         try:
-            _check_model(registry, follower, version, stage)
+            _check_model(registry, follower, version)
         except ArtifactError as error:
             return error
         return None
@@ -157,7 +157,7 @@ def _suggest_replicas(follower: Follower, name: str, stage: str) -> str:
     return f"`{command}` writes a job that serves it; take its models into yours, then `lmray endpoints update CONFIG`"
 
 
-def _check_model(registry: Artifacts, follower: Follower, version: Artifact, stage: str) -> None:
+def _check_model(registry: Artifacts, follower: Follower, version: Artifact) -> None:
     """Raises ArtifactError if `version` cannot replace a base model."""
     saved = SavedModel.from_artifact(registry, version)
     where = str(saved)
@@ -168,7 +168,7 @@ def _check_model(registry: Artifacts, follower: Follower, version: Artifact, sta
 
     is_exchange = served is not None and changes_kind(SavedModel.from_artifact(registry, served), saved)
     if is_exchange and follower.binding_fields is not None:
-        check_unbound(version, follower.binding_fields, hint=_suggest_replicas(follower, version.name, stage))
+        check_unbound(version, follower.binding_fields)
     elif task != follower.task:
         found = f"is {LABELS[task] if task else 'a language model'}, so it does not answer at the same route"
         raise ArtifactError(where, found, hint=f"serve it apart: lmray new serve {version.ref} --name {task or 'chat'}")

@@ -20,6 +20,12 @@ if TYPE_CHECKING:
 
 _GENERAL_MODEL_FIELDS = ("source", "revision", "dtype")
 _GENERAL_AUTO_FIELDS = ("max_batch_size", "max_length", "max_adapters")
+_UNBINDING = {
+    "engine.name": "set `engine: best_available`",
+    "adapters": "move the other adapters to an entry of `models` with their base model",
+    "fine_tuning": "list only other models in `fine_tuning.base_models`, or remove `fine_tuning`",
+}
+"""What frees a job from a binding field, where that is not simply to remove the field."""
 
 
 def changes_kind(old: SavedModel, new: SavedModel) -> bool:
@@ -35,9 +41,11 @@ def get_fixed_length(job: SingleModelJob) -> int | None:
     return engine.max_length
 
 
-def list_binding_fields(job: SingleModelJob) -> tuple[str, ...]:
-    """The fields of `job` that suit only a language model, or only an embedder."""
-    from lmray.job.serve import find_own_adapter  # registry commands do not need the sections of a job
+def list_binding_fields(job: SingleModelJob, model_name: str) -> tuple[str, ...]:
+    """The fields of `job` for which its model must stay a language model, or stay an embedder."""
+    # Registry commands do not need the sections of a job.
+    from lmray.job.serve import find_own_adapter
+    from lmray.serve.gpu_defaults import takes_fine_tuned_models
 
     engine = job.engine
     fields = []
@@ -58,16 +66,21 @@ def list_binding_fields(job: SingleModelJob) -> tuple[str, ...]:
         fields.append("adapters")
     if own is not None and own.canary is not None:
         fields.append(f"adapters.{job.adapters.index(own)}.canary")
+    if takes_fine_tuned_models(job, model_name):
+        fields.append("fine_tuning")
     return tuple(fields)
 
 
-def check_unbound(new: Artifact, binding_fields: Sequence[str], *, hint: str) -> None:
+def check_unbound(new: Artifact, binding_fields: Sequence[str]) -> None:
     """Raises ArtifactError if the endpoint's job has fields that bind it to the other kind of model than `new`."""
-    if binding_fields:
-        kind = "an embedder" if HEAD_FILE in new.files else "a language model"
-        names = ", ".join(f"`{name}`" for name in binding_fields)
-        found = f"is {kind}, and the endpoint's job is bound to the other kind of model by {names}"
-        raise ArtifactError(f"artifact `{new.ref}`", found, hint=hint)
+    if not binding_fields:
+        return
+    kind = "an embedder" if HEAD_FILE in new.files else "a language model"
+    names = ", ".join(f"`{name}`" for name in binding_fields)
+    found = f"is {kind}, and the endpoint's job is bound to the other kind of model by {names}"
+    changes = [_UNBINDING.get(name, f"remove `{name}`") for name in binding_fields]
+    hint = f"in the job, {' and '.join(changes)}; then `lmray endpoints update CONFIG`"
+    raise ArtifactError(f"artifact `{new.ref}`", found, hint=hint)
 
 
 def check_keeps_head(old: Artifact, new: Artifact) -> None:

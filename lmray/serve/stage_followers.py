@@ -46,15 +46,14 @@ class Follower:
     adapters: tuple[str, ...]
     """What the base model's named adapters follow."""
     binding_fields: tuple[str, ...] | None = None
-    """From `get_binding_fields`. None for an endpoint of an earlier release, which knows no embedder that decides."""
+    """From `list_binding_fields`. None for an endpoint of an earlier release, which knows no embedder that decides."""
     fixed_length: int | None = None
     """From `get_fixed_length`."""
 
 
 def describe_following(plan: ServePlan, versions: Iterable[str]) -> dict[str, Any]:
     """A base model's entry in a lease. `versions`: those that it and its adapters serve, canaries aside."""
-    # It imports the sections of a job, which registry commands do not need.
-    from lmray.serve.plan import get_binding_fields, get_stage_ref
+    from lmray.serve.plan import get_stage_ref  # imports the sections of a job, which registry commands do not need
 
     adapters = [
         {"artifact": one.artifact, "stage": one.stage, "merged": one.merged, "canary": one.canary and one.canary.stage}
@@ -69,7 +68,7 @@ def describe_following(plan: ServePlan, versions: Iterable[str]) -> dict[str, An
         "adapters": adapters,
         "requirements": _encode_requirements(plan.adapter_requirements),
         "merged_requirements": _encode_requirements(plan.merged_requirements),
-        "binding_fields": list(get_binding_fields(plan)),
+        "binding_fields": list(plan.binding_fields),
         "fixed_length": plan.fixed_length,
     }
 

@@ -55,10 +55,11 @@ class Endpoint:
     def promote_with_warnings(self, version: Artifact) -> list[str]:
         """What `lmray artifacts promote` says, from the leases of this endpoint."""
         store = open_store()
-        [plan] = self.rollout.serving.plans.values()
-        catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements)
-        catalog.refresh()
-        versions = ServedVersions([plan], [catalog], lambda adapters: None)
+        plans = list(self.rollout.serving.plans.values())
+        catalogs = [AdapterCatalog(store, plan.served, plan.adapter_requirements) for plan in plans]
+        for catalog in catalogs:
+            catalog.refresh()
+        versions = ServedVersions(plans, catalogs, lambda adapters: None)
         versions.poll()
         driver = LeaseHolder(store, self.job.name, "driver")
         driver.hold([version.ref], [f"{version.name}@production"])
@@ -70,7 +71,7 @@ class Endpoint:
         return warnings
 
     def get_served_ref(self) -> str:
-        [group] = self.rollout.serving.list_groups()
+        [group] = [group for group in self.rollout.serving.list_groups() if group.followed_name == "router"]
         return group.followed_source.removeprefix("artifact:")
 
     def describe(self) -> dict[str, tuple[str, dict[str, str]]]:
@@ -265,7 +266,7 @@ def test_job_for_one_kind_keeps_its_version_and_the_promotion_says_so(changes, f
     embedder = embed(1)
 
     [warning] = endpoint.promote_with_warnings(embedder)
-    assert field in warning and "lmray new serve router@production --name endpoint" in warning
+    assert field in warning and "lmray endpoints update CONFIG" in warning
     assert endpoint.get_served_ref() == adapter.ref and field in endpoint.follower.errors.popitem()[1]
 
     previous = (endpoint.job, endpoint.rollout.serving.plans)
@@ -282,3 +283,25 @@ def test_embedder_gets_no_canary_and_no_version_with_longer_inputs_than_its_engi
 
     with pytest.raises(ConfigError, match="no canary"):
         Endpoint("router", changes={"adapters": [{"artifact": "router", "stage": "production", "canary": {}}]})
+
+
+@pytest.mark.integration
+def test_fine_tuning_binds_only_its_base_models(embed, deciders, tiny_model):
+    adapter, _ = deciders
+    registry = Artifacts(open_store())
+    registry.register("chat", tiny_model, base={}, kind="model")
+    registry.promote(adapter.ref, "production")
+    endpoint = Endpoint("router", "chat", changes={"fine_tuning": {}})
+    embedder = embed(1)
+    [warning] = endpoint.promote_with_warnings(embedder)
+    assert "fine_tuning.base_models" in warning and endpoint.get_served_ref() == adapter.ref
+
+    # The update that the hint asks for keeps both plans.
+    serving = endpoint.rollout.serving
+    job = endpoint.job.changed({"fine_tuning.base_models": ["chat"]})
+    plans = prepare_models(job, is_running=True, previous=(serving.job, serving.plans))
+    endpoint.rollout.update(EndpointState(job, plans, serving.num_cpus))
+    endpoint.follower.forget_failures()
+    for version in (embedder, adapter):
+        assert endpoint.promote_with_warnings(version) == []
+        assert endpoint.get_served_ref() == version.ref
