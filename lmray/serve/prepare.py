@@ -25,7 +25,7 @@ from lmray.models.chat import HEAD_FILE
 from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, find_pooling_task, read_pooling_spec
-from lmray.models.saved import SavedBase, SavedModel
+from lmray.models.saved import SavedBase
 from lmray.scheduling.queue import NodeSpec
 from lmray.serve.access import check_access, refresh_keys
 from lmray.serve.engine_choice import Availability, EngineChoice, choose_engine, find_availability, get_preferred_engine
@@ -207,19 +207,15 @@ def _check_replacement(old: ServePlan, source: str) -> bool:
 
     registry = Artifacts(open_store(old.store))
     after = registry.find(new_ref)
-    if old.pooling is None and HEAD_FILE not in after.files:  # a damaged version must not block its own replacement
-        return False
     try:
         before = registry.find(old_ref)
-    except ArtifactError:
+    except ArtifactError:  # a damaged version must not block its own replacement
         return False
 
-    saved = SavedModel.from_artifact(registry, after)
-    if changes_kind(SavedModel.from_artifact(registry, before), saved):
+    if changes_kind(registry, before, old.pooling and old.pooling.task, after):
         check_unbound(after, old.binding_fields)
         return True
-    if saved.task == "embed":
-        check_keeps_head(before, after)
+    check_keeps_head(registry, before, after)
     return False
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from lmray.data.question import PosedQuestion, format_choice
@@ -164,16 +165,19 @@ def _check_model(registry: Artifacts, follower: Follower, version: Artifact) -> 
     task = "rerank" if saved.task == "reward" else saved.pooling  # an endpoint serves every classifier as a reranker
     served = None
     if follower.version is not None and "embed" in (task, follower.task):
-        served = registry.find(follower.version)
+        with suppress(ArtifactError):  # a damaged version does not block its own replacement
+            served = registry.find(follower.version)
 
-    is_exchange = served is not None and changes_kind(SavedModel.from_artifact(registry, served), saved)
-    if is_exchange and follower.binding_fields is not None:
+    if served is not None and changes_kind(registry, served, follower.task, version):
+        if follower.binding_fields is None:
+            found = "is of the other kind of decision model, and the endpoint runs an earlier release of lmray"
+            raise ArtifactError(where, found, hint="`lmray endpoints update CONFIG` gives it this release")
         check_unbound(version, follower.binding_fields)
     elif task != follower.task:
         found = f"is {LABELS[task] if task else 'a language model'}, so it does not answer at the same route"
         raise ArtifactError(where, found, hint=f"serve it apart: lmray new serve {version.ref} --name {task or 'chat'}")
-    elif served is not None:
-        check_keeps_head(served, version)
+    elif served is not None and follower.binding_fields is not None:
+        check_keeps_head(registry, served, version)
     _check_head_length(registry, follower, version)
 
     is_unmerged = follower.form == "unmerged" and saved.is_adapter

@@ -13,7 +13,7 @@ from lmray.errors import ArtifactError
 from lmray.inference.engines.base import DEFAULT_MAX_LENGTH
 from lmray.models.chat import HEAD_FILE
 from lmray.models.saved import SavedModel
-from lmray.store.artifacts.artifact import Artifact
+from lmray.store.artifacts.artifact import Artifact, Artifacts
 
 if TYPE_CHECKING:
     from lmray.job.serve import SingleModelJob
@@ -28,9 +28,13 @@ _UNBINDING = {
 """What frees a job from a binding field, where that is not simply to remove the field."""
 
 
-def changes_kind(old: SavedModel, new: SavedModel) -> bool:
-    """Whether one is a language model, and the other an embedder with a head."""
-    return (old.has_head and new.is_language_model) or (old.is_language_model and new.has_head)
+def changes_kind(registry: Artifacts, old: Artifact, old_task: str | None, new: Artifact) -> bool:
+    """Whether one version is a language model, and the other an embedder with a head.
+
+    `old_task` is the pooling task for which `old` is served. No file of `old` is read, since it may be damaged."""
+    if HEAD_FILE in new.files:
+        return old_task is None
+    return HEAD_FILE in old.files and SavedModel.from_artifact(registry, new).is_language_model
 
 
 def get_fixed_length(job: SingleModelJob) -> int | None:
@@ -83,9 +87,10 @@ def check_unbound(new: Artifact, binding_fields: Sequence[str]) -> None:
     raise ArtifactError(f"artifact `{new.ref}`", found, hint=hint)
 
 
-def check_keeps_head(old: Artifact, new: Artifact) -> None:
-    """Raises ArtifactError if the embedder `new` would refuse the decisions that the embedder `old` answers."""
-    if HEAD_FILE in old.files and HEAD_FILE not in new.files:
+def check_keeps_head(registry: Artifacts, old: Artifact, new: Artifact) -> None:
+    """Raises ArtifactError if `new` is an embedder that would refuse the decisions that the embedder `old` answers."""
+    loses_head = HEAD_FILE in old.files and HEAD_FILE not in new.files
+    if loses_head and SavedModel.from_artifact(registry, new).task == "embed":
         found = "is an embedder without a head, so it does not answer at /v1/decisions"
         hint = f"serve it apart: lmray new serve {new.ref} --name embed"
         raise ArtifactError(f"artifact `{new.ref}`", found, hint=hint)

@@ -16,6 +16,7 @@ from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.first_promotion import initialize_stages
+from lmray.serve.fleet import served_versions
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.fleet.stages import StageFollower, record_last_served
@@ -213,6 +214,8 @@ def embed(tmp_path):
     def embed(seed: int, *, max_length: int | None = 32) -> Artifact:
         """Without `max_length`, it has no head."""
         folder = save_model(tmp_path / f"embedder-{seed}", "encoder", seed=seed)
+        modules = folder / "modules.json"
+        modules.write_text(modules.read_text() + "\n" * seed)  # so that the store holds one for each version
         if max_length is not None:
             add_head(folder, max_length=max_length)
         return Artifacts(open_store()).register("router", folder, base={}, kind="model")
@@ -305,3 +308,32 @@ def test_fine_tuning_binds_only_its_base_models(embed, deciders, tiny_model):
     for version in (embedder, adapter):
         assert endpoint.promote_with_warnings(version) == []
         assert endpoint.get_served_ref() == version.ref
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("max_length", [None, 32])
+def test_damaged_embedder_does_not_block_its_replacement(max_length, embed):
+    first = embed(1, max_length=max_length)
+    endpoint = Endpoint("router")
+    second = embed(2, max_length=max_length)
+    damaged = first.files["modules.json"]["sha256"]
+    assert damaged != second.files["modules.json"]["sha256"]
+    open_store().remove(f"objects/{damaged}")
+
+    assert endpoint.promote_with_warnings(second) == []
+    assert endpoint.get_served_ref() == second.ref
+
+
+@pytest.mark.integration
+def test_endpoint_of_an_earlier_release_is_told_to_update(embed, deciders, monkeypatch):
+    describe = served_versions.describe_following
+
+    def describe_as_earlier(plan, versions):
+        entry = describe(plan, versions)
+        del entry["binding_fields"], entry["fixed_length"]
+        return entry
+
+    monkeypatch.setattr(served_versions, "describe_following", describe_as_earlier)
+    Artifacts(open_store()).promote(deciders[0].ref, "production")
+    [warning] = Endpoint("router").promote_with_warnings(embed(1))
+    assert "earlier release" in warning and "lmray endpoints update CONFIG" in warning
