@@ -6,6 +6,7 @@ Whether a version fits an engine and its GPUs shows only on the endpoint, in `lm
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -195,12 +196,13 @@ def _check_model(registry: Artifacts, follower: Follower, version: Artifact) -> 
 
 def _check_head_length(registry: Artifacts, follower: Follower, version: Artifact) -> None:
     """Raises ArtifactError if `version` has a head, whose inputs are longer than the endpoint's engine takes."""
-    content = registry.read_file(version, HEAD_FILE)
-    if content is None or follower.fixed_length is None:
+    if follower.fixed_length is None or (content := registry.read_file(version, HEAD_FILE)) is None:
         return
-    from lmray.models.pooling.head import DecisionHead  # imports NumPy
+    try:  # `DecisionHead` needs NumPy, which the client lacks
+        needed = int(json.loads(content)["max_length"])
+    except (ValueError, TypeError, KeyError, OverflowError) as error:
+        raise ArtifactError(f"{version.ref}: {HEAD_FILE}", f"is corrupt: {error}") from None
 
-    needed = DecisionHead.from_bytes(content, f"{version.ref}: {HEAD_FILE}").max_length
     if needed > follower.fixed_length:
         found = f"decides on inputs of up to {needed} tokens, and the endpoint takes {follower.fixed_length}"
         hint = f"lmray endpoints update CONFIG engine.max_length={needed}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import sys
 import threading
 
 import pytest
@@ -278,10 +279,13 @@ def test_job_for_one_kind_keeps_its_version_and_the_promotion_says_so(changes, f
 
 
 @pytest.mark.integration
-def test_embedder_gets_no_canary_and_no_version_with_longer_inputs_than_its_engine_takes(embed):
+def test_embedder_gets_no_canary_and_no_version_with_longer_inputs_than_its_engine_takes(embed, monkeypatch):
     first = embed(1)
     endpoint = Endpoint("router", changes={"engine.max_length": 32})
-    [warning] = endpoint.promote_with_warnings(embed(2, max_length=40))
+    longer = embed(2, max_length=40)
+    with monkeypatch.context() as client:
+        client.setitem(sys.modules, "lmray.models.pooling.head", None)  # it needs NumPy
+        [warning] = endpoint.promote_with_warnings(longer)
     assert "engine.max_length=40" in warning and endpoint.get_served_ref() == first.ref
 
     with pytest.raises(ConfigError, match="no canary"):
