@@ -471,6 +471,9 @@ def _plan_engine(
             logger.warning("%s %s, so it and others like it will not be served", error.where, error.found)
     if decider is not None:
         decider.check_engine_length(max_length)
+        if plan.monitor.sample_fraction:
+            found = "is an embedder, for which `monitor.sample_fraction` detects no drift"
+            logger.warning("model `%s` %s; `monitor.evaluations` can score its decisions", plan.model_name, found)
     elif warning := find_length_warning(calls, max_length):
         logger.warning("model `%s`: %s", plan.model_name, warning)
 

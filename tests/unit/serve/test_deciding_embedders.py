@@ -305,3 +305,11 @@ def test_input_without_a_token_gets_no_answer(folders, tmp_path):
     model = lmray.open_model(copy_with(folders["short"], tmp_path / "bare", changes))
     with pytest.raises(DataError, match="prompt 2"):
         model.decide(["card", ""])
+
+
+def test_plan_says_that_it_gets_no_drift_detection(folders, capsys):
+    job = ServeJob.model_validate({"name": "desk", "model": {"source": str(folders["router"])}})
+    prepare_models(job, is_running=True)
+    assert "drift" not in capsys.readouterr().err
+    prepare_models(job.changed({"monitor.sample_fraction": 0.1}), is_running=True)
+    assert "no drift" in capsys.readouterr().err
