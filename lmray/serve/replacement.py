@@ -68,6 +68,8 @@ def list_binding_fields(job: SingleModelJob, model_name: str) -> tuple[str, ...]
     own = find_own_adapter(job)
     if any(adapter != own for adapter in job.adapters):
         fields.append("adapters")
+    if own is not None and not engine.max_adapters:
+        fields.append("engine.max_adapters")
     if own is not None and own.canary is not None:
         fields.append(f"adapters.{job.adapters.index(own)}.canary")
     if takes_fine_tuned_models(job, model_name):

@@ -341,3 +341,11 @@ def test_endpoint_of_an_earlier_release_is_told_to_update(embed, deciders, monke
     Artifacts(open_store()).promote(deciders[0].ref, "production")
     [warning] = Endpoint("router").promote_with_warnings(embed(1))
     assert "earlier release" in warning and "lmray endpoints update CONFIG" in warning
+
+
+@pytest.mark.integration
+def test_promotion_says_that_an_embedders_engine_has_no_room_for_an_adapter(embed, deciders):
+    first = embed(1)
+    endpoint = Endpoint("router", changes={"engine.max_adapters": 0})
+    [warning] = endpoint.promote_with_warnings(deciders[0])
+    assert "engine.max_adapters" in warning and endpoint.get_served_ref() == first.ref
