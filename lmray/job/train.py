@@ -212,11 +212,12 @@ class TrainJob(Job):
         """Whether it tunes an embedder on decisions, and gives it a linear head with which it decides.
 
         With another `over_long`, or the task `retrieval`, a decision's label is a document that its input must find."""
-        is_decision = self.method.pooling == "embed" and self._has_only_decisions
+        is_decision = self.method.pooling == "embed" and self.has_only_decisions
         return is_decision and self.data.over_long == "truncate" and not self.evaluate.is_pooling
 
     @property
-    def _has_only_decisions(self) -> bool:
+    def has_only_decisions(self) -> bool:
+        """Whether every training source has the mapping `decision`, as an embedder needs to decide."""
         return all(isinstance(source.mapping, Decision) for source in self.data.train)
 
     @property
@@ -490,13 +491,13 @@ class TrainJob(Job):
     @model_validator(mode="after")
     def _check_head(self):
         has_task = any(task.needs == "decisions" for task in self.evaluate.tasks)
-        if self.method.pooling == "rerank" and (has_task or self._has_only_decisions):
+        if self.method.pooling == "rerank" and (has_task or self.has_only_decisions):
             hint = "`method=embed` with an embedder as `model.source`, like sentence-transformers/all-MiniLM-L6-v2"
             raise ValueError(f"`{self.method.name}` scores pairs of texts, and cannot learn decisions; hint: {hint}")
         if self.method.pooling != "embed":
             return self
 
-        if has_task and not self._has_only_decisions:
+        if has_task and not self.has_only_decisions:
             found = "the task `decision` needs the mapping `decision` in every source of `data.train`"
             hint = "`lmray new train FILE --model EMBEDDER` writes such a job; or `evaluate.tasks=[retrieval]`"
             raise ValueError(f"{found}; hint: {hint}")

@@ -72,7 +72,7 @@ def _compare_result(trainer: FinishedTrainer, tuned: TargetResult | None) -> Bas
     unbeaten = find_unbeaten(baselines, "tuned")
     if unbeaten is not None and trainer.plan.steps and not is_perfect(baselines["scores"][unbeaten], "tuned"):
         has_peaked = trainer.monitor.best_step is not None and trainer.monitor.best_step < trainer.state.step
-        embedder = choose_embedder(prepared.examples.train) if job.data.question is not None else None
+        embedder = choose_embedder(prepared.examples.train) if job.has_only_decisions else None
         baselines["next"] = choose_next_run(job, has_peaked=has_peaked, embedder=embedder)
         if embedder is not None and not job.method.pooling:
             num_train = len(prepared.examples.train)

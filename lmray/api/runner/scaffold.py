@@ -300,15 +300,15 @@ def _suggest_embedder(scaffold: Scaffold, name: str, command: Sequence[str] | No
     from lmray.config import Document
     from lmray.config.reader import parse_value
     from lmray.data.examples import read_examples
-    from lmray.job import decode_job
+    from lmray.job import TrainJob, decode_job
     from lmray.store.storage.target import format_local_option
     from lmray.train.scaffold_head import choose_embedder
 
-    data = decode_job(Document("the draft", parse_value(scaffold.text, "the draft"))).data
-    if data.question is None:
+    job = decode_job(Document("the draft", parse_value(scaffold.text, "the draft")))
+    if not isinstance(job, TrainJob) or not job.has_only_decisions:
         return []
 
-    source = choose_embedder(read_examples(data).train)
+    source = choose_embedder(read_examples(job.data).train)
     lines = ["embedder   on CPUs, an embedder with a linear head trains faster on labels, and is often more accurate"]
     if source == MULTILINGUAL_EMBEDDER:
         lines.append(f"{INDENT}the inputs do not seem to be English, so this one is multilingual")

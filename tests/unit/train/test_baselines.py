@@ -156,3 +156,21 @@ def test_the_embedders_run_drops_what_was_for_the_language_model():
     job = TrainJob.model_validate(fields).changed({key: parse_value(value, key) for key, value in overrides.items()})
     assert (job.model, job.method.name, job.train.max_steps) == (ModelSpec(source="y"), "embed", None)
     assert (job.evaluate.group_by, job.output.artifact) == (("language",), "a-embedder")
+
+
+@pytest.mark.integration
+def test_a_job_with_other_rows_beside_its_decisions_gets_baselines_and_no_embedder(tiny_model, tmp_path):
+    def write(name: str, numbers: range) -> dict:
+        rows = [{"ticket": f"my {TEAMS[number % 3]} {number}", "team": TEAMS[number % 3]} for number in numbers]
+        return {"source": str(write_jsonl(tmp_path / name, rows)), "mapping": MAPPING}
+
+    texts = write_jsonl(tmp_path / "texts.jsonl", [{"text": f"page {number}"} for number in range(4)])
+    changes = {
+        "data__train": [write("train.jsonl", range(30)), {"source": str(texts)}],
+        "data__eval": {"sources": [write("test.jsonl", range(100, 112))]},
+        "train__max_steps": 1,
+        "evaluate": {"tasks": ["decision"], "base": False},
+    }
+    baselines = run_here(tiny_job(tiny_model, texts, tmp_path / "store", **changes), tmp_path).details["baselines"]
+    assert baselines["scores"] and not baselines["failed"]
+    assert "next" in baselines and "embedder" not in baselines
