@@ -18,8 +18,7 @@ logger = get_logger(__name__)
 
 
 def needs_head(job: EvaluateJob, folder: Path) -> bool:
-    """Whether the model in `folder` is an embedder that decides, or that `job` asks to. The head's own file says
-    nothing yet: like all weights, it stays in its bucket until the model is loaded."""
+    """Whether the model in `folder` is an embedder that decides, or that `job` asks to."""
     if job.evaluate.is_pooling or find_pooling_task(folder) != "embed":
         return False
     return (folder / DECISION_FILE).is_file() or any(task.needs == "decisions" for task in job.evaluate.tasks)

@@ -23,7 +23,7 @@ from lmray.config.paths import JOB_FOLDER
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS, BuiltinModel
-from lmray.models.chat import CALL_FILE, CALL_FILES, DEFAULT_CHAT, ChatSettings
+from lmray.models.chat import CALL_FILE, CALL_FILES, DECISION_FILE, DEFAULT_CHAT, HEAD_FILE, ChatSettings
 from lmray.models.loading.bucket_models import open_bucket_model, open_registered_model
 from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
 from lmray.models.loading.opened import OpenedModel
@@ -417,6 +417,11 @@ def _compute_weights_digest(folder: Path, known: Mapping[str, str] | None = None
         digests = read_json(folder / BFLOAT16_DIGESTS, hint=f"remove {folder}, which is then converted again")
     else:
         digests = {**known, **_hash_files([path for path in weights if path.name not in known])}
+
+    # Heads for other rows or labels may lie on the same frozen embedder, and make other models of it.
+    if (folder / HEAD_FILE).is_file():
+        paths = [folder / name for name in (HEAD_FILE, DECISION_FILE)]
+        digests |= {path.name: sha256_file(path) for path in paths if path.is_file()}
     return sha256_json([digests[name] for name in sorted(digests)])
 
 

@@ -13,6 +13,7 @@ from lmray.errors import LmrayError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.completions import read_completions
 from lmray.evaluate.prepare import prepare_evaluation
+from lmray.models.loading.source import find_model
 from lmray.models.pooling.head import DecisionHead
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
@@ -86,3 +87,15 @@ def test_what_an_embedder_cannot_do_is_refused_with_a_hint(evaluation):
         with pytest.raises(LmrayError, match=found) as raised:
             prepare_evaluation(evaluation(*targets, **options))
         assert hint in raised.value.hint
+
+
+def test_each_head_on_the_same_embedder_has_a_digest_of_its_own(tmp_path):
+    """Run keys have the digest, so a job with a new head must not pass for one that is done."""
+    folder = save_model(tmp_path / "router", "encoder")
+    digests = [find_model(str(folder)).digest]
+    for choices, seed in ((TEAMS, 0), (TEAMS, 1), (("1", "2", "3"), 1)):
+        digests.append(find_model(str(add_head(folder, choices, seed=seed))).digest)
+    assert len(set(digests)) == 4
+
+    Artifacts(open_store()).register("router", folder, base={}, kind="model")
+    assert find_model("artifact:router").digest == digests[-1]
