@@ -49,6 +49,7 @@ def fit_head(
     num_choices: int,
     max_length: int,
     num_names: int = 0,
+    weights: Sequence[float] | None = None,
     check_stop: Callable[[], None] = lambda: None,
 ) -> DecisionHead:
     """The same rows always give the same head.
@@ -58,14 +59,17 @@ def fit_head(
         targets: The index of each row's choice. There must be two different ones.
         max_length: The tokens to which the rows were cut.
         num_names: How many of the last rows are the names of labels.
+        weights: The weight of each row that is no name. Only their ratios count.
         check_stop: Is called before each fit.
     """
     features_ND = normalize_embeddings(embeddings_ND)
     targets_N = np.array(targets)
     num_rows = len(targets_N) - num_names
     weights_N = np.where(np.arange(len(targets_N)) < num_rows, 1.0, NAME_WEIGHT)
+    if weights is not None:
+        weights_N[:num_rows] = np.array(weights) / np.mean(weights)  # larger weights would weaken the penalty
 
-    c = _choose_c(features_ND[:num_rows], targets_N[:num_rows], check_stop)
+    c = _choose_c(features_ND[:num_rows], targets_N[:num_rows], weights_N[:num_rows], check_stop)
     check_stop()
     regression = _fit(features_ND, targets_N, c, weights_N)
 
@@ -80,12 +84,14 @@ def fit_head(
     return DecisionHead(weight_CD, bias_C, max_length)
 
 
-def _choose_c(features_ND: np.ndarray, targets_N: np.ndarray, check_stop: Callable[[], None]) -> float:
+def _choose_c(
+    features_ND: np.ndarray, targets_N: np.ndarray, weights_N: np.ndarray, check_stop: Callable[[], None]
+) -> float:
     """The candidate that gets the most held-out rows right. The temperature corrects the confidence afterwards."""
     stride = -(-len(targets_N) // MAX_SEARCH_ROWS)
     rows = np.argsort(targets_N, kind="stable")[::stride]  # sorted, so that a label's rows are spread over the folds
 
-    num_right = dict.fromkeys(C_VALUES, 0)
+    num_right = dict.fromkeys(C_VALUES, 0.0)
     for fold in range(NUM_FOLDS):
         held_out = rows[fold::NUM_FOLDS]
         others = np.setdiff1d(rows, held_out)
@@ -93,14 +99,13 @@ def _choose_c(features_ND: np.ndarray, targets_N: np.ndarray, check_stop: Callab
             continue
         for c in C_VALUES:
             check_stop()
-            predicted = _fit(features_ND[others], targets_N[others], c).predict(features_ND[held_out])
-            num_right[c] += int((predicted == targets_N[held_out]).sum())
+            regression = _fit(features_ND[others], targets_N[others], c, weights_N[others])
+            is_right = regression.predict(features_ND[held_out]) == targets_N[held_out]
+            num_right[c] += float(weights_N[held_out][is_right].sum())
     return max(C_VALUES, key=lambda c: num_right[c])
 
 
-def _fit(
-    features_ND: np.ndarray, targets_N: np.ndarray, c: float, weights_N: np.ndarray | None = None
-) -> LogisticRegression:
+def _fit(features_ND: np.ndarray, targets_N: np.ndarray, c: float, weights_N: np.ndarray) -> LogisticRegression:
     from sklearn.exceptions import ConvergenceWarning
     from sklearn.linear_model import LogisticRegression
 

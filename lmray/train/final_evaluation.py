@@ -344,7 +344,7 @@ def _fit_head(trainer: FinishedTrainer, label: str, model: torch.nn.Module) -> D
             rows,
             batch_size=batch_size,
             device=ctx.device,
-            progress=lambda done: _report_or_stop(ctx, f"{label}: head", done, len(rows)),
+            progress=lambda done: _report_or_stop(ctx, f"{label}: head", done, len(rows.examples)),
             check_stop=partial(check_stop, ctx),
         )
 

@@ -5,19 +5,18 @@ Shapes: N training rows, D the embedding.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import numpy as np
 import torch
 
-from lmray.data.base import Example
 from lmray.data.tokenization.decisions import get_input
 from lmray.errors import DivergenceError
 from lmray.evaluate.head_fit import fit_head, spell_choice
 from lmray.job import TrainJob
 from lmray.models.pooling.head import DecisionHead, encode_inputs
 from lmray.models.pooling.pooler import Pooler
-from lmray.train.planning.pooling import get_head_length
+from lmray.train.planning.pooling import HeadRows, get_head_length
 
 CHUNK_ROWS = 4096
 """Rows that are tokenized and embedded at once, which bounds what the device holds."""
@@ -27,7 +26,7 @@ def embed_and_fit_head(
     job: TrainJob,
     model: torch.nn.Module,
     pooler: Pooler,
-    rows: Sequence[Example],
+    rows: HeadRows,
     *,
     batch_size: int,
     device: str,
@@ -45,8 +44,9 @@ def embed_and_fit_head(
     width = pooler.encoder.spec.truncate_dim
 
     indices = {label: index for index, label in enumerate(question.labels)}
-    texts = [get_input(row) for row in rows]
-    targets = [indices[row.completion] for row in rows]
+    texts = [get_input(row) for row in rows.examples]
+    targets = [indices[row.completion] for row in rows.examples]
+    num_rows = len(texts)
     for index in sorted(set(targets)):  # a name alone is too little to answer with its choice
         if name := spell_choice(question.choices[index]):
             texts.append(name)
@@ -60,7 +60,7 @@ def embed_and_fit_head(
             encode_inputs(pooler.encoder, texts[first : first + CHUNK_ROWS], max_length),
             batch_size=batch_size,
             device=device,
-            progress=lambda num_done, first=first: progress(min(first + num_done, len(rows))),
+            progress=lambda num_done, first=first: progress(min(first + num_done, num_rows)),
         )
         chunks.append(pooled[:, :width].float().cpu().numpy())
 
@@ -76,6 +76,7 @@ def embed_and_fit_head(
         targets,
         num_choices=len(indices),
         max_length=max_length,
-        num_names=len(texts) - len(rows),
+        num_names=len(texts) - num_rows,
+        weights=rows.weights,
         check_stop=check_stop,
     )

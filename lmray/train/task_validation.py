@@ -63,7 +63,7 @@ class TaskValidator:
             batch_size = collator.micro_batch
         self._args = make_task_args(job, self._task).model_copy(update={"batch_size": batch_size})
 
-        self._head_rows = sample_head_rows(prepared.examples.train, VALIDATION_HEAD_ROWS) if job.fits_head else ()
+        self._head_rows = sample_head_rows(prepared.examples.train, VALIDATION_HEAD_ROWS) if job.fits_head else None
         self._shared_rows = prepared.eval_sequences if shares_loss_pass(job, prepared) else None
         self._recorder: DecisionRecorder | None = None
 
@@ -144,15 +144,16 @@ class TaskValidator:
     def _fit_head(self) -> DecisionTarget:
         """Every rank embeds all rows, so that ranks with sharded weights take the same passes."""
         question = self._job.data.question
-        assert question is not None and self._data.pooler is not None
+        rows = self._head_rows
+        assert question is not None and rows is not None and self._data.pooler is not None
         head = embed_and_fit_head(
             self._job,
             self._policy.model,
             self._data.pooler,
-            self._head_rows,
+            rows,
             batch_size=self._args.batch_size,
             device=self._ctx.device,
-            progress=lambda done: self._report_progress("head", done, len(self._head_rows)),
+            progress=lambda done: self._report_progress("head", done, len(rows.examples)),
             check_stop=partial(HEARTBEAT.beat, "validation: fitting the head"),  # the ranks stop only together
         )
         return DecisionTarget(PosedQuestion.for_head(question), fits_temperature=True, head=head)

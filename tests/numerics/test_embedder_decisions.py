@@ -21,7 +21,7 @@ from lmray.models.chat import DECISION_FILE, HEAD_FILE
 from lmray.programs import open_local_context, run_program
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
-from lmray.testing.jobs import curve, run_here
+from lmray.testing.jobs import curve, run_here, write_jsonl
 from lmray.train import head as head_module
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.pooling import MIN_ROWS_PER_LABEL, sample_head_rows
@@ -239,5 +239,22 @@ def test_rows_of_one_label_are_refused(encoder, tmp_path):
 def test_a_sample_for_a_head_keeps_the_shares_and_the_rare_labels():
     labels = ["a"] * 1500 + ["b"] * 470 + ["c"] * 27 + ["d"] * 3
     rows = [Example(({"role": "assistant", "content": label},), "row", {}) for label in labels]
-    counts = Counter(row.completion for row in sample_head_rows(rows, 200))
+    counts = Counter(row.completion for row in sample_head_rows(rows, 200).examples)
     assert counts == {"a": 150, "b": 47, "c": MIN_ROWS_PER_LABEL, "d": 3}
+
+
+@pytest.mark.parametrize("heavier", ["card", "fee"])
+def test_the_head_follows_the_source_with_the_greater_weight(encoder, tmp_path, heavier):
+    texts = [row["text"] for row in make_decisions(12)]
+    sources = []
+    for label in ("card", "fee"):
+        path = write_jsonl(tmp_path / f"{label}.jsonl", [{"text": text, "label": label} for text in texts])
+        mapping = {"name": "decision", "choices": ["card", "fee"]}
+        sources.append({"source": str(path), "mapping": mapping, "weight": 4 if label == heavier else 1})
+    changes = {"data__train": sources, "data__eval": None, "evaluate": {"tasks": []}, "train__max_steps": 1}
+    folder = Path(run_here(make_decision_job(encoder, tmp_path, **changes), tmp_path / "scratch").details["model"])
+
+    head = read_head(folder)
+    odds_EC = np.exp(load_theirs(folder).encode_query(texts) @ head["weight"].T + head["bias"])
+    shares_E = odds_EC[:, ["card", "fee"].index(heavier)] / odds_EC.sum(axis=1)
+    assert shares_E.mean() == pytest.approx(0.8, abs=0.05)  # the labels' names pull a little

@@ -5,9 +5,11 @@ from __future__ import annotations
 import random
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
+
+import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.batching.pooling_rows import PoolingDataset, tokenize_rows
@@ -35,6 +37,15 @@ VALIDATION_HEAD_ROWS = 2000
 """Likewise for the head that a validation fits during training."""
 MIN_ROWS_PER_LABEL = 16
 """A sample for a head has this many rows of a rare label, or all."""
+
+
+@dataclass(frozen=True)
+class HeadRows:
+    """The rows on which a head is fitted."""
+
+    examples: Sequence[Example]
+    weights: Sequence[int]
+    """How often an epoch has each example, by the `weight` of its source."""
 
 
 def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
@@ -84,13 +95,14 @@ def get_head_length(job: TrainJob, encoder: TextEncoder) -> int:
     return min(job.data.max_length, spec.lengths.get("query", spec.max_length))
 
 
-def sample_head_rows(examples: Sequence[Example], max_rows: int) -> Sequence[Example]:
+def sample_head_rows(examples: Sequence[Example], max_rows: int) -> HeadRows:
     """The rows on which a head is fitted: all `examples`, or about `max_rows`, in which the labels keep their shares.
 
-    A row counts once, whatever the weight of its source. The sample depends on no seed, so that trials compare."""
-    rows, _ = deduplicate(examples)
+    A row that its source's weight repeats is listed once. The sample depends on no seed, so that trials compare."""
+    rows, order = deduplicate(examples)
+    weights: list[int] = [1] * len(rows) if order is None else np.bincount(order).tolist()
     if len(rows) <= max_rows:
-        return rows
+        return HeadRows(rows, weights)
 
     by_label = defaultdict[str, list[int]](list)
     for index, row in enumerate(rows):
@@ -100,7 +112,8 @@ def sample_head_rows(examples: Sequence[Example], max_rows: int) -> Sequence[Exa
     for members in by_label.values():
         count = max(MIN_ROWS_PER_LABEL, round(len(members) * max_rows / len(rows)))
         chosen += generator.sample(members, min(count, len(members)))
-    return [rows[index] for index in sorted(chosen)]
+    chosen.sort()
+    return HeadRows([rows[index] for index in chosen], [weights[index] for index in chosen])
 
 
 def describe_head(job: TrainJob, encoder: TextEncoder, num_rows: int) -> dict[str, str]:

@@ -29,6 +29,11 @@ def test_a_name_outweighs_a_single_row():
     assert np.exp(head.compute_logprobs(AXES[[2]]))[0, 1] == pytest.approx(2 / 3, abs=0.03)
 
 
+def test_equal_weights_change_nothing():
+    heads = [fit_head(AXES, [0, 1, 0, 1], num_choices=2, max_length=9, weights=one) for one in (None, [3] * 4)]
+    np.testing.assert_array_equal(heads[0].weight_CD, heads[1].weight_CD)
+
+
 @pytest.mark.parametrize(
     ("choice", "words"),
     [("card_arrival", "card arrival"), ("lostCard", "lost Card"), ("請求", "請求"), ("12", None), (True, None)],
