@@ -48,8 +48,11 @@ DEFAULT_TEACHER = SMALL_TEACHER.source
 LANGUAGE_TASKS: tuple[ModelTask, ...] = ("generate", "decide", "reward")
 """The tasks of the artifacts whose base model is a language model."""
 NODE_SELECTORS = ("accelerator_type", "label_selector")
-ROW_OVERRIDES = ("data.train.", "data.eval.", "data.bad_rows=", "evaluate.group_by=", "evaluate.max_examples=")
-"""The overrides that choose the trained and the scored rows, for any model."""
+ROW_FIELDS = (
+    *("data.train", "data.train_fraction", "data.seed", "data.eval", "data.bad_rows"),
+    *("evaluate.group_by", "evaluate.max_examples"),
+)
+"""The fields that choose the trained and the scored rows, for any model."""
 
 
 def scaffold_training(
@@ -133,7 +136,8 @@ def _list_arguments(inputs: PipelineInputs, mapping: object, reading: Mapping[st
     from lmray.config.writer import to_inline_yaml
 
     words = ["lmray", "new", "train", *inputs.labeled]
-    words += [override for override in inputs.overrides if override.startswith(ROW_OVERRIDES)]
+    prefixes = tuple(name + mark for name in ROW_FIELDS for mark in ".=")
+    words += [override for override in inputs.overrides if override.startswith(prefixes)]
     if mapping is not None:
         words += ["--mapping", to_inline_yaml(mapping)]
     for source in inputs.eval:

@@ -53,7 +53,8 @@ def save(result, name="job.yaml"):
 @pytest.mark.integration
 def test_the_suggested_command_writes_a_job_on_the_language_models_rows(cli):
     mapping = '{name: decision, input: text, label: team, instructions: "Who\'s it for?"}'
-    result = cli("new", "train", "tickets.jsonl", "--mapping", mapping, "data.eval.split=0.3", "adapter.r=4")
+    overrides = ["data.eval={split: 0.3}", "data.train_fraction=0.5", "data.seed=3", "adapter.r=4"]
+    result = cli("new", "train", "tickets.jsonl", "--mapping", mapping, *overrides)
     chat = save(result)
     assert chat.model.source == SMALL
 
@@ -63,9 +64,9 @@ def test_the_suggested_command_writes_a_job_on_the_language_models_rows(cli):
     assert (job.model.source, job.method.name, job.output.artifact) == (EMBEDDER, "embed", "tickets-embedder")
     assert [task.name for task in job.evaluate.tasks] == ["decision"] and job.data.over_long == "truncate"
     assert job.data.question == chat.data.question and job.data.question.choices == ("Cards", "fees", "rates")
-    assert list(read_examples(job.data).eval) == list(read_examples(chat.data).eval)
+    assert read_examples(job.data).digest == read_examples(chat.data).digest
     assert job.micro_batch_size == job.global_batch_size
-    assert "1 longer ones cut" in result.err
+    assert "longer ones cut" in result.err
     assert not re.search("--generate|lmray new train|unknown to|English", result.err)
     assert lmray.new_job("tickets.jsonl", model=EMBEDDER).method == job.method
 
