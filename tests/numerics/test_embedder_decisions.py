@@ -202,6 +202,12 @@ def test_the_plan_counts_labels_and_long_inputs(encoder, tmp_path):
     assert "Which?" not in text and "Answer" not in text
 
 
+def test_the_plan_has_room_for_the_frozen_embedder(encoder, tmp_path):
+    jobs = [make_decision_job(encoder, tmp_path, evaluate__base=base) for base in (True, False)]
+    with_base, without = (make_plan(job).disk_bytes for job in jobs)
+    assert with_base["store"] - without["store"] == with_base["result"]
+
+
 @pytest.mark.parametrize(
     "changes", [{"data__over_long": "drop", "evaluate": {"tasks": []}}, {"evaluate": {"tasks": ["retrieval"]}}]
 )

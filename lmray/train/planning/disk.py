@@ -160,7 +160,8 @@ def _count_other_models(job: TrainJob, sizes: Mapping[str, int]) -> int:
     pruned = sizes["result"] * job.method.slices  # the base model of the recovery
     if job.train.max_steps == 0 and not _uses_bucket(job):  # the result links to its files
         pruned = 0
-    return sizes["best"] + pruned + _count_conversions(sizes)
+    frozen = sizes["result"] if job.fits_head and job.evaluate.base and job.evaluate.tasks else 0  # it may be kept
+    return sizes["best"] + pruned + frozen + _count_conversions(sizes)
 
 
 def _count_conversions(sizes: Mapping[str, int]) -> int:
