@@ -110,7 +110,7 @@ def scaffold_sweep(
     if prune:
         default = NUM_DENSE_TRIALS if tunes_first else NUM_PRUNING_TRIALS
     count, seconds = _parse_budget(budget, default)
-    findings = []
+    findings = _warn_of_frozen_embedder(job)
     if seconds is not None:
         workers = _estimate_concurrency(job, nodes)
         per_trial = time(_keep_trial_tasks(job, objective))
@@ -151,6 +151,14 @@ def scaffold_sweep(
         *([("time_budget_s", seconds, "then running trials are saved, and the best is picked")] if seconds else []),
     ]
     return Scaffold(_render(lines), tuple(findings))
+
+
+def _warn_of_frozen_embedder(job: TrainJob) -> list[str]:
+    """A run of `job` keeps the frozen embedder if that is better, but no trial scores its base model."""
+    if not job.fits_head:
+        return []
+    found = "the winner is a tuned embedder, even if the frozen one is better"
+    return [f"warning    {found}: compare it with the `base.*` scores of a run of the job itself"]
 
 
 def _name_best_metric(job: TrainJob, metric: str) -> Line:
@@ -224,6 +232,7 @@ def scaffold_base_models(
     trial_job = _keep_trial_tasks(job, Objective(metric, ""))
     findings, round_s = _describe_base_models(trial_job, sections, time)
     findings += _warn_of_few_rows(job, metric)
+    findings += _warn_of_frozen_embedder(job)
     count, seconds = _count_base_trials(budget, len(sections), round_s, _estimate_concurrency(job, nodes))
 
     ranges = [_choose_rate_range(with_values(job, {MODEL_KEY: section})) for section in sections]
