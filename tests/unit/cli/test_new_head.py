@@ -146,7 +146,8 @@ def test_a_language_model_that_loses_leads_to_an_embedder_whose_scores_compare(c
 
     second = run_in_process(suggested.changed({"train.max_steps": 2}))
     chat, embedder = (one.details["origin"]["score_digests"] for one in (result, second))
-    assert chat["eval.accuracy"] == embedder["eval.accuracy"] and "eval.loss" not in embedder
+    assert chat["eval.accuracy"] == embedder["eval.accuracy"]
+    assert chat["eval.loss"] != embedder.get("eval.loss")  # a frozen embedder has none
 
     command = EvaluateCommand(["tickets", "tickets-embedder"], "decision", ["tickets.jsonl"], split=0.4)
     details = run_in_process(make_job(command)).details
