@@ -46,7 +46,7 @@ from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, rea
 from lmray.models.vision.processor import require_image_processor
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.resume_check import check_same_plan, is_same_plan
-from lmray.store.storage.files import check_writable, read_json, sha256_file, sha256_json
+from lmray.store.storage.files import check_writable, read_json, sha256_json
 from lmray.store.storage.store import open_store, run_folder
 
 if TYPE_CHECKING:
@@ -299,7 +299,7 @@ def _read_input(job: BatchJob, model: ResolvedModel, plan: GeneratePlan | None) 
 
 def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     fields = _identity_fields(job)
-    model = ModelFacts(source=prepared.model.source, digest=_hash_model(prepared.model))
+    model = ModelFacts(source=prepared.model.source, digest=prepared.model.digest)
     adapters = {
         text: AdapterFacts(name=item.name, digest=item.digest) for text, item in sorted(prepared.adapters.items())
     }
@@ -316,13 +316,6 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     run_key = sha256_json([fields, model.digest, data.digest, digests])
     num_shards = -(-len(prompts) // job.output.shard_size)
     return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards)
-
-
-def _hash_model(model: ResolvedModel) -> str:
-    """The digest of the weights, and of an embedder's head: all routers on a frozen embedder have the same weights."""
-    if not (model.folder / HEAD_FILE).is_file():
-        return model.digest
-    return sha256_json([model.digest, sha256_file(model.folder / HEAD_FILE), sha256_file(model.folder / DECISION_FILE)])
 
 
 def plan_generation(job: BatchJob) -> GeneratePlan:
