@@ -125,7 +125,7 @@ def describe_head(job: TrainJob, encoder: TextEncoder, num_rows: int) -> dict[st
     reason = f"linear, for {len(question.choices)} labels, fitted on {rows} after the last step"
     reason += f"; inputs are cut to {get_head_length(job, encoder)} tokens"
     if job.evaluate.tasks and job.evaluate.base:
-        reason += "; the base model is kept if tuning does not help"
+        reason += "; if tuning does not help, a base model that can give these labels is kept"
     return {"head": reason}
 
 

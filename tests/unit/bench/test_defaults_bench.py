@@ -12,6 +12,7 @@ from lmray.config import dump
 from lmray.data.base import Example
 from lmray.job import TrainJob
 from lmray.testing.jobs import write_jsonl
+from tests.pooling_models import WORDS, save_model
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 import defaults
@@ -95,6 +96,20 @@ def test_the_baselines_stand_below_the_arms_with_their_own_lead(tmp_path, tiny_m
     assert float(generated[3]) < 0.7
     assert frequent[0] == "most frequent label" and frequent[3].startswith("0.333")
     assert linear[3].startswith("1.000 (+") and linear[3].endswith("better") and linear[4] == "-"
+
+
+@pytest.mark.slow
+def test_both_routers_are_asked_at_an_endpoint_beside_the_frozen_embedder(tmp_path, tiny_model, monkeypatch):
+    monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "store"))
+    rows = [{"text": f"{WORDS[n % 3]} " * 9 + str(n), "category": "abc"[n % 3] * 3} for n in range(60)]
+    embedder = save_model(tmp_path / "embedder", "encoder")
+    bench = defaults.Bench(tmp_path, str(tiny_model), threads=1, seed=0)
+
+    table = defaults.measure_router(bench, Splits(rows[:30], rows[30:]), str(embedder))
+    tuned, language_model, frozen, frozen_on_all = [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
+    assert min(float(row[1].split()[0]) for row in (tuned, frozen, frozen_on_all)) > 0.9
+    assert float(tuned[2]) > 0 and float(language_model[2]) > 0
+    assert frozen_on_all[0].endswith("30 rows") and not frozen[0].endswith("30 rows")
 
 
 def test_the_benchmark_of_suspects_finds_changed_labels_only_if_the_texts_tell_them():
