@@ -57,7 +57,7 @@ from lmray.train.planning.prepare import read_job_examples
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from defaults_data import Splits, read_calls, split_json, split_labels, split_pairs, split_text
-from defaults_router import MAX_LENGTH, NUM_CLIENTS, ask_endpoints, format_accuracy, predict_frozen
+from defaults_router import NUM_CLIENTS, ask_endpoints, format_accuracy, predict_frozen
 
 ROUTER = "router"
 ROUTER_ROWS = (616, 1001)
@@ -291,7 +291,7 @@ def measure_router(bench: Bench, splits: Splits, embedder: str) -> str:
     job = lmray.new_job(rows, model=embedder, name="generated", local=True)
     tuned, _ = bench.train(ROUTER, job)
 
-    engine = {"name": "native", "max_batch_size": NUM_CLIENTS, "max_length": MAX_LENGTH}
+    engine = {"name": "native", "max_batch_size": NUM_CLIENTS}
     sections = {
         tuned: {"model": {"source": f"artifact:{tuned}"}},
         language_model: {"model": {"source": bench.model}, "adapters": [{"artifact": language_model}]},

@@ -25,7 +25,6 @@ from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
 from lmray.teams.app import build_gateway_app
 
-MAX_LENGTH = 256
 C_VALUES = (1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 
 
@@ -69,7 +68,8 @@ async def ask_endpoints(jobs: Mapping[str, ServeJob], texts: Sequence[str], thre
             live = LiveEngine(engine, plan)
             await live.start()
 
-            gateway = build_gateway_app(plan, LocalReplica(live), {}, max_length=MAX_LENGTH, max_concurrent=NUM_CLIENTS)
+            replica = LocalReplica(live)
+            gateway = build_gateway_app(plan, replica, {}, max_length=plan.max_length, max_concurrent=NUM_CLIENTS)
             client = httpx.AsyncClient(transport=httpx.ASGITransport(gateway), base_url="http://127.0.0.1")
             await stack.enter_async_context(client)
             card = (await client.get(f"/v1/models/{name}")).raise_for_status().json()

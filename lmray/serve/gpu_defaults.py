@@ -201,7 +201,7 @@ def resolve_engine(job: SingleModelJob, plan: ServePlan) -> SingleModelJob:
 def get_engine_name(job: SingleModelJob, plan: ServePlan) -> str:
     """The engine that runs, also where the job says `auto` or `best_available`."""
     name = apply_choice(job, plan.engine_choice).engine.name
-    if name != "auto":
+    if name not in ("auto", "native"):
         return name
     return "pooling" if plan.pooling else "native"
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from lmray.job.serve import SingleModelJob
 
 _GENERAL_MODEL_FIELDS = ("source", "revision", "dtype")
-_GENERAL_AUTO_FIELDS = ("max_batch_size", "max_length", "max_adapters")
+_GENERAL_NATIVE_FIELDS = ("max_batch_size", "max_length", "max_adapters")
 _UNBINDING = {
     "engine.name": "set `engine: best_available`",
     "adapters": "move the other adapters to an entry of `models` with their base model",
@@ -53,13 +53,13 @@ def list_binding_fields(job: SingleModelJob, model_name: str) -> tuple[str, ...]
 
     engine = job.engine
     fields = []
-    if engine.name not in ("best_available", "auto", "vllm"):
+    if engine.name not in ("best_available", "auto", "native", "vllm"):
         fields.append("engine.name")
     if get_fixed_length(job) not in (None, DEFAULT_MAX_LENGTH):
         fields.append("engine.max_length")
-    if engine.name == "auto":
+    if engine.name in ("auto", "native"):
         for name, field in type(engine).model_fields.items():
-            if name not in _GENERAL_AUTO_FIELDS and getattr(engine, name) != field.default:
+            if name not in _GENERAL_NATIVE_FIELDS and getattr(engine, name) != field.default:
                 fields.append(f"engine.{name}")
 
     changed = job.model.model_dump(exclude_defaults=True)

@@ -44,6 +44,9 @@ from lmray.inference.engines.base import (
     get_context_length,
     get_vocab_size,
 )
+from lmray.inference.engines.pooling import Pooling
+from lmray.models.chat import HEAD_FILE
+from lmray.models.pooling.spec import LABELS, PoolingTask, get_pooling_task
 from lmray.models.spec import ModelSpec
 from lmray.models.vision.image import Image
 
@@ -61,7 +64,8 @@ logger = get_logger(__name__)
 
 
 class Native(EngineConfig):
-    """Runs the model in this process, with continuous batching and multi-LoRA."""
+    """Runs the model in this process, with continuous batching and multi-LoRA. For an embedder that decides, it
+    is `pooling`, so that a job serves decision models of both kinds."""
 
     excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key.union(
         {"max_prefill_tokens", "cache_tokens", "speculation", "torch_compile"}
@@ -176,9 +180,28 @@ class Native(EngineConfig):
         if model.quantization and self.speculation is not None:
             raise ValueError("speculative decoding needs unquantized weights; hint: remove `engine.speculation`")
 
+    def choose_pooling(self, folder: Path, source: str) -> PoolingTask | None:
+        return "embed" if (folder / HEAD_FILE).is_file() else None
+
+    def fit_to(self, model: HFModel) -> EngineConfig:
+        if task := get_pooling_task(model.config):
+            return self._to_pooling(task).fit_to(model)
+        return super().fit_to(model)
+
+    def _to_pooling(self, task: PoolingTask) -> Pooling:
+        """Raises ConfigError for a field that only generation has."""
+        for name, field in Native.model_fields.items():
+            if name not in Pooling.model_fields and getattr(self, name) != field.default:
+                raise ConfigError(f"engine.{name}", f"does not apply to {LABELS[task]}", hint="remove it")
+        return Pooling(max_batch_size=self.max_batch_size, max_length=self.max_length)
+
     def check(self, model: HFModel, adapters: Mapping[str, Path]) -> None:
         from lmray.inference.engines._native.slot_core import check_model
         from lmray.models.loading.adapter_folder import read_adapter_folder
+
+        if task := get_pooling_task(model.config):
+            self._to_pooling(task).check(model, adapters)
+            return
 
         check_model(model, self.max_length)
         self._check_paged_features(self._find_unpaged_reason(model))
@@ -212,6 +235,10 @@ class Native(EngineConfig):
         threads: int,
         tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> Engine:
+        if task := get_pooling_task(model.config):
+            pooling = self._to_pooling(task)
+            return pooling.start(model, stop_token_ids=stop_token_ids, threads=threads, tokenizer=tokenizer)
+
         from lmray.inference.engines._native.paged_core import PagedCore
         from lmray.inference.engines._native.worker import NativeEngine
 

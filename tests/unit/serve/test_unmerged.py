@@ -239,10 +239,11 @@ def deciders(tmp_path, tiny_model) -> list[Artifact]:
 
 
 @pytest.mark.integration
-def test_embedders_with_a_head_and_language_models_replace_each_other(embed, deciders):
+@pytest.mark.parametrize("changes", [{}, {"engine": "native"}])
+def test_embedders_with_a_head_and_language_models_replace_each_other(changes, embed, deciders):
     adapter, full = deciders
     first = embed(1)
-    endpoint = Endpoint("router")
+    endpoint = Endpoint("router", changes=changes)
     assert endpoint.get_served_ref() == first.ref
 
     for version in (adapter, embed(2), first, full, first):
@@ -258,7 +259,7 @@ def test_embedders_with_a_head_and_language_models_replace_each_other(embed, dec
 @pytest.mark.parametrize(
     ("changes", "field"),
     [
-        ({"engine": "native"}, "engine.name"),
+        ({"engine": {"name": "native", "max_prefill_tokens": 64}}, "engine.max_prefill_tokens"),
         ({"engine.max_length": 128}, "engine.max_length"),
         ({"adapters": [{"artifact": "router", "stage": "production", "canary": {}}]}, "adapters.0.canary"),
     ],
