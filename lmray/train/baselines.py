@@ -148,15 +148,14 @@ def make_embedder_run(job: TrainJob, source: str, num_train: int, num_eval: int)
             overrides[key] = value
 
     draft = job.model_copy(update={"method": Embed(), "adapter": Full()})
-    workload = Workload(num_train, num_train, num_eval, num_parameters=SMALL_EMBEDDER.download_bytes // 4).with_method(
-        draft
-    )
+    num_parameters = SMALL_EMBEDDER.download_bytes // 4  # it is stored in float32
+    workload = Workload(num_train, num_train, num_eval, num_parameters=num_parameters).with_method(draft)
     chosen = select_by_decisions(keep_saving_by_steps(choose_settings(workload)), num_eval)
     overrides["train"] = "null"
-    overrides["train.global_batch_size"] = str(chosen.global_batch_size)
     overrides["train.per_device_train_batch_size"] = str(chosen.global_batch_size)
-    for name in chosen.reasons:
-        overrides[f"train.{name}"] = to_inline_yaml(getattr(chosen, name))
+    for name in ("global_batch_size", *chosen.reasons):
+        field = f"train.{name}"
+        overrides[field] = to_inline_yaml(getattr(chosen, name))
     return NextRun(
         purpose="train an embedder with a linear head, which is cheaper and often better", overrides=overrides
     )
