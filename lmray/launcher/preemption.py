@@ -14,6 +14,15 @@ from pathlib import Path
 from lmray.store.storage.files import write_atomic
 
 INBOX_VARIABLE = "LMRAY_PREEMPTION_INBOX"
+JOB_PREFIX = "job:"
+"""Precedes a job's id where an endpoint's name usually stands, in a notice and in `preempted_by`."""
+
+
+def describe_claimant(name: str) -> str:
+    """The endpoint or job that `Notice.endpoint` names, as a message calls it."""
+    if name.startswith(JOB_PREFIX):
+        return f"job {name.removeprefix(JOB_PREFIX)}"
+    return f"endpoint `{name}`"
 
 
 @dataclass(frozen=True)

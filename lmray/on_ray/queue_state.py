@@ -28,14 +28,13 @@ from lmray.on_ray.cluster_state import (
     parse_nodes,
     read_request,
 )
+from lmray.on_ray.markers import PREEMPTED_FILE as PREEMPTED_FILE
+from lmray.on_ray.markers import STARTED_FILE as STARTED_FILE
+from lmray.on_ray.markers import MarkerListing
 from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.endpoints import Endpoint, Replica
 from lmray.scheduling.queue import HAD_TURN_KEY, PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest, parse_request
 
-STARTED_FILE = "job-started-{}"
-"""An empty file beside the log of a submission that has left the queue, by its id. One listing shows all of a node."""
-PREEMPTED_FILE = STARTED_FILE + ".preempted"
-"""The same for a submission that has been preempted. Its name puts it into that listing."""
 GROUPS_PATH = (
     "/api/v0/placement_groups?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=CREATED"
 )
@@ -87,26 +86,30 @@ class QueueReader:
             self._deployed = self._read_deployed()
         return QueueState(jobs, cluster, self._deployed)
 
-    def _list_markers(self, node_ids: Iterable[str]) -> set[str]:
+    def _list_markers(self, node_ids: Iterable[str]) -> MarkerListing:
         names = set[str]()
         for node_id in node_ids:
             query = urlencode({"node_id": node_id, "glob": STARTED_FILE.format("*")})
             by_category = self._fetch(f"/api/v0/logs?{query}")["data"]["result"]
             names.update(*by_category.values())
-        return names
+        return MarkerListing(names)
 
-    def _to_job(self, submission: Mapping[str, Any], markers: set[str]) -> QueuedJob:
+    def _to_job(self, submission: Mapping[str, Any], markers: MarkerListing) -> QueuedJob:
         id = submission["submission_id"]
         metadata = submission["metadata"]
         request = read_request(submission, time.time() * 1000)
         is_published = parse_request(metadata) is not None
         is_fifo = is_published and PRIORITY_KEY not in metadata
 
-        has_started = STARTED_FILE.format(id) in markers
+        has_started = markers.has(STARTED_FILE, id)
         if is_fifo and request is not None and request.workers:
             has_started = self._has_driver(submission)
         if has_started and not is_published and LMRAY_ENTRYPOINT.search(submission["entrypoint"] or ""):
             request = None  # it holds something, and its record will say what
+
+        num_workers = markers.count_workers(id)
+        if request is not None and num_workers is not None:  # only the job's ending is left
+            request = replace(request, workers=num_workers, max_workers=num_workers)
 
         variables = (submission["runtime_env"] or {}).get("env_vars") or {}
         return QueuedJob(
@@ -117,7 +120,7 @@ class QueueReader:
             is_fifo=is_fifo,
             is_shared=SHARED_VARIABLE in variables,
             had_turn=HAD_TURN_KEY in metadata,
-            was_preempted=PREEMPTED_KEY in metadata or PREEMPTED_FILE.format(id) in markers,
+            was_preempted=PREEMPTED_KEY in metadata or markers.has(PREEMPTED_FILE, id),
         )
 
     def _has_driver(self, submission: Mapping[str, Any]) -> bool:

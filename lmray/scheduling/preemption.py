@@ -49,6 +49,8 @@ class Lease:
     """The time from `started_s` to the first step; None until then."""
     preempted_by: str = ""
     """The endpoint for which the job has been told to give these resources back."""
+    save_cost_s: float = 0.0
+    """The time that the workers are expected to need for committing a checkpoint; 0 if they save nothing large."""
 
     @property
     def gpus(self) -> float:
@@ -74,6 +76,16 @@ class Preemption:
 
     lease: Lease
     endpoint: str
+
+
+@dataclass(frozen=True)
+class ReplicaWait:
+    """Why a replica has no resources yet."""
+
+    reason: str
+    """Such as "waits for 1 GPU, held by job a-1 (7 GPUs) and endpoint `chat` (1 GPU)"."""
+    is_starved: bool
+    """Whether nothing can give way to the replica, now or after an exemption, and no node may come."""
 
 
 def choose_preemptions(

@@ -21,7 +21,14 @@ from lmray.on_ray.lease_board import EndpointPost, JobPost
 from lmray.on_ray.leases import keep_posting
 from lmray.on_ray.placement import read_free_nodes
 from lmray.on_ray.queue_state import list_deployments, read_replica_request, to_worker_request
-from lmray.scheduling.preemption import Lease, PendingReplica, Preemption, choose_preemptions, compute_save_deadline_s
+from lmray.scheduling.preemption import (
+    Lease,
+    PendingReplica,
+    Preemption,
+    ReplicaWait,
+    choose_preemptions,
+    compute_save_deadline_s,
+)
 from lmray.scheduling.queue import ResourceRequest
 
 POLL_S = 1.0
@@ -50,7 +57,11 @@ class Preemptor:
         *,
         keeps_room: Callable[[], bool] = lambda: False,
         clock: Callable[[], float] = time.time,
+        on_waits: Callable[[Mapping[str, ReplicaWait]], None] = lambda waits: None,
     ):
+        self._on_waits = on_waits
+        """Called after each poll with the wait of each application's first waiting replica, by the application's
+        name. The name is empty while a new endpoint waits for the nodes of its first replicas."""
         self._endpoint = endpoint
         self._list_waiting = list_waiting
         self._keeps_room = keeps_room
