@@ -11,11 +11,10 @@ import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from lmray.scheduling.preemption import JOB_PREFIX as JOB_PREFIX
 from lmray.store.storage.files import write_atomic
 
 INBOX_VARIABLE = "LMRAY_PREEMPTION_INBOX"
-JOB_PREFIX = "job:"
-"""Precedes a job's id where an endpoint's name usually stands, in a notice and in `preempted_by`."""
 
 
 def describe_claimant(name: str) -> str:

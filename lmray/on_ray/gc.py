@@ -18,7 +18,7 @@ from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, LOG_FILE, RECORD_FILE, get_log_folder
 from lmray.on_ray.jobs.client import connect, convert_api_errors
 from lmray.on_ray.jobs.command import KIND as COMMAND_KIND
-from lmray.on_ray.queue_state import PREEMPTED_FILE, STARTED_FILE
+from lmray.on_ray.markers import JobMarkers
 from lmray.store.storage.cache_gc import CacheEntry, CacheSurvey, remove_entries, survey_cache
 
 T = TypeVar("T")
@@ -108,9 +108,11 @@ def remove_submission_files(folder: Path, ids: Collection[str], kept: Collection
     """Removes the files of each of `ids` from a node's log `folder`. A command of `--address` removes the submissions
     of earlier ones but not their logs, so those of the commands that are not `kept` go too."""
     for id in ids:
-        for pattern in (LOG_FILE, RECORD_FILE, STARTED_FILE, PREEMPTED_FILE):
-            if "/" not in id:  # a user may choose any id
-                (folder / pattern.format(id)).unlink(missing_ok=True)
+        if "/" in id:  # a user may choose any id
+            continue
+        JobMarkers(id, folder).clear()
+        for pattern in (LOG_FILE, RECORD_FILE):
+            (folder / pattern.format(id)).unlink(missing_ok=True)
 
     kept_logs = set(map(LOG_FILE.format, kept))
     for log in folder.glob(LOG_FILE.format(f"{COMMAND_KIND}-{'[0-9a-f]' * 12}")):

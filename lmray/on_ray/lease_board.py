@@ -1,8 +1,9 @@
 """What drivers tell each other about preemption, through the cluster's key-value store. Imports no torch.
 
-A job's driver posts its leases, an endpoint's driver posts its waiting replicas, and each post has one writer. The post
-of a dead driver is void. An endpoint's driver also leaves a notice for each lease that it takes. Nothing here has to
-outlive the head: the workers that a lease stands for do not either.
+A job's driver posts its leases and its pending workers, an endpoint's driver posts its waiting replicas, and each post
+has one writer. The post of a dead driver is void. A driver also leaves a notice for each lease of a job that it takes.
+Nothing here has to outlive the head: the workers that a lease stands for do not either. Earlier releases read the same
+posts, so a post may gain fields, but its leases no kinds.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import json
 import secrets
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import ray
@@ -20,7 +21,7 @@ from lmray.launcher.preemption import Notice
 from lmray.on_ray import private
 from lmray.on_ray.driver_log import NAMESPACE
 from lmray.scheduling.endpoints import Replica
-from lmray.scheduling.preemption import Lease, PendingReplica
+from lmray.scheduling.preemption import Lease, PendingReplica, PendingWorkers, Rank
 from lmray.scheduling.queue import ResourceRequest
 
 FRESH_S = 5.0
@@ -28,6 +29,7 @@ FRESH_S = 5.0
 _JOBS = "preemption/jobs/"
 _ENDPOINTS = "preemption/endpoints/"
 _NOTICES = "preemption/notices/"
+_CONTROLLER = "preemption/controller"
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,8 @@ class JobPost:
     """The minimum workers of an elastic job that is not preemptible. Ray frees them too while the job shrinks."""
     wanted_trials: int | None = None
     """A sweep's entry in the argument `wanted` of `share_idle_room`."""
+    pending: tuple[PendingWorkers, ...] = ()
+    """What the driver has asked Ray for, and not got yet."""
 
 
 @dataclass(frozen=True)
@@ -50,6 +54,8 @@ class EndpointPost:
     pending: tuple[PendingReplica, ...] = ()
     is_preempting: bool = False
     """Whether resources are being freed for the endpoint, or have been and are yet to be taken."""
+    holds: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The applications that start no replica above their minimum meanwhile, each with the actors that must stop."""
 
 
 def make_post_id() -> str:
@@ -76,7 +82,11 @@ def read_job_posts() -> list[JobPost]:
     for tree in _read_live(_JOBS):
         leases = tuple(_decode_lease(lease, notices) for lease in tree["leases"])
         kept = tuple(_decode_lease(lease, notices) for lease in tree["kept"])
-        posts.append(JobPost(tree["job_id"], leases, kept, tree["wanted_trials"]))
+        pending = [
+            PendingWorkers(one["job_id"], _decode_request(one["request"]), one["since_s"])
+            for one in tree.get("pending", ())
+        ]
+        posts.append(JobPost(tree["job_id"], leases, kept, tree["wanted_trials"], tuple(pending)))
     return posts
 
 
@@ -95,8 +105,30 @@ def read_wanted_trials() -> dict[str, int]:
 
 def read_pending_replicas() -> list[PendingReplica]:
     """The waiting replicas of all endpoints."""
-    replicas = [replica for tree in _read_live(_ENDPOINTS) for replica in tree["pending"]]
-    return [PendingReplica(one["endpoint"], _decode_request(one["request"]), one["since_s"]) for one in replicas]
+    return [_decode_replica(replica) for tree in _read_live(_ENDPOINTS) for replica in tree["pending"]]
+
+
+def read_pending_workers() -> list[PendingWorkers]:
+    """The pending workers of all admitted jobs."""
+    return [workers for post in read_job_posts() for workers in post.pending]
+
+
+def read_holds() -> dict[str, set[str]]:
+    """The `EndpointPost.holds` of all endpoints together."""
+    holds: dict[str, set[str]] = {}
+    for tree in _read_live(_ENDPOINTS):
+        for application, actors in tree.get("holds", {}).items():
+            holds.setdefault(application, set()).update(actors)
+    return holds
+
+
+def announce_controller(actor_id: str) -> None:
+    """Says that Ray Serve's controller obeys `read_holds`. One that another program or release has started does not."""
+    private.write_value(NAMESPACE, _CONTROLLER, actor_id.encode())
+
+
+def is_controller_announced(actor_id: str) -> bool:
+    return private.read_value(NAMESPACE, _CONTROLLER) == actor_id.encode()
 
 
 def is_replica_waiting() -> bool:
@@ -149,9 +181,17 @@ def _decode_lease(tree: Mapping[str, Any], notices: Mapping[str, Notice]) -> Lea
         priority=tree["priority"],
         started_s=tree["started_s"],
         start_cost_s=tree["start_cost_s"],
+        save_cost_s=tree.get("save_cost_s", 0.0),
     )
     notice = notices.get(lease.id)
     return lease if notice is None else replace(lease, preempted_by=notice.endpoint)
+
+
+def _decode_replica(tree: Mapping[str, Any]) -> PendingReplica:
+    replica = PendingReplica(tree["endpoint"], _decode_request(tree["request"]), tree["since_s"])
+    if "rank" not in tree:
+        return replica
+    return replace(replica, rank=Rank(tree["rank"]), application=tree["application"], name=tree["name"])
 
 
 def _decode_request(tree: Mapping[str, Any]) -> ResourceRequest:

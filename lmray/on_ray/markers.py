@@ -48,6 +48,12 @@ class JobMarkers:
         name = f"{STARTED_FILE.format(self.id)}.{_PASSED}-{secrets.token_hex(4)}" if ids else None
         self._replace(self._list_own(_PASSED), name, json.dumps(sorted(ids)))
 
+    def has(self, pattern: str) -> bool:
+        return self.folder is not None and (self.folder / pattern.format(self.id)).exists()
+
+    def count_workers(self) -> int | None:
+        return MarkerListing(self._list_own(_WORKERS)).count_workers(self.id)
+
     def has_passed(self) -> bool:
         return bool(self._list_own(_PASSED))
 
@@ -65,7 +71,7 @@ class JobMarkers:
         return [name for name in os.listdir(self.folder) if name.startswith(prefix)]
 
     def _replace(self, old_names: Iterable[str], name: str | None, content: str = "") -> None:
-        if self.folder is None:
+        if self.folder is None or "/" in self.id:  # a user may choose any id
             return
         try:
             if name is not None:

@@ -21,10 +21,10 @@ import shutil
 import signal
 import tempfile
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -551,6 +551,15 @@ COLD_START = Feature(
     ("ray.serve.autoscaling_policy:_get_cold_start_scale_up_replicas",),
     "a model at zero replicas starts with one, however many requests wait",
 )
+_DEPLOYMENT_STATE = "ray.serve._private.deployment_state:DeploymentState"
+REPLICA_HOLDS = Feature(
+    (
+        f"{_DEPLOYMENT_STATE}.scale_deployment_replicas",
+        f"{_DEPLOYMENT_STATE}._get_upscale_replicas.to_add",
+        f"{_DEPLOYMENT_STATE}._stop_replica.graceful_stop",
+    ),
+    "no replica gives way to the minimum or the first replica of another endpoint",
+)
 
 
 def set_deployment_version(deployment: Any, version: str) -> Deployment:
@@ -688,6 +697,38 @@ def customize_cold_start(count_replicas: Callable[[AutoscalingContext], int]) ->
         return None if num_replicas is None else max(num_replicas, count_replicas(ctx))
 
     autoscaling_policy._get_cold_start_scale_up_replicas = count
+
+
+def customize_scaling(get_holds: Callable[[], Mapping[str, Collection[str]]]) -> None:
+    """Call this in Ray Serve's controller. The applications of `get_holds` start no replica above their minimum, and
+    stop the actors that it names. Ray Serve itself can neither scale down at once, nor stop a chosen replica."""
+    if not REPLICA_HOLDS.is_available():
+        return
+    from ray.serve._private import deployment_state
+
+    cls: Any = deployment_state.DeploymentState
+    scale_by_ray = cls.scale_deployment_replicas
+    upscale_by_ray = cls._get_upscale_replicas
+
+    def scale(state: Any, *arguments: object, **named: object) -> object:
+        actors = get_holds().get(state.app_name)
+        for replica in state._replicas.get() if actors else ():
+            details = replica.actor_details
+            if details.actor_name in actors and details.state != "STOPPING":
+                state._replicas.remove([replica.replica_id])
+                # A replica that is still starting has no request, and would answer the call to stop only afterwards.
+                state._stop_replica(replica, graceful_stop=details.state != "STARTING")
+        return scale_by_ray(state, *arguments, **named)
+
+    @wraps(upscale_by_ray)
+    def upscale(state: Any, to_add: int, *arguments: object, **named: object) -> object:
+        scaling = state.target_info.deployment_config.autoscaling_config
+        if scaling is not None and state.app_name in get_holds():
+            to_add -= max(0, state.target_num_replicas - scaling.min_replicas)
+        return upscale_by_ray(state, to_add, *arguments, **named)
+
+    cls.scale_deployment_replicas = scale
+    cls._get_upscale_replicas = upscale
 
 
 def can_run_haproxy() -> bool:

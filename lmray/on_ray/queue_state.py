@@ -29,8 +29,8 @@ from lmray.on_ray.cluster_state import (
     read_request,
 )
 from lmray.on_ray.markers import PREEMPTED_FILE as PREEMPTED_FILE
+from lmray.on_ray.markers import RECLAIMS_FILE, MarkerListing
 from lmray.on_ray.markers import STARTED_FILE as STARTED_FILE
-from lmray.on_ray.markers import MarkerListing
 from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.endpoints import Endpoint, Replica
 from lmray.scheduling.queue import HAD_TURN_KEY, PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest, parse_request
@@ -68,6 +68,8 @@ class QueueReader:
         self._autoscaler = autoscaler
         self._metadata: dict[str, Any] = {}
         self._started_fifo_jobs = set[str]()
+        self._passed: dict[str, frozenset[str]] = {}
+        """The content of each marker that lists passed jobs, by its name."""
         self._deployed: tuple[Endpoint, ...] = ()
 
     def read(self) -> QueueState:
@@ -121,7 +123,19 @@ class QueueReader:
             is_shared=SHARED_VARIABLE in variables,
             had_turn=HAD_TURN_KEY in metadata,
             was_preempted=PREEMPTED_KEY in metadata or markers.has(PREEMPTED_FILE, id),
+            can_reclaim=markers.has(RECLAIMS_FILE, id),
+            passed=self._read_passed(submission, markers) if has_started else frozenset(),
         )
+
+    def _read_passed(self, submission: Mapping[str, Any], markers: MarkerListing) -> frozenset[str]:
+        name = markers.find_passed_file(submission["submission_id"])
+        if name is None:
+            return frozenset()
+        if name not in self._passed:
+            query = urlencode({"node_id": submission["driver_node_id"], "filename": name, "lines": -1})
+            content = self._fetch(f"/api/v0/logs/file?{query}")
+            self._passed[name] = frozenset(json.loads(content) if isinstance(content, str) else content)
+        return self._passed[name]
 
     def _has_driver(self, submission: Mapping[str, Any]) -> bool:
         """Whether the record of a job that leaves no marker shows that it has started."""
@@ -143,7 +157,7 @@ def parse_endpoints(details: Mapping[str, Any], groups: Sequence[Mapping[str, An
     """What Ray Serve's applications hold and wait for, from the responses to SERVE_PATH and GROUPS_PATH."""
     bundles = {group["name"]: group["bundles"] for group in groups}
     deployments = defaultdict[str, list[Mapping[str, Any]]](list)
-    for name, application in _list_lasting_applications(details["applications"]):
+    for name, application in list_lasting_applications(details["applications"]):
         deployments[name] += application["deployments"].values()
 
     current = defaultdict[str, list[Replica]](list)
@@ -169,7 +183,7 @@ def list_deployments(details: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[
             yield endpoint, deployment
 
 
-def _list_lasting_applications(applications: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def list_lasting_applications(applications: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """The applications that are to stay, each with the name of its endpoint. A model's application is called
     `ENDPOINT:...`; during an update there are two of them, and the one that the gateways use counts."""
     applications = {name: one for name, one in applications.items() if one["status"] != "DELETING"}
@@ -201,7 +215,7 @@ def _list_min_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, Any]
 
     placed = [one for one in deployment["replicas"] if one["state"] != "STOPPING" and one.get("node_id")]
     oldest = sorted(placed, key=lambda one: one["start_time_s"])[:count]
-    replicas = [part for one in oldest for part in _list_parts(one, request, bundles)]
+    replicas = [part for one in oldest for part in list_replica_parts(one, request, bundles)]
     return replicas + [Replica(request)] * (count - len(oldest))
 
 
@@ -209,10 +223,12 @@ def _list_current_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, 
     """The replicas that hold resources, as one that drains still does, and those that wait for them."""
     request = read_replica_request(deployment)
     current = [one for one in deployment["replicas"] if one.get("node_id") or one["state"] != "STOPPING"]
-    return [part for one in current for part in _list_parts(one, request, bundles)]
+    return [part for one in current for part in list_replica_parts(one, request, bundles)]
 
 
-def _list_parts(replica: Mapping[str, Any], request: ResourceRequest, bundles: Mapping[str, Any]) -> list[Replica]:
+def list_replica_parts(
+    replica: Mapping[str, Any], request: ResourceRequest, bundles: Mapping[str, Any]
+) -> list[Replica]:
     """What one replica holds on each of its nodes."""
     own_bundles = bundles.get(replica.get("actor_name") or "")
     if own_bundles:

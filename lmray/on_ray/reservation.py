@@ -7,8 +7,10 @@ driver exits. It is released just before the workers start, which hold the nodes
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -19,11 +21,12 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.launcher.resources import resolve_resources
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.on_ray import private
+from lmray.on_ray.claimant import WorkerClaim
 from lmray.on_ray.cluster import get_job_api, read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.queue import WaitLog, check_fits, check_node_timeout
 from lmray.on_ray.lease_board import is_replica_waiting
 from lmray.on_ray.placement import count_workers, to_bundle
-from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch
+from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch, to_worker_request
 from lmray.scheduling.admission import list_endpoints
 from lmray.scheduling.endpoints import Blockage, Capacity
 from lmray.scheduling.queue import PLACED_MESSAGE, WAIT_PREFIX, Cluster, ResourceRequest, to_request, to_rollout_request
@@ -48,9 +51,11 @@ class _BlockedError(Exception):
 
 
 class _YieldingGroup:
-    """A placement group that is not pending while resources are freed for a replica: Ray might give them to it."""
+    """A placement group that is not pending while resources are freed for others: Ray might give them to it. While a
+    job's group waits, its `claim` takes back what others have borrowed."""
 
-    def __init__(self, ask: Callable[[], PlacementGroup], *, is_endpoint: bool):
+    def __init__(self, ask: Callable[[], PlacementGroup], *, is_endpoint: bool, claim: WorkerClaim | None = None):
+        self._claim = claim
         self._ask = ask
         self._is_endpoint = is_endpoint
         self._group: PlacementGroup | None = None
@@ -61,13 +66,19 @@ class _YieldingGroup:
 
     def wait(self, timeout_s: int) -> bool:
         """Whether the group is placed within that time."""
-        if not self._is_endpoint and is_replica_waiting():
+        claim = self._claim
+        if not self._is_endpoint and (is_replica_waiting() or (claim is not None and claim.must_withdraw)):
             self.remove()
             time.sleep(timeout_s)
-            return False
-        if self._group is None:
-            self._group = self._ask()
-        return self._group.wait(timeout_s)
+        else:
+            if self._group is None:
+                self._group = self._ask()
+            if self._group.wait(timeout_s):
+                return True
+
+        if claim is not None:
+            claim.poll()
+        return False
 
     def remove(self) -> None:
         if self._group is not None:
@@ -181,7 +192,9 @@ def reserve(
     requested = requested or list_bundles(request, large)
     selectors: Any = [dict(request.label_selector)] * len(requested) if request.label_selector else None
     ask = partial(placement_group, requested, strategy="PACK", bundle_label_selector=selectors)
-    group = _YieldingGroup(ask, is_endpoint=request.parts > 0)
+    claim = WorkerClaim(_group_by_size(requested, request))
+    is_endpoint = request.parts > 0
+    group = _YieldingGroup(ask, is_endpoint=is_endpoint, claim=None if is_endpoint else claim)
     try:
         started = had_nodes = time.monotonic()
         wait = WaitLog(PLACED_MESSAGE)
@@ -203,7 +216,7 @@ def reserve(
             had_nodes = now if has_fitted or has_nodes(request, cluster) else had_nodes
             check_node_timeout(request, cluster, waited_s=now - had_nodes)
             if group.is_withdrawn:
-                wait.set(f"{WAIT_PREFIX}an endpoint's replica to take the resources that are freed for it")
+                wait.set(f"{WAIT_PREFIX}a replica or an earlier job to take the resources that are freed for it")
                 continue
             if bundles:
                 wait.set(f"{WAIT_PREFIX}capacity for {len(bundles)} sites")
@@ -215,11 +228,26 @@ def reserve(
             if blockage is not None and can_shrink:
                 wait.set("")
                 raise _BlockedError
-            wait.set(str(blockage or describe_wait(request, cluster)))
+            wait.set(str(blockage or _describe_claim(claim, request, cluster)))
+        claim.end()
         wait.set("")
         yield
     finally:
+        claim.end()
         group.remove()
+
+
+def _group_by_size(bundles: Sequence[Mapping[str, float]], request: ResourceRequest) -> list[ResourceRequest]:
+    """The `bundles` as one request for each size, largest first. Each selects the nodes that `request` selects."""
+    groups = []
+    for size, count in Counter(map(to_worker_request, bundles)).items():
+        selected = replace(size, accelerator_type=request.accelerator_type, label_selector=request.label_selector)
+        groups.append(replace(selected, workers=count, max_workers=count))
+    return sorted(groups, key=lambda group: (group.gpus, group.cpus or 0), reverse=True)
+
+
+def _describe_claim(claim: WorkerClaim, request: ResourceRequest, cluster: Cluster) -> str:
+    return claim.reason if claim.reason and has_nodes(request, cluster) else describe_wait(request, cluster)
 
 
 def list_bundles(request: ResourceRequest, large: ResourceRequest | None) -> list[dict[str, float]]:
@@ -231,7 +259,9 @@ def list_bundles(request: ResourceRequest, large: ResourceRequest | None) -> lis
 
 @contextmanager
 def report_waiting(request: ResourceRequest, *, every_s: float = 5.0) -> Iterator[None]:
-    """Logs when the job loses its capacity after the reservation, as when a node fails: Ray waits silently."""
+    """Logs when the job loses its capacity after the reservation, as when a node fails: Ray waits silently. Borrowed
+    work then gives way to the job again."""
+    claim = WorkerClaim(_group_by_size([to_bundle(request)] * request.workers, request))
     num_short = 0
     wait = WaitLog(PLACED_MESSAGE)
 
@@ -239,13 +269,19 @@ def report_waiting(request: ResourceRequest, *, every_s: float = 5.0) -> Iterato
         nonlocal num_short
         with suppress(Exception):  # the cluster is gone, which the job itself reports
             num_short = num_short + 1 if count_workers(request) < request.workers else 0
-            if num_short == 2:  # once may be lag in Ray's view of resources
-                wait.set(str(_find_blockage(request) or describe_wait(request, read_cluster())))
+            if num_short >= 2:  # once may be lag in Ray's view of resources
+                claim.poll()
+            if num_short == 2:
+                wait.set(str(_find_blockage(request) or _describe_claim(claim, request, read_cluster())))
             elif not num_short:
+                claim.end()
                 wait.set("")
 
-    with polling(poll, interval_s=every_s, name="lmray-waiting", wait_s=every_s):
-        yield
+    try:
+        with polling(poll, interval_s=every_s, name="lmray-waiting", wait_s=every_s):
+            yield
+    finally:
+        claim.end()
 
 
 def has_nodes(request: ResourceRequest, cluster: Cluster) -> bool:

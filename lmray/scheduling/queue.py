@@ -1,6 +1,6 @@
 """The job queue's model of a cluster: resource requests, nodes, and the simulated placement of requests on nodes.
 
-`lmray.scheduling.admission` uses this model to decide whose turn it is.
+`lmray.scheduling.allocation` uses this model to decide whose turn it is.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class ResourceRequest:
     is_gpu_optional: bool = False
     """Whether the workers go without their `gpus` on a cluster that has none, as with `gpus_per_worker: auto`."""
     is_preemptible: bool = False
-    """Whether the job saves and waits again when an endpoint needs its resources."""
+    """Whether the job saves and waits again when an endpoint, or a job that it has passed, needs its resources."""
     is_elastic: bool = False
     """Whether the job gives the workers above its minimum back to an endpoint. A sweep with a fixed number of trials
     also has a maximum above its minimum, and gives nothing back."""
@@ -151,7 +151,7 @@ class ResourceRequest:
         if self.memory_bytes:
             size += f" and {self.memory_bytes / 2**30:g} GiB"
 
-        text = f"{_format_count(self.workers, 'worker')} with {size} each"
+        text = f"{format_count(self.workers, 'worker')} with {size} each"
         if self.label_selector:
             labels = ", ".join(f"{key}={condition}" for key, condition in self.label_selector.items())
             text += f" on nodes with {labels}"
@@ -299,10 +299,13 @@ class WaitReason:
 
     lacking: str
     num_ahead: int
+    holders: str = field(default="", compare=False)
+    """Who has the cluster's GPUs, if the job needs any."""
 
     def __str__(self) -> str:
         position = f"{self.num_ahead} ahead in the queue" if self.num_ahead else "next in line"
-        return f"{WAIT_PREFIX}{self.lacking}; {position}"
+        holders = f", held by {self.holders}" if self.holders else ""
+        return f"{WAIT_PREFIX}{self.lacking}{holders}; {position}"
 
 
 def find_wait_reason(
@@ -480,21 +483,21 @@ def describe_shortage(request: ResourceRequest, free: FreeResources) -> str:
 
     # `take` uses up what fits, so each test is made on a copy. A shallow copy will do: `take` replaces its list.
     if request.gpus and not copy(free).take(gpus_only):
-        return _format_count(request.workers * request.gpus, f"{request.accelerator_type or ''} GPU".lstrip())
+        return format_count(request.workers * request.gpus, f"{request.accelerator_type or ''} GPU".lstrip())
     if request.memory_bytes and not copy(free).take(without_cpus):
         return f"{request.workers * request.memory_bytes / 2**30:g} GiB of memory"
-    return _format_count(request.workers * cpus, "CPU")
+    return format_count(request.workers * cpus, "CPU")
 
 
 def describe_size(cpus: float | None, gpus: float, accelerator_type: str | None) -> str:
     """A worker's or a node's size in words, such as `8 CPUs and 2 A100 GPUs`."""
-    text = "an even share of the CPUs" if cpus is None else _format_count(cpus, "CPU")
+    text = "an even share of the CPUs" if cpus is None else format_count(cpus, "CPU")
     if gpus:
         gpu = f"{accelerator_type} GPU" if accelerator_type else "GPU"
-        text += f" and {_format_count(gpus, gpu)}"
+        text += f" and {format_count(gpus, gpu)}"
     return text
 
 
-def _format_count(number: float, word: str) -> str:
+def format_count(number: float, word: str) -> str:
     plural = "" if number == 1 else "s"
     return f"{number:g} {word}{plural}"

@@ -20,6 +20,7 @@ from ray import serve
 from ray._private import services
 from ray._private.node import Node
 from ray.serve._private import haproxy
+from ray.serve._private.deployment_state import DeploymentState
 from ray.serve.schema import DeploymentStatus
 from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
 
@@ -93,7 +94,11 @@ def serve_without_haproxy():
     assert {variables[name] for name in (HAPROXY_VARIABLE, OPTIMIZED_VARIABLE, private.DIRECT_INGRESS_VARIABLE)} == {
         "0"
     }
-    with mock.patch.dict(os.environ, variables), mock.patch.object(private, "customize_cold_start") as later_step:
+    with (
+        mock.patch.dict(os.environ, variables),
+        mock.patch.object(private, "customize_cold_start"),
+        mock.patch.object(private, "customize_scaling") as later_step,
+    ):
         controller.customize()
     later_step.assert_called_once()
 
@@ -101,6 +106,12 @@ def serve_without_haproxy():
 def serve_without_cold_start():
     serve_with_haproxy()
     private.customize_cold_start(lambda context: 2)
+
+
+def scale_as_ray_does():
+    before = dict(vars(DeploymentState))
+    private.customize_scaling(dict)
+    assert vars(DeploymentState) == before
 
 
 def start_limited_dashboard():
@@ -226,6 +237,7 @@ FALLBACKS = {
     private.PROXY_MIDDLEWARE: serve_with_haproxy,
     private.HAPROXY: serve_without_haproxy,
     private.COLD_START: serve_without_cold_start,
+    private.REPLICA_HOLDS: scale_as_ray_does,
 }
 REFUSALS = {
     private.NO_API_SERVER: lambda: cluster._start_local(1, 0),

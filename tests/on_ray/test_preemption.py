@@ -10,7 +10,7 @@ import ray
 import ray.train
 
 from lmray.launcher.preemption import INBOX_VARIABLE, Notice, NoticeInbox
-from lmray.on_ray import lease_board, private, reservation
+from lmray.on_ray import claimant, lease_board, private, reservation
 from lmray.on_ray.gc import remove_submission_files
 from lmray.on_ray.job_leases import WorkerLeases
 from lmray.on_ray.lease_board import is_replica_waiting, make_post_id, read_leases
@@ -58,8 +58,12 @@ def world(monkeypatch):
     for name in ("read_value", "write_value", "list_keys", "delete_values", "is_driver_alive"):
         monkeypatch.setattr(private, name, getattr(made, name))
     monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_job_id=lambda: made.driver))
-    monkeypatch.setattr(preemptor, "read_free_nodes", lambda: {"n": NodeSpec(0, 0)})
-    monkeypatch.setattr(preemptor, "read_cluster", lambda: Cluster((NodeSpec(4, 4),)))
+    monkeypatch.setattr(claimant, "read_free_nodes", lambda: {"n": NodeSpec(0, 0)})
+    monkeypatch.setattr(claimant, "read_cluster", lambda: Cluster((NodeSpec(4, 4),)))
+    monkeypatch.setattr(claimant, "get_job_api", lambda: None)
+    monkeypatch.setattr(private, "read_serve_details", dict)
+    monkeypatch.setattr(private, "get_serve_controller", Mock(side_effect=ValueError))
+    monkeypatch.setattr(preemptor, "placement_group_table", dict)
     monkeypatch.setattr(lease_board, "FRESH_S", 0)
     return made
 

@@ -1,7 +1,7 @@
 """The supervisor's part in a Ray submission: it publishes the job's record, and waits in the queue.
 
 No process holds the queue. Each waiting job polls the cluster's jobs, nodes and endpoints, and decides for itself, with
-`lmray.scheduling.admission`, whether its turn has come. A job that starts leaves a marker beside its log, by which the
+`lmray.scheduling.allocation`, whether its turn has come. A job that starts leaves a marker beside its log, by which the
 other jobs tell it from a waiting job.
 
 This module imports neither Ray nor torch and reserves nothing, since twenty supervisors may wait on a small head node
@@ -39,11 +39,12 @@ from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.on_ray.cluster_state import LOG_FILE, RECORD_FILE
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
+from lmray.on_ray.markers import PREEMPTED_FILE, RECLAIMS_FILE, STARTED_FILE, JobMarkers
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.on_ray.queue_state import PREEMPTED_FILE, READ_ERRORS, STARTED_FILE, QueueReader, make_fetch
+from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch
 from lmray.on_ray.queue_state import RESPONSE_TIMEOUT_S as RESPONSE_TIMEOUT_S
 from lmray.on_ray.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
-from lmray.scheduling.admission import NO_NODES_PREFIX, QueuedJob, QueueState, find_wait
+from lmray.scheduling.admission import NO_NODES_PREFIX, QueuedJob, QueueState, Turn, find_turn
 from lmray.scheduling.queue import (
     DEQUEUED_MESSAGE,
     HAD_TURN_KEY,
@@ -141,32 +142,17 @@ def find_log_folder(current: Submission) -> Path | None:
     return None
 
 
-def _mark_started(current: Submission, has_started: bool) -> None:
-    """Creates or removes the file that tells the other jobs that this job has left the queue."""
-    _set_marker(current, STARTED_FILE, has_started)
-
-
-def _set_marker(current: Submission, name: str, is_set: bool) -> None:
-    folder = find_log_folder(current)
-    if folder is None:
-        return
-
-    path = folder / name.format(current.id)
-    try:
-        if is_set:
-            path.touch()
-        else:
-            path.unlink(missing_ok=True)
-    except OSError as error:  # Ray still gives no resource to two jobs
-        logger.warning(f"the other jobs in the queue cannot be told whether this one runs: {error}")
-
-
 def _write_record(path: Path, record: JobRecord) -> None:
     write_atomic(path, encode_record(record))
 
 
 def wait_in_queue(
-    current: Submission, config: str, overrides: Sequence[str], report: Reporter, decoded: Described | None = None
+    current: Submission,
+    config: str,
+    overrides: Sequence[str],
+    report: Reporter,
+    decoded: Described | None = None,
+    is_requeued: bool = False,
 ) -> None:
     """Blocks until the job in the file `config` may start, then prepares this process for starting its driver.
 
@@ -175,6 +161,7 @@ def wait_in_queue(
     Args:
         report: Receives the job's description, and the reasons why the job waits.
         decoded: The job's description, if the job has been decoded already.
+        is_requeued: Whether the submission has had a turn, and was preempted.
 
     Raises:
         CapacityError: If the job can never fit on the cluster.
@@ -183,13 +170,19 @@ def wait_in_queue(
     """
     check_installed_ray(warn=False)  # the driver warns
     enable_stop_signals()
-    mark_started = partial(_mark_started, current)
-    # Set this marker first, or another job could overtake a preempted job.
-    _set_marker(current, PREEMPTED_FILE, PREEMPTED_KEY in current.metadata)
-    if PREEMPTED_KEY in current.metadata:
-        atexit.register(_set_marker, current, PREEMPTED_FILE, False)
-    mark_started(False)  # a killed submission may have had this id
-    atexit.register(mark_started, False)  # every poll lists the markers, so none should outlive its job
+    markers = JobMarkers(current.id, find_log_folder(current))
+    if not is_requeued:
+        markers.clear()  # a killed submission may have had this id
+        atexit.register(markers.clear)
+
+    # A job that started by backfill keeps its old place. At the front it would starve the jobs that it has passed.
+    # Set these markers first, or another job could overtake a preempted job.
+    has_had_front = markers.has(PREEMPTED_FILE)
+    is_at_front = has_had_front or (PREEMPTED_KEY in current.metadata and not markers.has_passed())
+    markers.set(PREEMPTED_FILE, is_at_front)
+    markers.set(RECLAIMS_FILE, True)
+    markers.set(STARTED_FILE, False)
+    markers.set_passed(())
 
     with treat_sigterm_as_interrupt():
         try:
@@ -202,9 +195,9 @@ def wait_in_queue(
                 report(entry.description)  # the other jobs may have only the record to learn its request
                 check_installed_ray(entry.description.kind, warn=False)
             if not entry.holds_resources:  # an endpoint that runs already has its resources
-                position = _take_position(current, entry, mark_started, report)
+                position = _take_position(current, entry, markers, report, is_at_front=is_at_front)
                 await_turn(position, report=report, check=_make_early_check(current, config, overrides, report))
-    mark_started(True)
+    markers.set(STARTED_FILE, True)
 
     if SHARED_VARIABLE in os.environ:  # the job shares its machine with an endpoint, and reserves nothing on Ray
         _leave_cluster(parse_request(current.metadata) or ResourceRequest())
@@ -212,7 +205,7 @@ def wait_in_queue(
 
 
 def _take_position(
-    current: Submission, entry: QueueEntry, mark_started: Callable[[bool], None], report: Reporter
+    current: Submission, entry: QueueEntry, markers: JobMarkers, report: Reporter, *, is_at_front: bool
 ) -> QueuePosition:
     def record_request(request: ResourceRequest) -> None:
         if entry.description is not None:
@@ -221,13 +214,16 @@ def _take_position(
     name = entry.description.name if entry.description else ""
     is_shared = SHARED_VARIABLE in os.environ
     had_turn = HAD_TURN_KEY in current.metadata
-    was_preempted = PREEMPTED_KEY in current.metadata
-    job = QueuedJob(
-        current.id, entry.request, name, is_shared=is_shared, had_turn=had_turn, was_preempted=was_preempted
-    )
-    has_fitted = was_preempted or RESUMES_KEY in current.metadata
+    job = QueuedJob(current.id, entry.request, name, is_shared=is_shared, had_turn=had_turn, was_preempted=is_at_front)
+    has_fitted = PREEMPTED_KEY in current.metadata or RESUMES_KEY in current.metadata
     reader = QueueReader(make_fetch(entry.url, entry.headers), entry.autoscaler)
-    return QueuePosition(job, reader.read, mark_started, has_fitted=has_fitted, on_resolved=record_request)
+    mark_started = partial(markers.set, STARTED_FILE)
+    position = QueuePosition(
+        job, reader.read, mark_started, has_fitted=has_fitted, on_resolved=record_request, markers=markers
+    )
+    if (num_workers := markers.count_workers()) is not None:  # it was preempted during its ending
+        position.narrow(ResourceRequest(num_workers, num_workers))
+    return position
 
 
 def _make_early_check(
@@ -308,6 +304,7 @@ class QueuePosition:
     Args:
         poll: Reads the state of the queue.
         mark_started: Tells the other jobs whether this job has started.
+        markers: Tell them which jobs this job has passed, and how many workers it needs.
     """
 
     def __init__(
@@ -318,7 +315,11 @@ class QueuePosition:
         *,
         has_fitted: bool = False,
         on_resolved: Callable[[ResourceRequest], None] = lambda request: None,
+        markers: JobMarkers | None = None,
     ):
+        self._markers = markers or JobMarkers(job.id, None)
+        self._turn = Turn()
+        """The last decision that the job may start."""
         self._job = job
         self._request = job.request or ResourceRequest()
         self._poll = poll
@@ -347,19 +348,24 @@ class QueuePosition:
         # Since the poll, a job that ranks higher may have arrived, and may have seen this job as still waiting. So
         # each job marks itself and then polls again. If two jobs do so at once, at least one sees the other's mark.
         # If both jobs step back, each now knows the other, and their order in the queue decides.
+        passed = self._turn.passed
+        self._markers.set_passed(passed)
         self._mark_started(True)
         wait = self._decide()
         if wait is not None:
             self._mark_started(False)
+            self._markers.set_passed(())
+        elif self._turn.passed - passed:
+            self._markers.set_passed(self._turn.passed | passed)
         return wait
 
     def narrow(self, remaining: ResourceRequest) -> None:
-        """Makes the job wait only for the workers of `remaining`. The other jobs still reckon with its first request,
-        which is in the submission's metadata, so they never count on resources that this job takes."""
+        """Makes the job wait only for the workers of `remaining`."""
         if 0 < remaining.workers < self._request.workers:
             logger.info("the run is trained, so the job waits only for the workers of its ending")
             self._request = replace(self._request, workers=remaining.workers, max_workers=remaining.max_workers)
             self._job = replace(self._job, request=self._request)
+            self._markers.set_workers(remaining.workers)
 
     def _decide(self) -> tuple[str, float] | None:
         """Polls the cluster once, and returns and raises like `check`."""
@@ -385,8 +391,9 @@ class QueuePosition:
             self._missing_nodes_s += MAX_PAUSE_S
             return f"{NO_NODES_PREFIX}{self._request.describe()}", MAX_PAUSE_S
 
-        reason = find_wait(self._job, state)
-        if reason is None:
+        reason = find_turn(self._job, state)
+        if isinstance(reason, Turn):
+            self._turn = reason
             return None
 
         pause_s = MAX_PAUSE_S

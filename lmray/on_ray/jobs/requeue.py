@@ -28,7 +28,7 @@ def supervise_with_requeues(
         exit_info = supervise(has_queue=SHARED_VARIABLE not in os.environ)
         if not (tracker.record.preempted_by and tracker.record.may_launch):
             return exit_info
-        queue.wait_in_queue(_mark_preempted(current, tracker.record), config, overrides, tracker)
+        queue.wait_in_queue(_mark_preempted(current, tracker.record), config, overrides, tracker, is_requeued=True)
         raise_if_stopping(tracker)
 
 

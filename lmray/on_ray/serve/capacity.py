@@ -13,7 +13,7 @@ from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import count_workers
 from lmray.on_ray.private import FREE_RESOURCES
 from lmray.on_ray.reservation import reserve
-from lmray.on_ray.serve.preemptor import can_free
+from lmray.on_ray.serve.preemptor import MINIMUM_RESERVATION, can_free
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, find_wait_reason
 from lmray.serve.prepare import locate_model_errors
 
@@ -79,19 +79,19 @@ def await_nodes(
     requests = {} if waiting is None else waiting
 
     @contextmanager
-    def hold(request: ResourceRequest) -> Iterator[None]:
-        requests[job.name] = request
+    def hold(one: SingleModelJob, request: ResourceRequest) -> Iterator[None]:
+        requests[MINIMUM_RESERVATION if one.autoscaling.min_replicas else job.name] = request
         with reserve(request, check=lambda: size_replicas(job), should_stop=ended):
             requests.clear()
             yield
 
     for one in jobs.values():  # the share of cores depends on nodes that may have to be added first
-        with hold(one.request_resources()):
+        with hold(one, one.request_resources()):
             pass
     num_cpus, idle = size_replicas(job)
     with ExitStack() as stack:
         for key in sorted(jobs.keys() - idle, key=lambda key: -num_cpus[key]):
-            stack.enter_context(hold(to_replica_needs(jobs[key], num_cpus[key])))
+            stack.enter_context(hold(jobs[key], to_replica_needs(jobs[key], num_cpus[key])))
     return num_cpus, idle
 
 

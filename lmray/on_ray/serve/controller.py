@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import os
+import time
+from contextlib import suppress
 from typing import Any
 
-from lmray.on_ray import private
+import ray
+
+from lmray.on_ray import lease_board, private
 from lmray.on_ray.serve.haproxy import edit_template_for_node
 from lmray.on_ray.serve.proxy import HAPROXY_VARIABLE
 from lmray.scheduling.autoscaling import TokenPolicy, count_first_replicas
+
+HOLDS_POLL_S = 0.5
 
 
 def customize() -> None:
@@ -16,6 +22,30 @@ def customize() -> None:
     if os.environ.get(HAPROXY_VARIABLE) != "0":
         private.customize_haproxy(edit_template_for_node)
     private.customize_cold_start(count_cold_start_replicas)
+    if private.LEASES.is_available():
+        private.customize_scaling(_Holds().get)
+
+
+class _Holds:
+    """Caches `read_holds`, since the controller asks for each deployment, ten times a second."""
+
+    def __init__(self) -> None:
+        self._holds: dict[str, set[str]] = {}
+        self._due_s = 0.0
+        self._is_announced = False
+
+    def get(self) -> dict[str, set[str]]:
+        if time.monotonic() < self._due_s:
+            return self._holds
+
+        self._holds = {}
+        with suppress(Exception):  # the controller must go on scaling, whatever a post contains
+            if not self._is_announced:
+                lease_board.announce_controller(ray.get_runtime_context().get_actor_id() or "")
+                self._is_announced = True
+            self._holds = lease_board.read_holds()
+        self._due_s = time.monotonic() + HOLDS_POLL_S
+        return self._holds
 
 
 def count_cold_start_replicas(context: Any) -> int:

@@ -1,44 +1,37 @@
-"""An endpoint's side of preemption: its driver sees which replicas wait, and leaves notices for the jobs in their way.
+"""An endpoint's side of preemption: its driver sees which replicas wait, and frees what `allocate` grants them.
 
-Every endpoint's driver makes the same choice for the replicas of all endpoints, and acts on its own part of it.
+A job's lease ends by a notice. Another endpoint's replica ends by a hold in this endpoint's post, which Ray Serve's
+controller obeys (`lmray.on_ray.serve.controller`).
 """
 
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
-from lmray.common.logs import get_logger
-from lmray.launcher.preemption import Notice
+from ray.util.placement_group import placement_group_table
+
 from lmray.on_ray import lease_board, private
-from lmray.on_ray.cluster import read_cluster
-from lmray.on_ray.lease_board import EndpointPost, JobPost
+from lmray.on_ray.claimant import LINGER_S as LINGER_S
+from lmray.on_ray.claimant import VICTIMS as VICTIMS
+from lmray.on_ray.claimant import Claimant
+from lmray.on_ray.lease_board import EndpointPost
 from lmray.on_ray.leases import keep_posting
-from lmray.on_ray.placement import read_free_nodes
 from lmray.on_ray.queue_state import list_deployments, read_replica_request, to_worker_request
-from lmray.scheduling.preemption import (
-    Lease,
-    PendingReplica,
-    Preemption,
-    ReplicaWait,
-    choose_preemptions,
-    compute_save_deadline_s,
-)
+from lmray.on_ray.serve.replica_ranks import ReplicaRanks, Tree, rank_replicas
+from lmray.scheduling.allocation import Allocation
+from lmray.scheduling.preemption import Lease, PendingReplica, Rank, ReplicaWait
 from lmray.scheduling.queue import ResourceRequest
 
 POLL_S = 1.0
-LINGER_S = 8.0
-"""How long a lease that has ended still counts as about to be free. Ray takes a moment to free its resources, and
-another to show that the replica has them; without this, a second job would go for the same replica."""
 SPARE_WAIT_S = 120.0
 """How long a rolling update would rather wait for a job's minimum running time than do without a spare replica."""
-VICTIMS = {"trial": "a borrowed trial of", "extra_workers": "an extra worker of", "job": "all of"}
-logger = get_logger(__name__)
+MINIMUM_RESERVATION = "reservation of a minimum"
+"""The name under which a new endpoint waits for its minimum replicas. Any other reservation is for a first replica."""
 _running = set["Preemptor"]()
 """The preemptors of this process."""
 
@@ -47,7 +40,7 @@ ListWaiting = Callable[[], Mapping[str, ResourceRequest]]
 
 
 class Preemptor:
-    """Frees resources for the replicas of one endpoint. While `keeps_room` returns True, jobs stay away from what has
+    """Frees resources for the replicas of one endpoint. While `keeps_room` returns True, others stay away from what has
     been freed even if no replica waits."""
 
     def __init__(
@@ -59,20 +52,17 @@ class Preemptor:
         clock: Callable[[], float] = time.time,
         on_waits: Callable[[Mapping[str, ReplicaWait]], None] = lambda waits: None,
     ):
-        self._on_waits = on_waits
-        """Called after each poll with the wait of each application's first waiting replica, by the application's
-        name. The name is empty while a new endpoint waits for the nodes of its first replicas."""
         self._endpoint = endpoint
         self._list_waiting = list_waiting
         self._keeps_room = keeps_room
         self._clock = clock
+        self._on_waits = on_waits
+        """Called after each poll with the wait of each application's first waiting replica, by the application's
+        name. The name is empty while a new endpoint waits for the nodes of its first replicas."""
+        self._claimant = Claimant(endpoint, clock)
         self._post_id = lease_board.make_post_id()
         self._post = EndpointPost()
         self._since_s: dict[str, float] = {}
-        self._chosen = set[str]()
-        """The ids of the leases that the last poll chose."""
-        self._ending: dict[str, tuple[Lease, float]] = {}
-        """The leases with a notice by their ids, each with the time at which it was last seen."""
 
     @contextmanager
     def run(self) -> Iterator[None]:
@@ -86,55 +76,70 @@ class Preemptor:
             _running.discard(self)
 
     def poll(self) -> None:
+        waits = {}
         try:
-            self._preempt()
+            waits = self._preempt()
         except Exception:
             self._publish(EndpointPost())  # or all jobs would go on waiting for this endpoint
             raise
+        finally:
+            self._on_waits(waits)
 
-    def _preempt(self) -> None:
+    def _preempt(self) -> dict[str, ReplicaWait]:
         waiting = self._list_waiting()
         now_s = self._clock()
         self._since_s = {name: self._since_s.get(name, now_s) for name in waiting}
-        pending = tuple(PendingReplica(self._endpoint, waiting[name], since) for name, since in self._since_s.items())
-        if not pending:
-            self._chosen.clear()
-            self._ending.clear()
-            self._publish(EndpointPost(is_preempting=self._post.is_preempting and self._keeps_room()))
-            return
+        if not waiting:
+            self._claimant.forget()
+            keeps_room = (self._post.is_preempting or bool(self._post.holds)) and self._keeps_room()
+            self._publish(replace(self._post, pending=()) if keeps_room else EndpointPost())
+            return {}
 
-        posts = lease_board.read_job_posts()
-        ended = self._list_ended(posts, now_s)
+        replicas = _rank_replicas(private.read_serve_details())
+        pending = [self._to_claim(name, request, replicas) for name, request in waiting.items()]
         others = [replica for replica in lease_board.read_pending_replicas() if replica.endpoint != self._endpoint]
-        preemptions = _choose([*pending, *others], posts, ended, now_s=now_s)
-        victims = [one.lease for one in preemptions if one.endpoint == self._endpoint]
-        self._publish(EndpointPost(pending, is_preempting=bool(victims or self._ending)))
+        can_hold = _can_hold_replicas()
+        leases = [lease for lease in replicas.leases if can_hold or lease.preempted_by]
+        allocation = self._claimant.allocate([*pending, *others], leases)
 
-        # A lease must be chosen twice in a row. In between, the jobs withdraw their pending requests, and a replica
-        # that has only seemed to wait, because Ray's view lags, is seen to have its place.
-        for lease in victims:
-            if lease.id in self._chosen:
-                self._give_notice(lease, now_s)
-        self._chosen = {lease.id for lease in victims}
+        preemptions = [one for one in allocation.preemptions if one.endpoint == self._endpoint]
+        granted = [replica for replica in pending if replica in allocation.granted]
+        is_preempting = bool(granted) and (bool(preemptions) or self._claimant.has_ending_leases)
+        self._publish(replace(self._post, pending=tuple(pending), is_preempting=is_preempting))
+        ended = self._claimant.give_notices([one.lease for one in preemptions])
+        holds = self._extend_holds(granted, ended, allocation) if can_hold else {}
+        self._publish(replace(self._post, holds=holds))
 
-    def _list_ended(self, posts: Sequence[JobPost], now_s: float) -> list[Lease]:
-        """The leases that have ended after a notice, within the last LINGER_S."""
-        live = {lease.id: lease for post in posts for lease in post.leases}
-        ending_jobs = {one.job_id: one.preempted_by for one in live.values() if one.kind == "job" and one.preempted_by}
-        for lease in live.values():
-            endpoint = lease.preempted_by or ending_jobs.get(lease.job_id)
-            if endpoint:
-                self._ending[lease.id] = replace(lease, preempted_by=endpoint), now_s
+        waits: dict[str, ReplicaWait] = {}
+        for replica in sorted(pending, key=lambda replica: replica.rank):
+            if replica.name not in replicas.successors:
+                waits.setdefault(replica.application, allocation.claim_waits[replica])
+        return waits
 
-        self._ending = {
-            id: (lease, seen_s) for id, (lease, seen_s) in self._ending.items() if now_s - seen_s < LINGER_S
-        }
-        return [lease for lease, _ in self._ending.values() if lease.id not in live]
+    def _to_claim(self, name: str, request: ResourceRequest, replicas: ReplicaRanks) -> PendingReplica:
+        of_reservation = Rank.MINIMUM if name == MINIMUM_RESERVATION else Rank.FIRST
+        rank, application = replicas.ranks.get(name, (of_reservation, ""))
+        return PendingReplica(self._endpoint, request, self._since_s[name], rank, application, name)
 
-    def _give_notice(self, lease: Lease, now_s: float) -> None:
-        if lease_board.write_notice(lease.id, Notice(self._endpoint, now_s + compute_save_deadline_s(lease))):
-            logger.info(f"{self._endpoint}: a replica waits, so {VICTIMS[lease.kind]} job {lease.job_id} gives way")
-        self._ending[lease.id] = replace(lease, preempted_by=self._endpoint), now_s
+    def _extend_holds(
+        self, granted: Sequence[PendingReplica], ended: Sequence[Lease], allocation: Allocation
+    ) -> dict[str, tuple[str, ...]]:
+        """A hold lasts while a replica that could have caused it has a grant. Ray Serve would otherwise ask for the
+        stopped replica again at once, and Ray might prefer that request."""
+        first_rank = min((replica.rank for replica in granted), default=Rank.FURTHER)
+        if first_rank == Rank.FURTHER:
+            return {}
+
+        stops = [(lease.application, lease.id) for lease in ended if lease.application]
+        for claim in allocation.withheld:
+            # Only a model's application has a colon. The gateways are left alone.
+            if isinstance(claim, PendingReplica) and claim.rank > first_rank and ":" in claim.application:
+                stops.append((claim.application, claim.name))
+
+        holds = dict(self._post.holds)
+        for application, actor in stops:
+            holds[application] = tuple(sorted({actor, *holds.get(application, ())}))
+        return holds
 
     def _publish(self, post: EndpointPost) -> None:
         if post != EndpointPost():
@@ -144,36 +149,31 @@ class Preemptor:
         self._post = post
 
 
-def _choose(
-    pending: Sequence[PendingReplica], posts: Sequence[JobPost], ended: Sequence[Lease], *, now_s: float
-) -> list[Preemption]:
-    """`choose_preemptions` on the connected cluster. An elastic job frees all its workers for a moment when it shrinks,
-    so one that is not preemptible is left alone if the waiting replicas would also take its minimum workers."""
-    if not any(post.leases for post in posts):
-        return []
-    free = read_free_nodes()
-    cluster = read_cluster()
-    while True:
-        leases = [lease for post in posts for lease in post.leases]
-        kept = [replace(lease, priority=sys.maxsize) for post in posts for lease in post.kept]
-        preemptions = choose_preemptions(pending, [*ended, *leases, *kept], free, cluster, now_s=now_s)
-        endangered = {one.lease.job_id for one in preemptions if one.lease in kept}
-        if not endangered:
-            return preemptions
-        posts = [_withhold_workers(post) if post.job_id in endangered else post for post in posts]
+def _rank_replicas(details: Tree) -> ReplicaRanks:
+    """`rank_replicas` on the connected cluster."""
+    groups = []
+    for group in placement_group_table().values() if details else ():
+        if group["state"] == "CREATED":
+            nodes = group["bundles_to_node_id"]
+            bundles = [{"unit_resources": one, "node_id": nodes[index]} for index, one in group["bundles"].items()]
+            groups.append({"name": group["name"], "bundles": bundles})
+    return rank_replicas(details, groups)
 
 
-def _withhold_workers(post: JobPost) -> JobPost:
-    leases = tuple(lease for lease in post.leases if lease.kind != "extra_workers" or lease.preempted_by)
-    return replace(post, leases=leases, kept=())
+def _can_hold_replicas() -> bool:
+    try:
+        controller = private.get_serve_controller()
+    except ValueError:  # Ray Serve is not running
+        return False
+    return lease_board.is_controller_announced(private.get_actor_id(controller))
 
 
 def can_free(request: ResourceRequest) -> bool:
     """Whether jobs would soon give way to replicas with this request. False without a driver that asks them to."""
-    if not _running:
+    if not _running or not lease_board.read_leases():
         return False
-    replica = PendingReplica("", request, since_s=-math.inf)
-    return bool(_choose([replica], lease_board.read_job_posts(), (), now_s=time.time() + SPARE_WAIT_S))
+    replica = PendingReplica("", request, since_s=-math.inf, rank=Rank.FURTHER)
+    return bool(Claimant("").allocate([replica], ahead_s=SPARE_WAIT_S).preemptions)
 
 
 def list_waiting_replicas(endpoint: str) -> dict[str, ResourceRequest]:
@@ -182,13 +182,14 @@ def list_waiting_replicas(endpoint: str) -> dict[str, ResourceRequest]:
     demand = Counter[ResourceRequest]()
     for resources, count in shapes:
         demand[to_worker_request(resources)] += count
-    # Ray Serve's details are expensive, so they are read only if something waits and something may give way.
+    # Ray Serve's details are expensive, so they are read only if something waits.
     has_demand = bool(groups) or any(count and any(request.size) for request, count in demand.items())
-    if not has_demand or not (lease_board.read_leases() or lease_board.is_replica_waiting()):
+    if not has_demand:
         return {}
 
+    details = private.read_serve_details()
     unplaced = []
-    for name, deployment in list_deployments(private.read_serve_details()):
+    for name, deployment in list_deployments(details):
         for replica in deployment["replicas"]:
             if replica["state"] == "STARTING" and not replica.get("node_id"):
                 unplaced.append((replica["start_time_s"], replica["actor_name"], name, deployment))
@@ -211,6 +212,13 @@ def list_waiting_replicas(endpoint: str) -> dict[str, ResourceRequest]:
             continue
         if name == endpoint:
             waiting[actor] = request
+
+    # What a minimum replica frees when it stops must not go to a claim that is pending already.
+    own = [deployment for name, deployment in list_deployments(details) if name == endpoint]
+    if any(replica["state"] == "STOPPING" for deployment in own for replica in deployment["replicas"]):
+        for actor, (name, request) in _rank_replicas(details).successors.items():
+            if name == endpoint:
+                waiting[actor] = request
     return waiting
 
 

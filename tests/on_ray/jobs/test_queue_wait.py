@@ -139,9 +139,9 @@ def test_marker_shows_that_a_job_has_left_the_queue_even_if_it_could_not_join(mo
     queue.wait_in_queue(queue.Submission("x", {}), "job.yaml", (), print)
     assert marker.exists()
 
-    _, (remove, argument) = at_exit
-    remove(argument)
-    assert not marker.exists()
+    _, (remove,) = at_exit
+    remove()
+    assert not list(tmp_path.iterdir())
 
 
 def test_only_a_single_machine_without_gpus_to_share_out_is_shared_by_default():

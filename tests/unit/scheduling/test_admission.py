@@ -68,10 +68,10 @@ def test_endpoint_counts_once_and_as_it_is_deployed():
     assert list_startable(job("chat", 4, parts=1), deployed=[endpoint(4)]) == ["chat"], "its job adopts it"
 
 
-def test_waiting_endpoint_keeps_its_place_and_holds_nothing():
+def test_waiting_endpoint_leads_the_line_and_holds_nothing():
     running, waiting = job("running", 2, has_started=True), job("second", 3, parts=1)
     assert list_startable(running, waiting, job("small", 1)) == []
-    assert list_startable(running, waiting, job("urgent", 2, priority=1)) == ["urgent"]
+    assert list_startable(running, waiting, job("urgent", 2, priority=1)) == []
     assert list_startable(waiting, job("small", 1), deployed=[endpoint(2)]) == ["small"], "it can never fit"
 
 

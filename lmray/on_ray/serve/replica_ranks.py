@@ -1,0 +1,102 @@
+"""The rank of each of Ray Serve's replicas, and the leases of those above a minimum, from Ray Serve's details."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from lmray.on_ray.queue_state import list_lasting_applications, list_replica_parts, read_replica_request
+from lmray.scheduling.preemption import Lease, Rank
+from lmray.scheduling.queue import ResourceRequest
+
+Tree = Mapping[str, Any]
+"""A part of Ray Serve's details, which are JSON."""
+DRAINING = "its own endpoint"
+"""The `preempted_by` of a replica that stops for no claim."""
+
+
+@dataclass
+class ReplicaRanks:
+    """The replicas of all endpoints."""
+
+    ranks: dict[str, tuple[Rank, str]] = field(default_factory=dict)
+    """The rank and the application of each replica, by its actor's name. A successor has its predecessor's name."""
+    leases: list[Lease] = field(default_factory=list)
+    successors: dict[str, tuple[str, ResourceRequest]] = field(default_factory=dict)
+    """The replicas that a minimum lacks, and that Ray Serve will ask for once their predecessors have stopped. Each has
+    its endpoint and its request, by its predecessor's name."""
+
+
+def rank_replicas(details: Tree, groups: Sequence[Tree] = ()) -> ReplicaRanks:
+    """`groups` are the placement groups, as for `parse_endpoints`."""
+    applications: Mapping[str, Tree] = details.get("applications", {})
+    bundles = {group["name"]: group["bundles"] for group in groups}
+    lasting = [application for _, application in list_lasting_applications(applications)]
+    found = ReplicaRanks()
+
+    # In an update, the gateways move to another application of the model, and the earlier one is deleted afterwards.
+    # If the new replicas wait, they wait for that.
+    moved = set[str]()
+    for name, application in applications.items():
+        is_used = any(application is other for other in lasting)
+        if is_used and _is_model(name, application) and _is_updating(application):
+            moved.add(name.partition(":")[0])
+
+    for name, application in applications.items():
+        is_used = any(application is other for other in lasting)
+        is_model = _is_model(name, application)
+        endpoint = name.partition(":")[0] if is_model else name
+        for deployment in application["deployments"].values():
+            request = read_replica_request(deployment)
+            if not any(request.size):
+                continue
+            ranks = _rank_deployment(deployment, is_used=is_used)
+
+            for replica in deployment["replicas"]:
+                actor = replica["actor_name"]
+                rank = ranks.get(actor, Rank.FURTHER)
+                found.ranks[actor] = rank, name
+                if not is_model or not replica.get("node_id"):  # other programs' applications never give way
+                    continue
+
+                parts = tuple(list_replica_parts(replica, request, bundles))
+                kind = "first_replica" if rank == Rank.FIRST else "further_replica"
+                lease = Lease(actor, endpoint, kind, parts, started_s=replica["start_time_s"], application=name)
+                is_replaced = not is_used and endpoint in moved and replica["state"] == "RUNNING"
+                if replica["state"] == "STOPPING" or is_replaced:
+                    found.leases.append(replace(lease, preempted_by=DRAINING))
+                elif is_used and rank != Rank.MINIMUM and not _is_updating(application):  # or the update would fail
+                    found.leases.append(lease)
+
+                if replica["state"] == "STOPPING" and rank == Rank.MINIMUM:
+                    size = parts[0].request
+                    whole = replace(request, cpus=size.cpus, gpus=size.gpus, memory_bytes=size.memory_bytes)
+                    found.successors[actor] = endpoint, replace(whole, workers=len(parts), max_workers=len(parts))
+    return found
+
+
+def _is_model(name: str, application: Tree) -> bool:
+    return ":" in name and application["route_prefix"] is None
+
+
+def _is_updating(application: Tree) -> bool:
+    return application["status"] == "DEPLOYING"
+
+
+def _rank_deployment(deployment: Tree, *, is_used: bool) -> dict[str, Rank]:
+    """The replicas that rank above further ones, by their actors' names. Running and old replicas come first. A replica
+    that stops stands for its successor, if the minimum needs that. `is_used`: gateways send requests to it."""
+    if not is_used:
+        return {}
+
+    def order(replica: Tree) -> tuple[bool, bool, bool, float]:
+        state = replica["state"]
+        return state == "STOPPING", state != "RUNNING", not replica.get("node_id"), replica["start_time_s"]
+
+    scaling = deployment["deployment_config"].get("autoscaling_config") or {}
+    min_replicas = scaling.get("min_replicas", deployment["target_num_replicas"])
+    replicas = sorted(deployment["replicas"], key=order)
+    if min_replicas:
+        return {replica["actor_name"]: Rank.MINIMUM for replica in replicas[:min_replicas]}
+    return {replica["actor_name"]: Rank.FIRST for replica in replicas[:1]}
