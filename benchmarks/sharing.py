@@ -1,6 +1,6 @@
 """Simulates a day of two endpoints and a backlog of jobs on 16 GPUs, and times one decision on 1,000 GPUs.
 
-Admission, the sweeps' shares, the choice of victims and the endpoints (see `autoscaling.py`) are lmray's own functions.
+The allocation and the endpoints' autoscaling (see `autoscaling.py`) are lmray's own functions.
 Ray is a model: it gives free GPUs to waiting replicas first, and packs workers. The times below are assumptions for a
 model of 8B parameters with LoRA. No cluster is started.
 """
@@ -20,9 +20,10 @@ from dataclasses import dataclass, field, replace
 from autoscaling import Simulation, Trace, drive_ray_serve
 
 from lmray.config.search import SearchConfig
-from lmray.scheduling.admission import QueuedJob, QueueState, find_wait, share_idle_room
+from lmray.scheduling.admission import QueuedJob, QueueState, find_wait
+from lmray.scheduling.allocation import allocate
 from lmray.scheduling.endpoints import NODE_ID_LABEL, Endpoint, Replica
-from lmray.scheduling.preemption import Lease, PendingReplica, choose_preemptions
+from lmray.scheduling.preemption import Lease, PendingClaim, PendingReplica, PendingWorkers, Rank, Usage
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 
 REPLICA_START_S = 150
@@ -105,6 +106,7 @@ class Job:
     max_running: int = 1
     driver_ready_s: float = math.inf
     is_leaving: bool = False
+    is_withheld: bool = False
 
     def list_running(self) -> list[Run]:
         return [run for run in self.runs if run.node_ids]
@@ -187,6 +189,16 @@ class SharedEndpoint(Simulation):
         extra = replicas[minimum:] if with_extra else ()
         return Endpoint(name, tuple(replicas[:minimum]), ONE_GPU, tuple(extra))
 
+    def list_pending(self, name: str) -> list[PendingReplica]:
+        """Both endpoints together fit into the cluster, so no replica has to give way to another."""
+        pending = []
+        for index in range(len(self.node_ids), len(self.node_ids) + self.num_pending):
+            rank = Rank.FURTHER if index else Rank.FIRST
+            if index < self.trace.min_replicas:
+                rank = Rank.MINIMUM
+            pending.append(PendingReplica(name, ONE_GPU, 0.0, rank, name=str(index)))
+        return pending
+
 
 def list_leases(jobs: list[Job]) -> list[Lease]:
     leases = []
@@ -211,7 +223,6 @@ class Day:
         self._now_s = 0
         self._nodes = Nodes(1 if arm.is_split else 2)
         self._jobs: list[Job] = []
-        self._decided: QueueState | None = None
 
         rng = random.Random(seed)
         serving_nodes = Nodes(1) if arm.is_split else self._nodes
@@ -242,10 +253,7 @@ class Day:
         self.counts["held"] += sum(len(endpoint.node_ids) for endpoint in self._endpoints.values())
         self.counts["held"] += sum(len(run.node_ids) for job in self._jobs for run in job.runs)
         if self._now_s % POLL_S == 0:
-            self._admit()
-            if self._arm.borrows:
-                self._share()
-                self._preempt()
+            self._allocate()
 
         started = [job for job in self._jobs if job.driver_ready_s <= self._now_s]
         for job in started:
@@ -259,35 +267,35 @@ class Day:
             deployed = [one.describe(name, with_extra=self._arm.borrows) for name, one in self._endpoints.items()]
         return QueueState(tuple(job.queued for job in self._jobs), self._nodes.cluster, tuple(deployed))
 
-    def _admit(self) -> None:
+    def _read_usage(self) -> Usage:
+        pending: list[PendingClaim] = []
+        for name, endpoint in self._endpoints.items():
+            pending += endpoint.list_pending(name)
+        for job in self._jobs:
+            if job.driver_ready_s < self._now_s and not job.list_running():
+                request = replace(ONE_GPU, workers=job.gpus_per_run, max_workers=job.gpus_per_run)
+                pending.append(PendingWorkers(job.queued.id, request, job.driver_ready_s))
+        return Usage(pending, list_leases(self._jobs), self._nodes.describe_free(), self._now_s)
+
+    def _allocate(self) -> None:
         while sum(not job.queued.has_started for job in self._jobs) < NUM_WAITING:
             self._jobs.append(next(self._backlog))
 
-        state = self._read_state()
-        if state == self._decided:
-            return
-        self._decided = state
-        for job in self._jobs:
-            if not job.queued.has_started and find_wait(job.queued, self._read_state()) is None:
-                job.queued = replace(job.queued, has_started=True)
-                job.driver_ready_s = self._now_s + DRIVER_START_S
-
-    def _share(self) -> None:
+        usage = self._read_usage() if self._arm.borrows else None
         wanted = {job.queued.id: min(len(job.runs), MAX_AUTO_TRIALS) - 1 for job in self._jobs}
-        shares = share_idle_room(self._read_state(), wanted)
-        for job in self._jobs:
-            job.max_running = 1 + shares[job.queued.id]
+        allocation = allocate(self._read_state(), usage, wanted)
 
-    def _preempt(self) -> None:
-        pending = []
-        for name, endpoint in self._endpoints.items():
-            pending += [PendingReplica(name, ONE_GPU, self._now_s)] * endpoint.num_pending
-        if not pending:
-            return
-
-        free = self._nodes.describe_free()
         jobs = {job.queued.id: job for job in self._jobs}
-        for one in choose_preemptions(pending, list_leases(self._jobs), free, self._nodes.cluster, now_s=self._now_s):
+        for id, job in jobs.items():
+            if id in allocation.waits and allocation.waits[id] is None:
+                job.queued = replace(job.queued, has_started=True, passed=allocation.passes.get(id, frozenset()))
+                job.driver_ready_s = self._now_s + DRIVER_START_S
+            if self._arm.borrows:
+                job.max_running = 1 + allocation.trials[id]
+            job.is_withheld = any(claim.owner == id for claim in allocation.withheld)
+            job.is_leaving = job.is_leaving or id in allocation.requeued
+
+        for one in allocation.preemptions:
             self.counts["preemptions"] += 1
             job = jobs[one.lease.job_id]
             job.is_leaving = job.is_leaving or one.lease.kind == "job"
@@ -298,7 +306,7 @@ class Day:
 
     def _start_runs(self, job: Job) -> None:
         num_allowed = job.max_running - len(job.list_running())
-        if job.is_leaving or num_allowed <= 0:
+        if job.is_leaving or job.is_withheld or num_allowed <= 0:
             return
         for run in [run for run in job.runs if not run.node_ids][:num_allowed]:
             run.node_ids = self._nodes.take(job.gpus_per_run)
@@ -325,7 +333,8 @@ class Day:
         if not job.runs:
             self._jobs.remove(job)
         elif job.is_leaving and not job.list_running():
-            job.queued = replace(job.queued, has_started=False, was_preempted=True)
+            is_at_front = job.queued.was_preempted or not job.queued.passed
+            job.queued = replace(job.queued, has_started=False, was_preempted=is_at_front, passed=frozenset())
             job.driver_ready_s = math.inf
             job.is_leaving = False
 
@@ -365,15 +374,12 @@ def time_decisions(num_nodes: int = 125, num_jobs: int = 5000) -> dict[str, floa
     state = QueueState(tuple(job.queued for job in jobs), nodes.cluster)
     wanted = {job.queued.id: MAX_AUTO_TRIALS - 1 for job in started if len(job.runs) > 1}
     pending = [PendingReplica("chat", ResourceRequest(1, 1, CORES_PER_GPU, 4), 0.0)] * 4
-    leases = list_leases(started)
-    free = nodes.describe_free()
+    usage = Usage(pending, list_leases(started), nodes.describe_free(), now_s=1e4)
     decisions = {
         "admit the first waiting job": lambda: find_wait(jobs[len(started)].queued, state),
         "place the last job in line": lambda: find_wait(jobs[-1].queued, state),
-        "share the idle GPUs among sweeps": lambda: share_idle_room(state, wanted),
-        "preempt for four replicas of 4 GPUs": lambda: choose_preemptions(
-            pending, leases, free, nodes.cluster, now_s=1e4
-        ),
+        "share the idle GPUs among sweeps": lambda: allocate(state, wanted_trials=wanted),
+        "preempt for four replicas of 4 GPUs": lambda: allocate(state, usage),
     }
 
     def measure(decide: Callable[[], object]) -> float:

@@ -32,7 +32,7 @@ from lmray.on_ray.markers import PREEMPTED_FILE as PREEMPTED_FILE
 from lmray.on_ray.markers import RECLAIMS_FILE, MarkerListing
 from lmray.on_ray.markers import STARTED_FILE as STARTED_FILE
 from lmray.scheduling.admission import QueuedJob, QueueState
-from lmray.scheduling.endpoints import Endpoint, Replica
+from lmray.scheduling.endpoints import LASTING_S, Endpoint, Replica
 from lmray.scheduling.queue import HAD_TURN_KEY, PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest, parse_request
 
 GROUPS_PATH = (
@@ -161,9 +161,11 @@ def parse_endpoints(details: Mapping[str, Any], groups: Sequence[Mapping[str, An
         deployments[name] += application["deployments"].values()
 
     current = defaultdict[str, list[Replica]](list)
+    old = defaultdict[str, list[Replica]](list)
     for name, deployment in list_deployments(details):
         if any(read_replica_request(deployment).size):
             current[name] += _list_current_replicas(deployment, bundles)
+            old[name] += _list_old_replicas(deployment, bundles)
 
     endpoints = []
     for name, own in sorted(deployments.items()):
@@ -171,7 +173,8 @@ def parse_endpoints(details: Mapping[str, Any], groups: Sequence[Mapping[str, An
         replicas = [replica for deployment in reserving for replica in _list_min_replicas(deployment, bundles)]
         spare = max(map(read_replica_request, reserving), key=lambda request: request.size, default=None)
         extra = Counter(current[name]) - Counter(replicas)
-        endpoints.append(Endpoint(name, tuple(replicas), spare, tuple(extra.elements())))
+        lasting = Counter(old[name]) - Counter(replicas)
+        endpoints.append(Endpoint(name, tuple(replicas), spare, tuple(extra.elements()), tuple(lasting.elements())))
     return tuple(endpoints)
 
 
@@ -224,6 +227,14 @@ def _list_current_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, 
     request = read_replica_request(deployment)
     current = [one for one in deployment["replicas"] if one.get("node_id") or one["state"] != "STOPPING"]
     return [part for one in current for part in list_replica_parts(one, request, bundles)]
+
+
+def _list_old_replicas(deployment: Mapping[str, Any], bundles: Mapping[str, Any]) -> list[Replica]:
+    """The replicas that have run for LASTING_S."""
+    request = read_replica_request(deployment)
+    running = [one for one in deployment["replicas"] if one["state"] == "RUNNING"]
+    old = [one for one in running if time.time() - one["start_time_s"] >= LASTING_S]
+    return [part for one in old for part in list_replica_parts(one, request, bundles)]
 
 
 def list_replica_parts(

@@ -6,7 +6,8 @@ claim may take what a later claim holds, if that has a lease. A running job that
 A job starts if it fits beside the replicas, the started jobs and all jobs ahead of it, so small jobs cannot starve a
 large job. What the first waiting job cannot use yet is lent: first to the preemptible jobs behind it (backfill), and
 then to the trials of sweeps. Borrowed work holds back no job that it has passed. That job is admitted as if the room
-were free, and its driver takes the room back when it asks Ray for its workers.
+were free, and its driver takes the room back when it asks Ray for its workers. Any job may pass a job that waits for
+a lasting replica to stop, since that may never happen.
 
 The driver of every job runs on the head, so a job also waits while the head has no memory for another driver.
 """
@@ -190,9 +191,13 @@ class _Admission:
         """The started jobs, and those that may start."""
         self.room = self._place(self._holders)
 
-        self._ahead = list(self.room.lacking)
-        """The jobs so far that have no room."""
-        self._may_pass = all(map(_can_be_passed, self._ahead))
+        self._ahead: list[QueuedJob] = []
+        """The jobs so far that have no room, and hold back the jobs behind them."""
+        self._skipped: list[QueuedJob] = []
+        """The jobs so far that wait for a lasting replica, and hold back no job."""
+        self._may_pass = True
+        for job in self.room.lacking:
+            self._hold_back(job)
         self._shortages: dict[tuple[ResourceRequest, bool], str | None] = {}
         """Caches what each request lacks of `room`, since a long queue has few different requests."""
         self._gpu_holders = _describe_holders(_count_held_gpus(state))
@@ -251,8 +256,10 @@ class _Admission:
         if not has_room and shortage is not None:
             return WaitReason(shortage, len(self._ahead), self._gpu_holders if "GPU" in shortage else "")
 
-        if backfills:
-            self.passes[job.id] = frozenset(other.id for other in self._ahead)
+        passed = frozenset(other.id for other in (*self._ahead, *self._skipped) if _can_be_passed(other))
+        if passed and job.can_give_way:
+            self.passes[job.id] = passed
+            job = replace(job, passed=passed)
         if reclaims:
             self.room = self._place([*self._holders, job])
         elif not self.room.free.take(request):  # it waits in Ray for its nodes
@@ -260,6 +267,9 @@ class _Admission:
         return None
 
     def _hold_back(self, job: QueuedJob) -> None:
+        if not job.is_endpoint and self._capacity.waits_for_lasting_replicas(resolve_cores(job, self._capacity)):
+            self._skipped.append(job)
+            return
         self._ahead.append(job)
         self._may_pass = self._may_pass and _can_be_passed(job)
 
@@ -278,7 +288,7 @@ class _Admission:
         if len(staying) == len(self._holders):
             return False
         room = self._place(staying)
-        return not room.lacking and room.fits(job, request)
+        return room.lacking == self.room.lacking and room.fits(job, request)
 
     def _has_nodes(self, job: QueuedJob) -> bool:
         """False for an endpoint, whose replicas count instead, and for a job that has lost its nodes, runs elsewhere,

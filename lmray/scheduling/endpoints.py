@@ -24,6 +24,8 @@ NODE_ID_LABEL = "ray.io/node-id"
 """The label that Ray gives every node."""
 BLOCKED_PREFIX = f"{WAIT_PREFIX}room beside endpoints: "
 """The start of the wait reason of a job that cannot fit beside the endpoints."""
+LASTING_S = 1800.0
+"""A replica above the minimum that has run this long is not expected to stop soon."""
 
 
 @dataclass(frozen=True)
@@ -47,6 +49,8 @@ class Endpoint:
     """The size of the replica that the endpoint adds for a rolling update, or when it scales up from zero."""
     extra: tuple[Replica, ...] = ()
     """The running and pending replicas that the endpoint has now, beyond its minimum."""
+    lasting: tuple[Replica, ...] = ()
+    """Those of `extra` that have run for LASTING_S."""
 
     @classmethod
     def from_request(cls, name: str, request: ResourceRequest, nodes: Sequence[NodeSpec]) -> Endpoint:
@@ -89,8 +93,9 @@ class Capacity:
         """The nodes with their total resources."""
         self._holders = tuple(endpoint for endpoint in endpoints if endpoint.replicas)
         self._fitting: dict[ResourceRequest, bool] = {}
+        self._fitting_beside_lasting: dict[ResourceRequest, bool] = {}
         self._shares: dict[ResourceRequest, int] = {}
-        """`_fitting` and `_shares` cache answers, since a long queue has few different requests."""
+        """These three cache answers, since a long queue has few different requests."""
 
         replicas = [replica for endpoint in endpoints for replica in endpoint.replicas]
         self.left = _subtract(self.nodes, replicas)
@@ -101,6 +106,7 @@ class Capacity:
         """Each node's resources that all running replicas leave free."""
         self.pending = tuple(replica.request for replica in extra if replica.node_id is None)
         """The requests of the replicas above the minimum that wait for resources."""
+        self._left_beside_lasting = _subtract(self.left, [one for endpoint in endpoints for one in endpoint.lasting])
 
         spares = [Replica(endpoint.spare) for endpoint in endpoints if endpoint.spare is not None]
         self._left_beside_spares = _subtract(self.left, spares)
@@ -116,6 +122,15 @@ class Capacity:
             fewest = replace(request, cpus=request.cpus or 1, max_workers=request.workers)
             self._fitting[request] = FreeResources(self.left).take(fewest)
         return self._fitting[request]
+
+    def waits_for_lasting_replicas(self, request: ResourceRequest) -> bool:
+        """Whether the minimum workers fit only once a replica stops that may well run all day."""
+        if self.cluster.has_unknown_node_types or self._left_beside_lasting == self.left:
+            return False
+        if request not in self._fitting_beside_lasting:
+            fewest = replace(request, cpus=request.cpus or 1, max_workers=request.workers)
+            self._fitting_beside_lasting[request] = FreeResources(self._left_beside_lasting).take(fewest)
+        return not self._fitting_beside_lasting[request]
 
     def find_blockage(self, request: ResourceRequest) -> Blockage | None:
         """Returns a `Blockage` if only the endpoints keep `request` from fitting, and otherwise None. Nodes of unknown
