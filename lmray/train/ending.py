@@ -1,13 +1,14 @@
 """The ending of a training run: verifies, quantizes, scores and registers the saved model.
 
-The ending follows the last step in the same process. It also runs alone, from the saved model and `trained.json`,
-after it has failed, or when a finished run's job has another `evaluate` or `output`.
+The ending follows the last step in the same process, or on fewer workers after a `Handover`. It also runs alone, from
+the saved model and `trained.json`, after it has failed, or when a finished run's job has another `evaluate` or
+`output`.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -30,6 +31,7 @@ from lmray.store.runs.checkpoints import remove_temporary_files
 from lmray.train.call import describe_call, pose_job_question, save_call
 from lmray.train.final_evaluation import cache_final_losses
 from lmray.train.finished import FinishedTrainer, TrainingRecord
+from lmray.train.handover import Handover
 from lmray.train.model import free_memory
 from lmray.train.out_of_memory import EVALUATING, catch_oom, describe_saved_model
 from lmray.train.planning.plan import TrainPlan
@@ -56,8 +58,12 @@ def end_alone(
     record: TrainingRecord,
     *,
     started: float,
+    should_hand_over: Callable[[], bool] = lambda: False,
 ) -> Result:
-    """Runs the ending of a run that an earlier attempt has trained. Collective. Raises EvaluationStoppedError."""
+    """Runs the ending of a run that an earlier attempt has trained. Collective. Raises EvaluationStoppedError.
+
+    Rank 0 calls `should_hand_over` once it needs the other ranks no more, and if so returns a `Handover`.
+    """
     # A killed ending may have left a temporary file beside the model, with which the model cannot be registered.
     ctx.broadcast_from_rank0(lambda: _write(ctx, partial(remove_temporary_files, ctx.folder)))
 
@@ -77,13 +83,57 @@ def end_alone(
     if ctx.rank != 0:
         return Result("succeeded", str(ctx.folder))
 
+    prepare_s = eval_started - started
+    if should_hand_over():
+        return make_handover(plan, ctx, started=started, eval_started=eval_started, prepare_s=prepare_s)
+    trained = record.restore_model(trainer)
+    return end_run(trainer, trained, record, started=started, eval_started=eval_started, prepare_s=prepare_s)
+
+
+def make_handover(
+    plan: TrainPlan, ctx: RunContext, *, started: float, eval_started: float, prepare_s: float
+) -> Handover:
+    now = time.time()
+    return Handover(
+        "stopped",
+        str(ctx.folder),
+        seconds=now - started,
+        world_size=ctx.world_size,
+        loading=plan.loading,
+        prepare_s=prepare_s,
+        evaluate_s=now - eval_started,
+    )
+
+
+def end_after_handover(
+    job: TrainJob,
+    plan: TrainPlan,
+    prepared: PreparedTraining,
+    ctx: RunContext,
+    record: TrainingRecord,
+    handover: Handover,
+    *,
+    started: float,
+) -> Result:
+    """Does what rank 0 of the workers that made `handover` had left to do. Collective. Raises EvaluationStoppedError.
+
+    The scores of the shards are in the result caches, so one worker ends a model that it could not load.
+    """
+    ctx.broadcast_from_rank0(lambda: _write(ctx, partial(remove_temporary_files, ctx.folder)))
+    if ctx.rank != 0:  # it only holds a GPU for the engine
+        return Result("succeeded", str(ctx.folder))
+
+    trainer = record.restore_trainer(job, replace(plan, loading=handover.loading), prepared, ctx)
+    trainer.released_worker_s = (handover.world_size - ctx.world_size) * handover.seconds
+
+    # The times go on from the handover. Any wait for these workers is left out, like the wait before the training.
     return end_run(
         trainer,
         record.restore_model(trainer),
         record,
-        started=started,
-        eval_started=eval_started,
-        prepare_s=eval_started - started,
+        started=started - handover.seconds,
+        eval_started=started - handover.evaluate_s,
+        prepare_s=handover.prepare_s,
     )
 
 

@@ -32,7 +32,7 @@ from lmray.train.trainer import Trainer, get_metric_sign
 
 @dataclass
 class FinishedTrainer:
-    """A trainer without its model and its optimizer. The attributes mean what those of `Trainer` mean."""
+    """A trainer without its model and its optimizer. Shared attributes mean what those of `Trainer` mean."""
 
     job: TrainJob
     plan: TrainPlan
@@ -43,6 +43,8 @@ class FinishedTrainer:
     warnings: list[str]
     final_losses: Sequence[tuple[float, int]] | None
     last_token_losses: list[float]
+    released_worker_s: float = 0.0
+    """The summed time of the workers that have trained in this attempt and have no part in its ending."""
 
     @classmethod
     def from_trainer(cls, trainer: Trainer) -> FinishedTrainer:

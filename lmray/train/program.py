@@ -14,8 +14,8 @@ its tuning adds `frozen/`. A run with a `result.json` is finished.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -51,7 +51,15 @@ from lmray.train.callbacks.profiler import ProfilerCallback
 from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback, reopen_trackers
 from lmray.train.callbacks.weight_averaging import WeightAveragingCallback
-from lmray.train.ending import end_alone, end_run, explain_errors, set_aside_result, watch_ending
+from lmray.train.ending import (
+    end_after_handover,
+    end_alone,
+    end_run,
+    explain_errors,
+    make_handover,
+    set_aside_result,
+    watch_ending,
+)
 from lmray.train.final_evaluation import (
     EvaluationStoppedError,
     cache_final_losses,
@@ -60,6 +68,7 @@ from lmray.train.final_evaluation import (
     save_final_model,
 )
 from lmray.train.finished import FinishedTrainer, TrainingRecord, check_result_is_kept, is_trained, read_training_record
+from lmray.train.handover import Handover
 from lmray.train.judge_check import check_remote_judges
 from lmray.train.kernel_check import check_kernels
 from lmray.train.local_round import LocalRound
@@ -119,6 +128,8 @@ class _TrainerOptions:
     promote: Promote | None
     federated_round: LocalRound | None
     """The round to train, if this is a site of a federation."""
+    should_hand_over: Callable[[], bool]
+    """Says on rank 0, once the model is saved, whether other workers are to end the run."""
 
 
 def read_finished_result(
@@ -151,6 +162,8 @@ def train(
     federated_round: LocalRound | None = None,
     callbacks: Sequence[TrainerCallback] = (),
     part: LocalRound | None = None,
+    may_hand_over: bool = False,
+    handover: Handover | None = None,
 ) -> Result:
     """Runs `job` to its end or until asked to stop, resuming from the last committed checkpoint.
 
@@ -163,6 +176,8 @@ def train(
         federated_round: Trains only this round of a federation.
         callbacks: They run after the built-in callbacks and the job's callbacks.
         part: The former name of `federated_round`.
+        may_hand_over: Lets rank 0 return a `Handover` instead of the result, once the ending needs no other rank.
+        handover: What an earlier call has returned. This call ends that run, and may have fewer ranks.
 
     Raises:
         ConfigError: The job cannot be planned, or the run folder holds another run. See `make_plan` for other errors.
@@ -180,6 +195,7 @@ def train(
         if plan is None and prepared is None and ctx.folder == run_folder(job):
             job = keep_resolved_versions(job, ctx.folder)
         prepared = prepared or prepare_training(job)
+    should_hand_over = partial(_can_end_elsewhere, job, ctx) if may_hand_over else lambda: False
 
     # Only rank 0 plans: a plan depends on the machine, and all ranks must run the same one.
     planned = ctx.broadcast_from_rank0(lambda: _plan_run(job, prepared, ctx, plan, machines))
@@ -206,12 +222,12 @@ def train(
         micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(planned_job, ctx))
         if planned.keeps_attention:
             planned = ctx.broadcast_from_rank0(partial(_choose_recomputation, job, planned, ctx))
-        options = _TrainerOptions(micro_batch, until, callbacks, promote, federated_round)
+        options = _TrainerOptions(micro_batch, until, callbacks, promote, federated_round, should_hand_over)
         matmul_precision = allow_tf32() if job.train.tf32 else nullcontext()
         try:
             with matmul_precision:
                 if record is not None:
-                    return _repeat_ending(job, planned, prepared, ctx, record, started=started)
+                    return _end_trained_run(job, planned, prepared, ctx, record, options, handover, started=started)
                 return _attempt(job, planned, prepared, ctx, options, started=started)
         except StepOutOfMemoryError as error:
             oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank, keeps_attention=planned.keeps_attention)
@@ -219,17 +235,36 @@ def train(
         handle_oom(planned_job, planned, prepared, ctx, oom)
 
 
-def _repeat_ending(
+def _can_end_elsewhere(job: TrainJob, ctx: RunContext) -> bool:
+    """Whether new workers would end the run as this process does. They read the job's inputs again, and would refuse
+    a dataset that was overwritten during the training."""
+    if not (ctx.folder / TRAINED).is_file():  # a job's callbacks await the result in this process
+        return False
+
+    with suppress(Exception):  # whatever a reader raises, this process can still end the run
+        load_stored_plan(job, prepare_training(job), ctx.folder)
+        if has_same_ending_inputs(job, ctx.folder):
+            return True
+
+    found = "an input has changed during the training, or cannot be read again"
+    ctx.retry.log(f"run `{job.name}`: note: {found}, so the workers stay until the run has ended")
+    return False
+
+
+def _end_trained_run(
     job: TrainJob,
     plan: TrainPlan,
     prepared: PreparedTraining,
     ctx: RunContext,
     record: TrainingRecord,
+    options: _TrainerOptions,
+    handover: Handover | None,
     *,
     started: float,
 ) -> Result:
-    """Makes one attempt at a run that is trained already, and tells its trackers."""
-    ctx.begin_attempt(record.state["step"])
+    """Makes one attempt at a run that is trained already, or continues that of `handover`, and tells the trackers."""
+    if handover is None:
+        ctx.begin_attempt(record.state["step"])
     tracking = None
     if ctx.rank == 0:
         tracking = _make_tracking_callback(job, plan, ctx)
@@ -237,7 +272,12 @@ def _repeat_ending(
 
     result = None  # what the trackers get after an error
     try:
-        result = end_alone(job, plan, prepared, ctx, record, started=started)
+        if handover is None:
+            result = end_alone(
+                job, plan, prepared, ctx, record, started=started, should_hand_over=options.should_hand_over
+            )
+        else:
+            result = end_after_handover(job, plan, prepared, ctx, record, handover, started=started)
         return result
     except EvaluationStoppedError:
         result = _make_stopped_result(ctx, started)
@@ -320,6 +360,9 @@ def _train_and_finish(
         check_stop(ctx)
         with watch_ending(trainer.job, ctx):
             record = _save_training(trainer, trained, peaks, options)
+    if options.should_hand_over():
+        return make_handover(trainer.plan, ctx, started=started, eval_started=eval_started, prepare_s=prepare_s)
+
     result = end_run(
         FinishedTrainer.from_trainer(trainer),
         trained,

@@ -279,6 +279,7 @@ def _save_result(
     metrics["run.seconds"] = round(time.time() - started, 3)
     if job.resources.price_per_worker_hour is not None:
         cost = compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size)
+        cost += compute_cost(job.resources, trainer.released_worker_s, workers=1)
         metrics["run.cost"] = round(cost, 6)
 
     error_sheets = save_validation_errors(trainer, evaluations, metrics)  # it may add a warning to the details
