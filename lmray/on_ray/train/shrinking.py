@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 import ray.train
 
 from lmray.common.logs import get_logger
-from lmray.launcher.preemption import Notice
+from lmray.launcher.preemption import Notice, describe_claimant
 from lmray.launcher.retries import NoticeState
 from lmray.on_ray.lease_board import is_replica_waiting
 from lmray.on_ray.placement import count_workers, remove_leaked_groups
@@ -47,7 +47,9 @@ class Shrinker:
             if new and self._deadline_s is None:
                 self._storage.request_stop()
                 self._deadline_s = min(notice.deadline_s for notice in new)
-                logger.info(f"endpoint `{new[0].endpoint}` needs resources: saving, to go on with fewer workers")
+                logger.info(
+                    f"{describe_claimant(new[0].endpoint)} needs resources: saving, to go on with fewer workers"
+                )
             self._handled.update(notices)
 
             if self._deadline_s is not None and time.time() >= self._deadline_s and not self._has_ended_workers:
