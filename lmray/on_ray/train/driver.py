@@ -3,7 +3,8 @@
 Three kinds of process take part. The driver, which calls `train`, starts Ray Train's controller. The controller starts
 the workers, each of which runs `_worker`, and restarts them after a node's preemption or to resize their group. After a
 failure, the driver starts a new controller. The run folder alone holds the state to resume from. Ctrl-C asks the
-workers to save and exit; a second one kills them.
+workers to save and exit; a second one kills them. On a cluster, a run of several workers starts a second, smaller group
+for its ending; see `narrowing`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import Resources, TrainJob
+from lmray.job.ending import narrow_to_ending
 from lmray.launcher.failures import find_lmray_error, is_retryable, keep_traceback
 from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.retries import Ending, FailureCounts, decide_restart
@@ -37,9 +39,10 @@ from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
 from lmray.on_ray.private import ELASTIC_POLICY, PREEMPTION_NOTICES, make_trainer
-from lmray.on_ray.reservation import report_waiting, reserve_workers
+from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.train.context import RayContext
+from lmray.on_ray.train.narrowing import find_own_markers, narrow_after_handover, publish_workers
 from lmray.on_ray.train.out_of_memory import AbortOnOom, LogFailures
 from lmray.on_ray.train.rendezvous import RendezvousConfig, finish_imports
 from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
@@ -48,9 +51,11 @@ from lmray.on_ray.workdir import call_in_workdir
 from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.scheduling.resources.cuda import select_device
 from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.metrics.progress_state import count_done_items
 from lmray.store.runs.marker import StoreMarker, mark_store
 from lmray.store.runs.storage import RunStorage, open_run_storage
 from lmray.train.group import join_process_group
+from lmray.train.handover import Handover
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.program import train as train_program
 from lmray.train.record import TRIAL_FILE
@@ -91,6 +96,12 @@ def train(
         return preamble.result
     storage = preamble.storage
 
+    # Nobody could use the workers that a run gives back on a Ray of its own.
+    markers = find_own_markers(is_trial=place is not None) if joins_existing_cluster() else None
+    remaining = preamble.narrow_to_remaining_work(job)
+    if markers is not None:  # an earlier driver may have left another number
+        publish_workers(markers, remaining if preamble.is_trained else None)
+
     # A local Ray has only this machine, so a job that does not fit can fail before Ray is started.
     plan = None
     if not joins_existing_cluster():
@@ -104,7 +115,7 @@ def train(
         # It decides how many workers start, and they are given the whole job, which is what the run stores.
         # Each retry of a trial has a new driver, which must wait for a lost node instead of refusing the trial.
         has_fitted = place is not None and bool(read_attempts(storage.folder))
-        with reserve_workers(preamble.narrow_to_remaining_work(job), storage, has_fitted=has_fitted) as placed:
+        with reserve_workers(remaining, storage, has_fitted=has_fitted) as placed:
             job = _adopt_placement(placed, job)
             if plan is None:
                 machines = probe_machines(on_gpu=job.resources.num_gpus > 0, resources=job.resources)
@@ -122,13 +133,53 @@ def train(
             if place is None:
                 storage.clear_stop()
 
-            request = _to_train_request(placed.resources)
-            with start_rollout_workers(placed, plan) as rollout_names, report_waiting(request):
-                work = _work(job, plan, place, until=until, names=rollout_names, marker=marker, promote=promote)
-                shrinker = Shrinker(storage)
-                with _offer_workers(placed, storage, shrinker) if place is None else nullcontext():  # or its sweep
-                    result = _fit(placed, work, storage, shrinker)
-                return result.with_run_folder(storage.folder)  # its paths are those of a worker's node
+            narrowed = None if markers is None else narrow_after_handover(placed)
+            make_work = partial(_work, job, plan, place, until=until, marker=marker, promote=promote)
+            shrinker = Shrinker(storage)
+            failures = FailureCounts()
+            with (
+                start_rollout_workers(placed, plan) as rollout_names,
+                report_waiting(_to_train_request(placed.resources)),
+                # A trial's workers are offered by its sweep.
+                _offer_workers(placed, storage, shrinker, preamble.is_trained) if place is None else nullcontext(),
+            ):
+                work = make_work(names=rollout_names, may_hand_over=narrowed is not None)
+                result = _fit(placed, work, storage, shrinker, failures)
+
+            if isinstance(result, Handover):
+                assert markers is not None and narrowed is not None
+                shrinker.take_notice()  # a notice that came as the workers left has nothing more to stop
+                publish_workers(markers, narrowed)
+                result = _end_on_fewer_workers(narrowed, make_work(handover=result), storage, failures)
+                if result.status == "stopped":  # a preempted job's next driver has no handover, and may need the shards
+                    publish_workers(markers, narrow_to_ending(placed, plan.loading))
+            return result.with_run_folder(storage.folder)  # its paths are those of a worker's node
+
+
+def _end_on_fewer_workers(job: TrainJob, work: WorkerFunction, storage: RunStorage, failures: FailureCounts) -> Result:
+    """Runs the ending on the workers of `job`, after the workers that have trained have left."""
+    stopped = Result("stopped", str(storage.folder))
+    if storage.is_stop_requested():  # the request came too late for the workers that have trained
+        return stopped
+
+    request = _to_train_request(job.resources)
+    logger.info(f"the model is saved; its ending keeps {request.describe()}, and the other workers are released")
+    shrinker = Shrinker(storage)
+    num_items = count_done_items(storage.folder)
+
+    def has_begun() -> bool:
+        return count_done_items(storage.folder) != num_items
+
+    try:
+        # The queue keeps room for these workers, but borrowed work may have taken it, which a reservation takes back.
+        with reserve(request, check=lambda: None, has_fitted=True):
+            pass
+        with report_waiting(request), _offer_workers(job, storage, shrinker, is_trained=True):
+            return _fit(job, work, storage, shrinker, failures, has_begun)
+    except KeyboardInterrupt:
+        if storage.is_stop_requested():  # a second Ctrl-C
+            raise
+        return stopped
 
 
 def _adopt_placement(placed: TrainJob, job: TrainJob) -> TrainJob:
@@ -137,16 +188,20 @@ def _adopt_placement(placed: TrainJob, job: TrainJob) -> TrainJob:
     return placed.model_copy(update={"resources": job.resources.model_copy(update=size)})
 
 
-def _offer_workers(job: TrainJob, storage: RunStorage, shrinker: Shrinker) -> AbstractContextManager[None]:
+def _offer_workers(
+    job: TrainJob, storage: RunStorage, shrinker: Shrinker, is_trained: bool
+) -> AbstractContextManager[None]:
     """Lets endpoints take an elastic run's extra workers, and all workers of a preemptible one."""
 
-    def count_steps() -> int:
+    def count_done() -> int:
+        if is_trained:  # an ending takes no step, and would otherwise be exempt as a job that is still starting
+            return count_done_items(storage.folder)
         events = read_events(storage.folder / "events.jsonl")
         return events[-1]["step"] if events else 0
 
     workers = job.resources.workers
     min_workers = workers.min if workers.elastic else None
-    return offer_workers(job.priority, count_steps, min_workers=min_workers, shrink=shrinker.handle)
+    return offer_workers(job.priority, count_done, min_workers=min_workers, shrink=shrinker.handle)
 
 
 def _to_train_request(resources: Resources) -> ResourceRequest:
@@ -195,13 +250,17 @@ def _work(
     names: Sequence[str] = (),
     marker: StoreMarker | None = None,
     promote: Promote | None = None,
+    may_hand_over: bool = False,
+    handover: Handover | None = None,
 ) -> WorkerFunction:
     """The function that every worker calls. `names` are those of the rollout workers' actors."""
     # Both are looked up here, in the driver, and pickled with the function.
     worker = _worker
     cwd = os.getcwd()
     # The function takes no arguments, or Ray Train would pass it a config.
-    return lambda: call_in_workdir(cwd, worker, job, plan, place, until, names, marker, promote)
+    return lambda: call_in_workdir(
+        cwd, worker, job, plan, place, until, names, marker, promote, may_hand_over, handover
+    )
 
 
 def _scaling(resources: Resources) -> ray.train.ScalingConfig:
@@ -227,6 +286,8 @@ def _worker(
     names: Sequence[str],
     marker: StoreMarker | None,
     promote: Promote | None,
+    may_hand_over: bool,
+    handover: Handover | None,
 ) -> Result | LmrayError:
     """Trains on one rank. The group is restarted after an error that a worker raises, so an error that would
     only recur is returned instead, and the driver raises it."""
@@ -243,6 +304,8 @@ def _worker(
     storage = open_run_storage(job, place)
     context = RayContext(storage.folder, device=device, threads=job.resources.cpus_per_worker or 1, storage=storage)
     context.remote_sampler = RolloutClient(names) if names else None
+    if context.world_size == 1 and not names:  # an elastic run at its minimum has nothing to give back
+        may_hand_over = False
 
     failure = None
     try:
@@ -251,7 +314,9 @@ def _worker(
                 marker.check(storage)
             marker.adopt_actor()
         context.open()
-        return train_program(job, context, plan=plan, until=until, promote=promote)
+        return train_program(
+            job, context, plan=plan, until=until, promote=promote, may_hand_over=may_hand_over, handover=handover
+        )
     except BaseException as error:
         failure = error
         # OOM is raised to end the other workers, which wait for this one in a collective.
@@ -262,8 +327,16 @@ def _worker(
         context.close(failure)
 
 
-def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage, shrinker: Shrinker | None = None) -> Result:
-    """Runs the worker group to its end and returns its result. On Ctrl-C, asks the workers to save and exit."""
+def _fit(
+    job: TrainJob,
+    work: WorkerFunction,
+    storage: RunStorage,
+    shrinker: Shrinker | None = None,
+    failures: FailureCounts | None = None,
+    has_begun: Callable[[], bool] | None = None,
+) -> Result:
+    """Runs the worker group to its end and returns its result. On Ctrl-C, asks the workers to save and exit, and waits
+    for them if they have begun their work. By default, a new attempt in the run's log shows that."""
     shrinker = shrinker or Shrinker(storage)
     folder = storage.folder
     num_earlier_attempts = len(read_attempts(folder))
@@ -272,7 +345,7 @@ def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage, shrinker: Shr
 
     def fit() -> None:
         try:
-            future.set_result(_fit_with_restarts(job, work, folder, shrinker, abandoned))
+            future.set_result(_fit_with_restarts(job, work, folder, shrinker, abandoned, failures))
         except BaseException as error:
             future.set_exception(error)
 
@@ -289,7 +362,7 @@ def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage, shrinker: Shr
             shrinker.cancel()
             _request_stop(storage)
             # Before the first step there is nothing to save, and the workers are abandoned at once.
-            _wait(future, when=has_begun_training)
+            _wait(future, when=has_begun or has_begun_training)
         finally:
             abandoned.set()
         if not future.done():
@@ -335,12 +408,17 @@ def _request_stop(storage: RunStorage) -> None:
 
 
 def _fit_with_restarts(
-    job: TrainJob, work: WorkerFunction, folder: Path, shrinker: Shrinker, abandoned: threading.Event
+    job: TrainJob,
+    work: WorkerFunction,
+    folder: Path,
+    shrinker: Shrinker,
+    abandoned: threading.Event,
+    failures: FailureCounts | None = None,
 ) -> ray.train.Result:
     """Runs one Ray Train trainer after another, for as long as `decide_restart` says and the run is not `abandoned`.
     Each trainer resumes from the last checkpoint. Returns the last trainer's result, or raises its error."""
     earlier_groups = set(placement_group_table())
-    failures = FailureCounts()
+    failures = failures or FailureCounts()
     # Ray Tune retries a sweep's trial, and the sweep counts the failures. Retries here would multiply with those.
     is_sweep_trial = (folder / TRIAL_FILE).is_file()
     max_failures = 0 if is_sweep_trial else job.resources.max_failures
@@ -378,6 +456,8 @@ def _fit_with_restarts(
 def _classify_ending(outcome: ray.train.Result | Exception) -> Ending:
     """How an attempt has ended, given what its trainer returned or raised."""
     if not isinstance(outcome, Exception):
+        if isinstance(outcome.return_value, Handover):
+            return "finished"
         has_stopped = isinstance(outcome.return_value, Result) and outcome.return_value.status == "stopped"
         return "stopped" if has_stopped else "finished"
 

@@ -1,7 +1,8 @@
 """On the PYTHONPATH of a cluster whose GPUs are fake: what asks for one computes on the CPU.
 
 A driver also stops in the preparation and in the planning of a run until the test creates a file of that name in the
-folder `$TEST_GATES`, as it would for a large model. A step takes three seconds while the file `$TEST_BRAKE` exists.
+folder `$TEST_GATES`, as it would for a large model. The scoring of a run's ending goes on for as long as the run's
+folder has a file `hold`. A step takes three seconds while the file `$TEST_BRAKE` exists.
 With `$TEST_HURRY`, idle replicas go after ten seconds, and a job's minimum running time ends with its first step.
 """
 
@@ -29,6 +30,22 @@ def patch_driver(module):
     preamble = module.TrainPreamble
     preamble.__init__ = gate(preamble.__init__, "prepare")
     preamble.make_plan = gate(preamble.make_plan, "plan")
+
+
+def hold_scoring(module):
+    evaluate = module._evaluate_targets
+
+    def evaluate_when_let(trainer, trained):
+        ctx = trainer.ctx
+        rounds = 0
+        while (ctx.folder / "hold").exists():
+            rounds += 1
+            ctx.report_progress("held", rounds, 10**6)
+            module.check_stop(ctx)
+            threading.Event().wait(0.1)
+        return evaluate(trainer, trained)
+
+    module._evaluate_targets = evaluate_when_let
 
 
 def brake(cls, name, when=lambda self: True):
@@ -64,6 +81,7 @@ PATCHES = {
     "lmray.scheduling.preemption": shorten_min_run,
     "lmray.scheduling.autoscaling": shorten_downscale_delay,
     "lmray.on_ray.train.driver": patch_driver,
+    "lmray.train.final_evaluation": hold_scoring,
     "lmray.scheduling.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
     "lmray.on_ray.resources": lambda module: setattr(module, "_check_gpus", lambda *_, **__: None),
 }
