@@ -162,3 +162,20 @@ def test_an_endpoint_wakes_beside_a_generated_job(cluster):
 
     assert ask(cluster, endpoint) == 200
     assert cluster.read_records()["generated"].attempts[0].preempted_by == "chat"
+
+
+def test_a_job_whose_room_a_replica_takes_during_its_start_waits_in_the_queue_again(cluster):
+    endpoint = make_endpoint(cluster, "chat", free_port(), min_replicas=0)
+    job = make_job(cluster, "job", 3, preemptible=True, train__max_steps=2)
+    cluster.submit(endpoint)
+    await_serving(cluster, endpoint)
+    cluster.submit(job)
+    cluster.wait(lambda: "job" in cluster.read_records() and cluster.read_records()["job"].attempts, "the driver")
+
+    def is_back_in_the_queue():
+        assert ask(cluster, endpoint) == 200
+        return "next in line" in get_wait_reason(cluster, "job")
+
+    cluster.wait(is_back_in_the_queue, "the job in the queue")
+    cluster.await_success("job")
+    assert [attempt.preempted_by for attempt in cluster.read_records()["job"].attempts] == ["chat", ""]
