@@ -1,4 +1,4 @@
-"""How the supervisor of a preemptible job learns that the job must give way to an endpoint.
+"""How the supervisor of a preemptible job learns that the job must give way to an endpoint or another job.
 
 The supervisor has no connection to Ray, where notices are left. So it names a file in its driver's environment, and the
 process that sees a notice copies it there. That process may be a step of a pipeline, which inherits the environment.

@@ -32,7 +32,7 @@ LOST_AFTER_S = 180.0
 RESUMES_KEY = "lmray.resumes"
 """The key of a submission's metadata that holds the `TIME-ID` of the job that the submission resumes."""
 PREEMPTED_KEY = "lmray.preempted_by"
-"""The key of a submission's metadata that names the endpoint that had preempted the job which is being resumed."""
+"""The key of a submission's metadata that names the endpoint or job that had preempted the resumed job."""
 logger = get_logger(__name__)
 
 

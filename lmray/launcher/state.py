@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from lmray.launcher.preemption import describe_claimant
 from lmray.store.metrics.progress_state import ProgressState
 
 State = Literal["waiting", "running", "stopping", "succeeded", "failed", "stopped", "lost"]
@@ -39,7 +40,7 @@ class DriverAttempt:
     resumed_step: int | None = None
     """The step of the checkpoint that the driver resumed from, if any."""
     preempted_by: str = ""
-    """The endpoint that preempted the driver, if any. A preemption does not use up a retry."""
+    """The endpoint or `job:ID` that preempted the driver, if any. A preemption does not use up a retry."""
     worker_failure: str = ""
     """The last failure of one of the driver's workers, which the driver itself may have outlived."""
 
@@ -98,7 +99,7 @@ class JobRecord:
     lmray_version: str = ""
     """The version of lmray that runs the job. Empty in the record of an earlier release."""
     preempted_by: str = ""
-    """The endpoint to which the job gives way, from the notice until its next driver starts."""
+    """The endpoint or `job:ID` to which the job gives way, from the notice until its next driver starts."""
     failures: Mapping[str, int] = field(default_factory=dict)
     """How many failures on Ray have counted toward `resources.max_failures`, by the name of the run, or by `SWEEP/ID`
     for a trial. Each new driver goes on from these counts."""
@@ -260,6 +261,7 @@ class Preempted:
     """The driver is told to save and exit, since `endpoint` needs its resources. The job then waits for a new turn."""
 
     endpoint: str
+    """An endpoint's name, or `job:ID`."""
 
 
 @dataclass(frozen=True)
@@ -360,14 +362,14 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
 
 
 def _is_giving_way(record: JobRecord) -> bool:
-    """Whether the running driver stops for an endpoint, and another driver is to follow it."""
+    """Whether the running driver stops for an endpoint or a job, and another driver is to follow it."""
     return bool(record.preempted_by) and record.has_driver and record.state != "stopping" and record.outcome is None
 
 
 def _end_preempted_attempt(record: JobRecord, death: str, now: float) -> JobRecord:
     """Ends the attempt of a preempted driver, and marks the job as waiting. The attempt gets a `cause` even if its
     driver has saved, since earlier releases show only that field."""
-    cause = f"was preempted by endpoint `{record.preempted_by}`"
+    cause = f"was preempted by {describe_claimant(record.preempted_by)}"
     if death:
         cause += f" and {death}"
     return _change_attempt(_set_wait_reason(record, "waits for its turn"), ended_at=now, cause=cause)
@@ -424,7 +426,7 @@ def explain(record: JobRecord) -> str:
 
     if record.preempted_by and record.state in ("waiting", "running") and record.outcome is None:
         verb = "is saving, to give way to" if record.has_driver else "was preempted by"
-        parts.append(f"{verb} endpoint `{record.preempted_by}`")
+        parts.append(f"{verb} {describe_claimant(record.preempted_by)}")
     elif len(record.attempts) > 1:
         parts.append(_describe_restarts(record.attempts))
     if record.resumed_as:

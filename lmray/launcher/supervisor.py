@@ -26,7 +26,7 @@ from typing import Any
 from lmray.common.libraries import DEFAULT_VARIABLES
 from lmray.common.logs import get_logger
 from lmray.errors import LmrayError, RemoteError
-from lmray.launcher.preemption import Notice, NoticeInbox
+from lmray.launcher.preemption import Notice, NoticeInbox, describe_claimant
 from lmray.launcher.signals import collect_signals
 from lmray.launcher.state import Exited, JobRecord, Launched, Preempted, Started, StopRequested
 from lmray.launcher.tracker import JobTracker
@@ -300,7 +300,7 @@ class _Monitor:
             child.send_signal(signal.SIGTERM)
 
     def _follow_notice(self, child: subprocess.Popen[bytes]) -> None:
-        """Asks the child to stop when an endpoint needs its resources, and kills it at the notice's deadline."""
+        """Asks the child to stop when an endpoint or a job needs its resources, and kills it at the deadline."""
         if self._inbox is None:
             return
         if self._notice is not None:
@@ -320,7 +320,8 @@ class _Monitor:
         if not self._tracker.record.preempted_by:  # the job has ended or is stopping anyway
             self._inbox = None
             return
-        self._log(LogLine(f"endpoint `{self._notice.endpoint}` needs the job's resources; the job will resume later"))
+        claimant = describe_claimant(self._notice.endpoint)
+        self._log(LogLine(f"{claimant} needs this job's resources; this job will resume later"))
         child.send_signal(signal.SIGTERM)
 
     def _drain(self) -> None:

@@ -1,4 +1,4 @@
-"""A job's side of preemption: its driver says which of its workers an endpoint may take, and learns when one does."""
+"""A job's side of preemption: its driver says which of its workers may be taken, and learns when they are."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def hold_leases(priority: int, *, update: Callable[[LeaseHolder], None] = lambda
         update(holder)
         holder.sync()
 
-    with keep_posting(post_id, poll, interval_s=POLL_S, loss="this job cannot give way to endpoints"):
+    with keep_posting(post_id, poll, interval_s=POLL_S, loss="this job cannot give way to endpoints and jobs"):
         yield holder
 
 

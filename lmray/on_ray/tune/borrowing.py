@@ -1,4 +1,4 @@
-"""Lets a sweep grow into idle resources, and makes its borrowed trials give way to endpoints.
+"""Lets a sweep grow into idle resources, and makes its borrowed trials give way to endpoints and jobs.
 
 The oldest placed trial is the sweep's own, and so are all trials of a sweep with a number. Each other trial is a lease.
 A preempted trial gets a stop request, as on Ctrl-C. It saves and ends as `unfinished`, and the search later gives it to
@@ -18,7 +18,7 @@ import ray
 from ray.tune.experiment import Trial as TuneTrial
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
-from lmray.launcher.preemption import Notice
+from lmray.launcher.preemption import Notice, describe_claimant
 from lmray.on_ray import lease_board, private
 from lmray.on_ray.leases import LeaseHolder, hold_leases
 from lmray.on_ray.tune.mailbox import Mailbox
@@ -150,9 +150,8 @@ class Borrower:
         for trial in self._live:
             if trial.notice is None and trial.lease in notices:
                 trial.notice = notices[trial.lease]
-                self._search.log(
-                    f"trial {trial.id}: gives way to endpoint `{trial.notice.endpoint}`, and resumes later"
-                )
+                claimant = describe_claimant(trial.notice.endpoint)
+                self._search.log(f"trial {trial.id}: gives way to {claimant}, and resumes later")
                 self._ask_to_leave(trial)
             elif trial.notice is not None and not trial.is_killed and self._clock() >= trial.notice.deadline_s:
                 self._search.log(f"trial {trial.id}: did not save in time, and will resume from its last checkpoint")

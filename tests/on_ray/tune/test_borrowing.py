@@ -100,9 +100,9 @@ def read_kinds() -> dict[str, str]:
     return {worker.node_id: lease.kind for lease in lease_board.read_leases() for worker in lease.workers}
 
 
-def preempt(trial_id: str) -> None:
+def preempt(trial_id: str, claimant: str = "chat") -> None:
     [lease] = [lease for lease in lease_board.read_leases() if lease.workers[0].node_id == trial_id]
-    lease_board.write_notice(lease.id, Notice("chat", deadline_s=100))
+    lease_board.write_notice(lease.id, Notice(claimant, deadline_s=100))
 
 
 def test_sweep_grows_at_once_and_shrinks_as_trials_end(make):
@@ -119,13 +119,14 @@ def test_sweep_grows_at_once_and_shrinks_as_trials_end(make):
     assert [lease.started_s for lease in lease_board.read_leases() if lease.kind == "job"] == [1]
 
 
-def test_preempted_trial_is_not_replaced_and_is_the_first_to_return(make):
+def test_preempted_trial_is_not_replaced_and_is_the_first_to_return(make, capsys):
     job = make(max_concurrent_trials="auto")
     storage = TrialStore(job).get_storage("002")
     tune = Tune(job, room=2)
     tune.turn()
-    preempt("002")
+    preempt("002", "job:big-1")
     assert tune.turn() == tune.turn() == ["001", "002"] and storage.is_stop_requested()
+    assert "gives way to job big-1" in capsys.readouterr().out
 
     tune.end("002", "unfinished")
     assert tune.turn() == ["001"] and not tune.has_idle_actor

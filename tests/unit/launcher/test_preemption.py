@@ -78,6 +78,14 @@ def test_a_preempted_job_says_who_displaced_it():
     )
 
 
+def test_a_job_that_gives_way_to_a_job_names_that_job():
+    saving = replay(Launched(0), Preempted("job:big-1"))
+    assert explain(saving) == "is saving, to give way to job big-1"
+    waiting = transition(saving, Exited(0), 2.0)
+    assert explain(waiting).endswith("was preempted by job big-1")
+    assert waiting.attempts[0].cause == "was preempted by job big-1"
+
+
 def test_a_preemption_uses_no_retry_and_adds_none():
     events = (*NOTICE, Exited(0, "ended by SIGKILL"), Launched(1), Exited(1, "hung"))
     assert replay(*events, retries=1).may_launch
