@@ -103,6 +103,8 @@ class JobRecord:
     failures: Mapping[str, int] = field(default_factory=dict)
     """How many failures on Ray have counted toward `resources.max_failures`, by the name of the run, or by `SWEEP/ID`
     for a trial. Each new driver goes on from these counts."""
+    save_cost_s: float = 0.0
+    """The time that the driver's workers are expected to need for one checkpoint; 0 if they save nothing large."""
 
     @property
     def has_ended(self) -> bool:
@@ -241,6 +243,13 @@ class Saved:
 
 
 @dataclass(frozen=True)
+class SaveCostEstimated:
+    """The driver has a new estimate of `JobRecord.save_cost_s`."""
+
+    save_cost_s: float
+
+
+@dataclass(frozen=True)
 class Returned:
     """The job has its result. No further driver is started."""
 
@@ -294,6 +303,7 @@ Event = (
     | WorkerFailed
     | FailuresCounted
     | Saved
+    | SaveCostEstimated
     | ProgressState
     | Returned
     | Exited
@@ -333,6 +343,8 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
             return replace(record, failures={**record.failures, event.name: event.num_failures})
         case Saved():
             return _change_attempt(record, has_saved=True)
+        case SaveCostEstimated():
+            return replace(record, save_cost_s=event.save_cost_s)
         case ProgressState():
             loss = record.loss if event.loss is None else event.loss
             return replace(record, progress=event, loss=loss)
@@ -346,6 +358,7 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
                 return record
             return replace(record, outcome=event.outcome)
         case Exited() if record.has_driver and event.attempt == len(record.attempts) - 1:
+            record = _forget_workers(record)
             if _is_giving_way(record):
                 return _end_preempted_attempt(record, event.cause, now)
             running = _set_wait_reason(record, "")  # what the driver waited for no longer matters
@@ -356,9 +369,14 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
             return replace(record, state="stopping", wait_reason="", is_interrupted=True)
         case Ended():
             state = _choose_final_state(record, is_lost=event.is_lost)
-            ended = _change_attempt(record, ended_at=now)
+            ended = _change_attempt(_forget_workers(record), ended_at=now)
             return replace(ended, state=state, wait_reason="", updated_at=now)
     return record
+
+
+def _forget_workers(record: JobRecord) -> JobRecord:
+    """The record without what a driver has said of its workers, which end with that driver."""
+    return replace(record, save_cost_s=0.0)
 
 
 def _is_giving_way(record: JobRecord) -> bool:

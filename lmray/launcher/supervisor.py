@@ -29,6 +29,7 @@ from lmray.errors import LmrayError, RemoteError
 from lmray.launcher.preemption import Notice, NoticeInbox, describe_claimant
 from lmray.launcher.signals import collect_signals
 from lmray.launcher.state import Exited, JobRecord, Launched, Preempted, Started, StopRequested
+from lmray.launcher.stop_deadline import WAIT_PER_SAVE
 from lmray.launcher.tracker import JobTracker
 from lmray.scheduling.queue import parse_request
 from lmray.train.watchdog import make_hang_error
@@ -257,6 +258,7 @@ class _Monitor:
         self._log = log
         self._inbox = inbox
         self._notice: Notice | None = None
+        self._noticed_s = 0.0
         self._exit_info = ExitInfo()
 
     def wait(self, child: subprocess.Popen[bytes], signals: list[int], *, forwards_first: bool) -> ExitInfo:
@@ -304,7 +306,11 @@ class _Monitor:
         if self._inbox is None:
             return
         if self._notice is not None:
-            if time.time() >= self._notice.deadline_s:
+            # Each step of a pipeline may get a notice of its own.
+            latest = self._inbox.read()
+            if latest is not None and latest.deadline_s > self._notice.deadline_s:
+                self._notice = latest
+            if time.time() >= self._compute_deadline_s(self._notice):
                 self._log(
                     LogLine("the job did not save in time, and resumes from its last checkpoint", logging.WARNING)
                 )
@@ -315,6 +321,7 @@ class _Monitor:
         self._notice = self._inbox.read()
         if self._notice is None:
             return
+        self._noticed_s = time.time()
         self._drain()  # the job's result may be in the pipe
         self._tracker.apply(Preempted(self._notice.endpoint))
         if not self._tracker.record.preempted_by:  # the job has ended or is stopping anyway
@@ -323,6 +330,11 @@ class _Monitor:
         claimant = describe_claimant(self._notice.endpoint)
         self._log(LogLine(f"{claimant} needs this job's resources; this job will resume later"))
         child.send_signal(signal.SIGTERM)
+
+    def _compute_deadline_s(self, notice: Notice) -> float:
+        """A notice allows for the workers of one lease, but all workers of the job save. These may include other steps
+        of a pipeline, with larger checkpoints."""
+        return max(notice.deadline_s, self._noticed_s + WAIT_PER_SAVE * self._tracker.record.save_cost_s)
 
     def _drain(self) -> None:
         """Handles all messages that are in the pipe now."""

@@ -226,6 +226,11 @@ class _FilesWriter:
             self._tracker.apply(JobFileSaved())
 
 
+def _drop_progress(record: JobRecord) -> JobRecord:
+    """The record without the fields that change all the time while a job works."""
+    return replace(record, progress=None, loss=None, save_cost_s=0.0)
+
+
 class _Writer:
     """Passes a job's record to `write` whenever a write is due.
 
@@ -259,7 +264,7 @@ class _Writer:
             return False
         if written is None or age_s >= (HEARTBEAT_S if record == written else self._interval_s):
             return True
-        return replace(record, progress=written.progress, loss=written.loss) != written
+        return _drop_progress(record) != _drop_progress(written)
 
     def _try_write(self, record: JobRecord) -> Exception | None:
         try:

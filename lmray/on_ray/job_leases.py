@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
 
 from lmray.launcher.preemption import Notice, find_inbox
+from lmray.launcher.state import SaveCostEstimated
+from lmray.launcher.tracker import get_reporter
 from lmray.on_ray import private
 from lmray.on_ray.leases import LeaseHolder, hold_leases
 from lmray.on_ray.placement import get_own_groups, list_group_workers
 from lmray.on_ray.queue_state import to_worker_request
 from lmray.scheduling.endpoints import Replica
+from lmray.store.metrics.polling import polling
+from lmray.store.runs.save_cost import estimate_save_cost_s
 
 SURVEY_INTERVAL_S = 2.0
 """The workers are listed less often than notices are read, since Ray lists the groups of its whole history."""
+ESTIMATE_INTERVAL_S = 2.0
 
 
 class WorkerLeases:
@@ -32,8 +38,15 @@ class WorkerLeases:
         self._fewest_done: int | None = None
         self._is_working = False
 
-    def update(self, holder: LeaseHolder, groups: Mapping[str, Sequence[Replica]], actors: Sequence[Replica]) -> None:
-        """`groups` has the workers of each placed group by its id, and `actors` those outside of groups."""
+    def update(
+        self,
+        holder: LeaseHolder,
+        groups: Mapping[str, Sequence[Replica]],
+        actors: Sequence[Replica],
+        save_cost_s: float = 0.0,
+    ) -> None:
+        """`groups` has the workers of each placed group by its id, and `actors` those outside of groups.
+        `save_cost_s` is the time that all workers together need for one checkpoint."""
         grouped = [worker for workers in groups.values() for worker in workers]
         num_kept = len(grouped) if self._min_workers is None else self._min_workers
 
@@ -46,6 +59,8 @@ class WorkerLeases:
         for index, worker in enumerate(grouped[num_kept:]):
             names.append(f"{stem}:{index}")
             holder.hold(names[-1], "extra_workers", [worker])
+        for name in names:  # the whole group saves, also to give back one worker
+            holder.set_save_cost(name, save_cost_s)
 
         if names != self._names:
             for name in set(self._names) - set(names):
@@ -73,24 +88,44 @@ def offer_workers(
     *,
     min_workers: int | None = None,
     shrink: Callable[[Mapping[str, Notice]], None] = lambda notices: None,
+    run: Path | None = None,
 ) -> Iterator[None]:
-    """Within the block, endpoints may take the workers of a preemptible job, and those above `min_workers` of any job.
-    A thread calls `shrink` again and again with the notices for the latter. `count_done`: see `WorkerLeases`."""
-    if find_inbox() is None and min_workers is None:
-        yield
-        return
+    """Within the block, the workers of a preemptible job may be taken, and those above `min_workers` of any job.
+
+    Args:
+        priority: The job's priority.
+        count_done: See `WorkerLeases`.
+        min_workers: The minimum of an elastic worker group.
+        shrink: A thread calls it again and again with the notices for the workers above `min_workers`.
+        run: The folder of a run that saves checkpoints. The time of a save goes into the leases and the job's record.
+    """
     leases = WorkerLeases(count_done, min_workers)
+    report = get_reporter()
+    save_cost_s = 0.0
     due_s = 0.0
+
+    def estimate() -> None:
+        nonlocal save_cost_s
+        latest_s = 0.0 if run is None else estimate_save_cost_s(run)
+        if latest_s != save_cost_s:
+            save_cost_s = latest_s
+            report(SaveCostEstimated(save_cost_s))
 
     def update(holder: LeaseHolder) -> None:
         nonlocal due_s
         if time.monotonic() >= due_s:
             groups = {id: list_group_workers(group) for id, group in get_own_groups().items()}
-            leases.update(holder, {id: workers for id, workers in groups.items() if workers}, _list_actors())
+            placed = {id: workers for id, workers in groups.items() if workers}
+            leases.update(holder, placed, _list_actors(), save_cost_s)
             due_s = time.monotonic() + SURVEY_INTERVAL_S
         shrink(holder.get_notices())
 
-    with hold_leases(priority, update=update):
+    # A job that lends nothing still needs the estimate, for `lmray jobs stop`.
+    lends_workers = find_inbox() is not None or min_workers is not None
+    with (
+        polling(estimate, interval_s=ESTIMATE_INTERVAL_S, name="lmray-save-cost", wait_s=ESTIMATE_INTERVAL_S),
+        hold_leases(priority, update=update) if lends_workers else nullcontext(),
+    ):
         yield
 
 

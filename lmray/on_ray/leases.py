@@ -71,6 +71,12 @@ class LeaseHolder:
             if lease is not None and lease.start_cost_s is None:
                 self._leases[name] = replace(lease, start_cost_s=self._clock() - lease.started_s)
 
+    def set_save_cost(self, name: str, save_cost_s: float) -> None:
+        """Says how long the workers of a lease need for one checkpoint, if there is a lease of that name."""
+        with self._lock:
+            if name in self._leases:
+                self._leases[name] = replace(self._leases[name], save_cost_s=save_cost_s)
+
     def release(self, name: str) -> None:
         """Ends a lease, if there is one of that name. Call it once Ray has been told to free its workers."""
         with self._lock:

@@ -17,7 +17,7 @@ from lmray.launcher.resources import count_local_cores
 from lmray.launcher.retries import FailureCounts
 from lmray.launcher.signals import collect_signals
 from lmray.launcher.spawn import call_in_named_subprocess
-from lmray.launcher.state import FailuresCounted, JobRecord, Waiting
+from lmray.launcher.state import FailuresCounted, JobRecord, SaveCostEstimated, Waiting
 from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.pipeline.capacity import ComputeResources, has_capacity, required_resources
 from lmray.pipeline.graph import format_graph
@@ -43,13 +43,39 @@ def pipeline(job: PipelineJob, *, run: Callable[..., Result], progress: bool = T
     ):
         on_cluster = os.environ.get("RAY_ADDRESS", "") not in ("", "local")  # which queues the steps itself
         machine = None if on_cluster else _LocalCapacity()
-        run_step = partial(_run_step, run=partial(run, progress=progress), machine=machine, report=get_reporter())
+        report = get_reporter()
+        run = partial(run, progress=progress)
+        run_step = partial(_run_step, run=run, machine=machine, report=report, totals=_StepTotals(report))
         can_start = machine.fits if machine else lambda job, running: True
         return pipeline_program(job, context, StepExecutor(run_step, call_in_named_subprocess, can_start, log))
 
 
+class _StepTotals:
+    """Adds up what the running steps say of their workers, for the pipeline's record. Thread-safe."""
+
+    def __init__(self, report: Reporter):
+        self._report = report
+        self._lock = threading.Lock()
+        self._records: dict[str, JobRecord] = {}
+
+    def update(self, record: JobRecord) -> None:
+        """Takes the latest record of one step. The record of a step that has ended adds nothing."""
+        with self._lock:
+            self._records[record.id] = record
+            records = self._records.values()
+            # The steps save at the same time, and share the store's bandwidth.
+            self._report(SaveCostEstimated(sum(step.save_cost_s for step in records)))
+
+
 def _run_step(
-    job: Job, /, *, run: Callable[..., Result], machine: _LocalCapacity | None, report: Reporter, restart: bool = False
+    job: Job,
+    /,
+    *,
+    run: Callable[..., Result],
+    machine: _LocalCapacity | None,
+    report: Reporter,
+    restart: bool = False,
+    totals: _StepTotals | None = None,
 ) -> Result:
     """A step is a job with its own record. The pipeline's, through `report`, shows its wait and its progress too."""
     name = job.name.rpartition(".")[2]
@@ -65,6 +91,8 @@ def _run_step(
             report(replace(record.progress, what=f"{name}: {record.progress.what}"))
         for run_name, num_failures in record.failures.items():
             failures.record(run_name, num_failures)
+        if totals is not None:
+            totals.update(record)
 
     gpus = machine.assign_gpus(job) if machine else nullcontext({})
     with JobTracker(origin="pipeline") as tracker, gpus as variables:

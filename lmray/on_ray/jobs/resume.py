@@ -48,7 +48,7 @@ from lmray.launcher.state import JobFiles, JobRecord
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
 from lmray.on_ray.jobs.queue import RETRIES_KEY
-from lmray.on_ray.jobs.submission import ENTRYPOINT, JOB_VARIABLES, Run, index_by_number, list_jobs
+from lmray.on_ray.jobs.submission import ENTRYPOINT, RUN_VARIABLES, Run, index_by_number, list_jobs
 from lmray.on_ray.runtime_env import (
     PACKAGE_KEYS,
     RuntimeEnv,
@@ -350,7 +350,7 @@ def _make_submission(
         for name in job_files.files:
             (folder / name).unlink()
 
-    variables = JOB_VARIABLES | _drop_withheld(environment.get("env_vars", {}))
+    variables = RUN_VARIABLES | _drop_withheld(environment.get("env_vars", {}))
     variables[ACTOR_VARIABLE] = record.owner
     variables["LMRAY_STORE"] = store.location  # its checkpoints are there, whatever this cluster's default is
 

@@ -30,6 +30,7 @@ from lmray.launcher.command_line import COMMAND_KEY, SUBMITTING
 from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
 from lmray.launcher.state import JobRecord
+from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, MIN_STOP_WAIT_S, STOP_WAIT_VARIABLE
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, NODES_PATH, fetch_record, is_autoscaled, parse_nodes
 from lmray.on_ray.compatibility import MIN_VERSIONS as MIN_VERSIONS
 from lmray.on_ray.compatibility import NEWEST_RAY as NEWEST_RAY
@@ -47,9 +48,11 @@ if TYPE_CHECKING:
     from lmray.job import Job, ServeJob
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
-STOP_WAIT_S = 120
-"""Time for a stopped job to save and exit before it is killed; Ray's default is 3."""
-JOB_VARIABLES = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"}
+STOP_WAIT_S = MIN_STOP_WAIT_S
+"""The least time for a stopped job to save and exit before it is killed; Ray's default is 3."""
+JOB_VARIABLES = {STOP_WAIT_VARIABLE: str(STOP_WAIT_S), "PYTHONUTF8": "1"}
+RUN_VARIABLES = JOB_VARIABLES | {STOP_WAIT_VARIABLE: str(MAX_STOP_WAIT_S)}
+"""The variables of a submitted `lmray run`, whose supervisor itself limits the time to stop."""
 MISSING_PACKAGE_HINT = "the cluster lacks a package; `--runtime-env FILE` brings packages along (docs/clusters.md)"
 POLL_S = 1.0
 ENDED = ("succeeded", "failed", "stopped")
@@ -177,8 +180,8 @@ class Run:
         raise error
 
     def stop(self) -> bool:
-        """Sends SIGTERM, which asks the job to save and exit. Ray kills the job after `STOP_WAIT_S`. Returns whether
-        the job was running, without waiting for it to exit."""
+        """Sends SIGTERM, which asks the job to save and exit. The job is killed after `STOP_WAIT_S` plus 2.5 times
+        the time that its checkpoint takes. Returns whether the job was running, without waiting for it to exit."""
         with convert_api_errors(f"job `{self.id}`"):
             return self.client.stop_job(self.id)
 
@@ -248,7 +251,7 @@ def submit(
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / JOB_FILE).write_text(format_job(job), encoding="utf-8")
         copy_uploads(uploads, Path(folder))
-        variables = JOB_VARIABLES | {ACTOR_VARIABLE: get_default_actor()}
+        variables = RUN_VARIABLES | {ACTOR_VARIABLE: get_default_actor()}
         environment = {"working_dir": folder, "env_vars": variables}
         if "image_uri" not in runtime_env:
             environment |= make_job_environment(job, working_dir=Path(folder))

@@ -7,7 +7,7 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -21,6 +21,7 @@ from lmray.launcher.records import PREEMPTED_KEY, RESUMES_KEY
 from lmray.launcher.signals import find_session_starter, watch_sigterm
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import Described, Event, Interrupted, Resolved, StopRequested
+from lmray.launcher.stop_deadline import StopDeadline
 from lmray.launcher.tracker import JobTracker, report_job
 from lmray.on_ray.jobs.queue import Submission
 from lmray.on_ray.runtime_env import read_own_runtime_env, select_inherited, strip_node_variables
@@ -53,9 +54,18 @@ def track_submission(current: Submission, *, restart: bool) -> Iterator[JobTrack
     # in between may pass it on. Anybody else's signal, such as systemd's, is a shutdown.
     actor = find_session_starter()
     stoppers = {actor, os.getppid()} - {0, 1}
-    watch_sigterm(lambda sender: tracker.apply(StopRequested() if sender in stoppers else Interrupted()))
+    deadline = StopDeadline(lambda: tracker.record.save_cost_s)
 
-    with tracker:
+    def on_sigterm(sender: int) -> None:
+        if sender in stoppers:
+            deadline.start()
+            tracker.apply(StopRequested())
+        else:
+            tracker.apply(Interrupted())
+
+    watch_sigterm(on_sigterm)
+
+    with closing(deadline), tracker:
         try:
             yield tracker
         finally:

@@ -19,6 +19,8 @@ from ray.tune.experiment import Trial as TuneTrial
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 from lmray.launcher.preemption import Notice, describe_claimant
+from lmray.launcher.state import SaveCostEstimated
+from lmray.launcher.tracker import get_reporter
 from lmray.on_ray import lease_board, private
 from lmray.on_ray.leases import LeaseHolder, hold_leases
 from lmray.on_ray.tune.mailbox import Mailbox
@@ -50,6 +52,7 @@ class _LiveTrial:
     mailbox: Mailbox
     workers: list[Replica] = field(default_factory=list)
     has_stepped: bool = False
+    save_cost_s: float = 0.0
     is_leaving: bool = False
     """Whether it has been asked to stop."""
     notice: Notice | None = None
@@ -82,6 +85,8 @@ class Borrower:
         self._is_replica_waiting = False
         self._is_search_waiting = False
         self._poll_due_s = 0.0
+        self._report = get_reporter()  # here, since Tune's thread has no reporter
+        self._save_cost_s = 0.0
 
         job = search.job
         self._uses_ray_train = needs_ray_train(job.job.resources) or "resources.workers" in job.space
@@ -116,6 +121,7 @@ class Borrower:
             self._read_cluster()
             self._obey_notices()
             self._offer_leases()
+            self._update_save_costs()
         self._withdraw_surplus(controller)
         self._forget_ended()
 
@@ -142,6 +148,7 @@ class Borrower:
             if trial.tune_trial.status == TuneTrial.RUNNING:
                 trial.workers = trial.mailbox.read_workers("workers") + trial.mailbox.read_workers("actors")
                 trial.has_stepped = trial.has_stepped or bool(trial.mailbox.read("has_stepped"))
+                trial.save_cost_s = trial.mailbox.read("save_cost_s") or 0.0
             else:
                 trial.workers = []
 
@@ -173,6 +180,18 @@ class Borrower:
                     self._holder.mark_working(trial.lease)
             elif trial.notice is None:
                 self._holder.release(trial.lease)
+
+    def _update_save_costs(self) -> None:
+        placed = [trial for trial in self._live if trial.workers]
+        for trial in placed:
+            self._holder.set_save_cost(trial.lease, trial.save_cost_s)
+
+        # When the whole sweep stops, all its trials save at once, and they share the store's bandwidth.
+        total_s = sum(trial.save_cost_s for trial in placed)
+        self._holder.set_save_cost(OWN_LEASE, total_s)
+        if total_s != self._save_cost_s:
+            self._save_cost_s = total_s
+            self._report(SaveCostEstimated(total_s))
 
     def _withdraw_surplus(self, controller: TuneController) -> None:
         """Takes back the youngest trials that still wait for resources, if there is no room for them any more."""

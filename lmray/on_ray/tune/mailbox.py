@@ -16,10 +16,11 @@ from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.queue_state import to_worker_request
 from lmray.scheduling.endpoints import Replica
 
-Topic = Literal["group", "driver", "workers", "actors", "has_stepped", "reached", "until"]
+Topic = Literal["group", "driver", "workers", "actors", "has_stepped", "save_cost_s", "reached", "until"]
 """`group`: the id of the placement group of Tune's actor. `driver`: the Ray job that runs a trial on Ray Train.
 `workers` and `actors`: the resources and the node of each worker within a placement group, and outside one.
-`has_stepped`: true after the first step. `reached`: the rung at which workers wait. `until`: their next rung."""
+`has_stepped`: true after the first step. `save_cost_s`: the time that the trial needs for one checkpoint.
+`reached`: the rung at which workers wait. `until`: their next rung."""
 
 
 @dataclass(frozen=True)

@@ -39,6 +39,7 @@ from lmray.scheduling.resources.hardware import Machine, freeze_gc
 from lmray.store.metrics.events import extract_metrics, read_events
 from lmray.store.metrics.polling import polling
 from lmray.store.runs.marker import StoreMarker, write_marker
+from lmray.store.runs.save_cost import estimate_save_cost_s
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_json
 from lmray.store.storage.store import open_store
@@ -161,7 +162,7 @@ class SweepTrial(_Training):
 
     def _train(self, job: TrainJob, place: str, until: int | None) -> Result:
         try:
-            with _report_first_step(open_run_storage(job, place).folder / "events.jsonl", self._mailbox):
+            with _post_costs(open_run_storage(job, place).folder, self._mailbox):
                 return self.run_training(job, place, until, mailbox=self._mailbox)
         except UnsharedStoreError as error:
             # As a ConfigError, it would count against the trial's values, and the trial would never run again.
@@ -267,20 +268,28 @@ def request_driver_node() -> tune.PlacementGroupFactory:
     return tune.PlacementGroupFactory([{f"node:{ray.util.get_node_ip_address()}": 0.001}])
 
 
-def _report_first_step(events: Path, mailbox: Mailbox) -> AbstractContextManager[None]:
-    """Tells the sweep when the log `events` gets a new step, from which it learns what a trial's start costs."""
+def _post_costs(folder: Path, mailbox: Mailbox) -> AbstractContextManager[None]:
+    """Tells the sweep what a save of the trial in `folder` costs. Also tells it when the trial has taken a new step,
+    from which the sweep learns what a start costs."""
+    events = folder / "events.jsonl"
 
     def read_last_time() -> float:
         return max((event["time"] for event in read_events(events)), default=0.0)
 
     before = read_last_time()
     has_stepped = False
+    save_cost_s = 0.0
 
     def poll() -> None:
-        nonlocal has_stepped
+        nonlocal has_stepped, save_cost_s
+        latest_s = estimate_save_cost_s(folder)
+        if latest_s and latest_s != save_cost_s:
+            mailbox.write("save_cost_s", latest_s)
+            save_cost_s = latest_s
+
         with suppress(OSError):  # the store is unavailable, which the training reports
             if not has_stepped and read_last_time() > before:
                 mailbox.write("has_stepped", True)
                 has_stepped = True
 
-    return polling(poll, interval_s=POLL_S, name="lmray-first-step")
+    return polling(poll, interval_s=POLL_S, name="lmray-costs")

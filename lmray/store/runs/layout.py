@@ -35,7 +35,7 @@ _RECORD = _match_any(
     r"answers-[^/]+\.confidences\.json|fingerprints\.bin|(inputs|trained)\.json",
     r"(job|best)\.yaml|(report|comparison|sheet|summary)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
     r"earlier-((result|scores|judge)\.json|report\.html|answers-[^/]+\.(jsonl|confidences\.json))",
-    r"(earlier-)?groups\.json",
+    r"(earlier-)?groups\.json|commits\.json",
     r"(earlier-)?errors-[^/]+\.(csv|json)",
     r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
     r"(earlier-)?suspect-labels\.csv",

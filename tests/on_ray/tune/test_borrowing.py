@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 from lmray.launcher.preemption import Notice
+from lmray.launcher.tracker import JobTracker, reporting_to
 from lmray.on_ray import lease_board, private
 from lmray.on_ray.leases import LeaseHolder
 from lmray.on_ray.tune import borrowing
@@ -117,6 +118,20 @@ def test_sweep_grows_at_once_and_shrinks_as_trials_end(make):
     assert tune.turn() == ["002", "003"] and not tune.has_idle_actor
     assert read_kinds() == {"002": "job", "003": "trial"}
     assert [lease.started_s for lease in lease_board.read_leases() if lease.kind == "job"] == [1]
+
+
+def test_a_trial_has_its_own_time_to_save_and_the_sweep_that_of_all_trials(make, monkeypatch):
+    posts = []
+    monkeypatch.setattr(lease_board, "write_post", lambda _, post: posts.append(post))
+    tracker = JobTracker()
+    with reporting_to(tracker):
+        tune = Tune(make(max_concurrent_trials="auto"), room=2)
+    tune.turn()
+    Mailbox.of_trial("001").write("save_cost_s", 100)
+    Mailbox.of_trial("002").write("save_cost_s", 30)
+    tune.turn()
+    assert {lease.kind: lease.save_cost_s for lease in posts[-1].leases} == {"job": 130, "trial": 30}
+    assert tracker.record.save_cost_s == 130
 
 
 def test_preempted_trial_is_not_replaced_and_is_the_first_to_return(make, capsys):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial, reduce
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +14,8 @@ from lmray.config import dump
 from lmray.config.annotations import dump_for_run_key
 from lmray.errors import ConfigError
 from lmray.job import load
+from lmray.launcher import supervisor
+from lmray.launcher.preemption import Notice, NoticeInbox
 from lmray.launcher.records import PREEMPTED_KEY
 from lmray.launcher.state import (
     Ended,
@@ -21,6 +25,7 @@ from lmray.launcher.state import (
     Launched,
     Preempted,
     Returned,
+    SaveCostEstimated,
     StopRequested,
     Waiting,
     explain,
@@ -111,6 +116,27 @@ def test_a_job_can_end_during_a_preemption(events, state):
 def test_a_job_whose_head_dies_during_a_preemption_is_lost_and_not_stopped(num_events):
     record = replay(*NOTICE, *(STOPPED, Exited(0))[:num_events], Ended(is_lost=True))
     assert (record.state, record.preempted_by) == ("lost", "chat")
+
+
+@pytest.mark.parametrize(("save_cost_s", "second_deadline_s", "killed_s"), [(0, 0, 120), (100, 0, 250), (0, 300, 300)])
+def test_a_driver_is_killed_only_after_all_its_workers_could_save(
+    tmp_path, monkeypatch, save_cost_s, second_deadline_s, killed_s
+):
+    clock = SimpleNamespace(now_s=0)
+    monkeypatch.setattr(supervisor, "time", SimpleNamespace(time=lambda: clock.now_s))
+    tracker = JobTracker()
+    tracker.record = replay(Launched(0), SaveCostEstimated(save_cost_s))
+    inbox = NoticeInbox(tmp_path / "notice", 0)
+    monitor = supervisor._Monitor(Mock(poll=lambda wait_s: False), tracker, lambda line: None, inbox)
+    signaled_s = []
+    child = Mock(send_signal=lambda number: signaled_s.append(clock.now_s))
+
+    inbox.write(Notice("chat", 120))
+    monitor._follow_notice(child)
+    inbox.write(Notice("chat", second_deadline_s))
+    for clock.now_s in range(0, 400, 10):
+        monitor._follow_notice(child)
+    assert signaled_s == [0, killed_s]
 
 
 DRIVER = """
