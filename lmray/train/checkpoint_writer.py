@@ -8,9 +8,10 @@ for it.
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import cycle
 from pathlib import Path
@@ -19,6 +20,7 @@ import torch
 
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import RunContext
+from lmray.store.runs.save_cost import record_commit
 from lmray.store.storage.files import replace_folder
 from lmray.train.callbacks.base import TrainerState
 
@@ -33,6 +35,8 @@ class CheckpointSnapshot:
     state: TrainerState
     finish: Callable[[], object] = lambda: None
     """Returns once what is still in host memory is in `folder`."""
+    started_s: float = field(default_factory=time.monotonic)
+    """When the rank began to take the snapshot."""
 
     @property
     def checkpoint(self) -> Path:
@@ -86,8 +90,9 @@ class CheckpointWriter:
 
     def submit(self, snapshot: CheckpointSnapshot) -> None:
         """Commits `snapshot` as soon as the previous commit is done. Raises that commit's error."""
+        snapshot_s = time.monotonic() - snapshot.started_s
         self.wait()
-        self._in_flight = self._thread.submit(self._commit, snapshot)
+        self._in_flight = self._thread.submit(self._commit, snapshot, snapshot_s)
         if not self._is_async:
             self.wait()
 
@@ -106,7 +111,8 @@ class CheckpointWriter:
         self._in_flight = None
         done.result()
 
-    def _commit(self, snapshot: CheckpointSnapshot) -> None:
+    def _commit(self, snapshot: CheckpointSnapshot, snapshot_s: float) -> None:
+        started_s = time.monotonic()
         ctx = self._ctx
         state = snapshot.state
         best = get_best_folder(ctx.folder, state.monitor["best_step"])
@@ -118,6 +124,7 @@ class CheckpointWriter:
 
         ctx.commit(state.step, snapshot.checkpoint, finish=snapshot.finish, before=commit_best, run_key=state.run_key)
         if ctx.rank == 0:
+            record_commit(ctx.folder, snapshot_s + time.monotonic() - started_s, world_size=ctx.world_size)
             # Only after the commit: until then, a resume may return to a step with an older best.
             for older in ctx.folder.glob("best-*"):
                 if older != best:

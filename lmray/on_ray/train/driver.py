@@ -201,7 +201,8 @@ def _offer_workers(
 
     workers = job.resources.workers
     min_workers = workers.min if workers.elastic else None
-    return offer_workers(job.priority, count_done, min_workers=min_workers, shrink=shrinker.handle)
+    run = None if is_trained else storage.folder  # an ending saves no checkpoint
+    return offer_workers(job.priority, count_done, min_workers=min_workers, shrink=shrinker.handle, run=run)
 
 
 def _to_train_request(resources: Resources) -> ResourceRequest:

@@ -17,12 +17,13 @@ from lmray.errors import CheckpointError, DivergenceError
 from lmray.store.metrics.events import EventLog, read_events
 from lmray.store.runs import checkpoints
 from lmray.store.runs.checkpoints import list_committed
+from lmray.store.runs.save_cost import estimate_save_cost_s
 from lmray.store.storage.files import verify_manifest, write_json
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
-from lmray.train import loss_monitor, program
+from lmray.train import checkpoint_writer, loss_monitor, program
 from lmray.train import trainer as loops
 from lmray.train.callbacks.base import TrainerState
 from lmray.train.checkpoint import save_checkpoint
@@ -101,6 +102,22 @@ def test_slow_storage_delays_the_next_checkpoint_but_no_step(job, tmp_path, monk
         assert json.loads((checkpoint / "progress.json").read_text(encoding="utf-8"))["step"] == step
         assert checkpoint.name == f"checkpoint-{step:08d}"
     assert not list((tmp_path / "scratch").iterdir()) and threads() == []
+
+
+def test_a_save_is_timed_from_its_snapshot_to_its_commit(tmp_path, monkeypatch):
+    clock = SimpleNamespace(now_s=7.0)
+    monkeypatch.setattr(checkpoint_writer, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    context = LocalContext(tmp_path / "run", scratch=tmp_path / "scratch")
+
+    def write_slowly():
+        clock.now_s += 30
+
+    with CheckpointWriter(context, is_async=True) as writer:
+        state = SimpleNamespace(step=1, run_key="key", monitor={"best_step": None})
+        snapshot = CheckpointSnapshot(writer.next_folder(), state, write_slowly, started_s=2.0)
+        write_json(snapshot.checkpoint / "progress.json", {})
+        writer.submit(snapshot)
+    assert estimate_save_cost_s(context.folder) == 35
 
 
 def test_synchronous_commit_blocks_the_next_step(job, tmp_path, monkeypatch):
@@ -243,6 +260,7 @@ def assert_intact(folder: Path) -> None:
     assert [int(json.loads((path / "progress.json").read_text())["step"]) for path in list_committed(folder)] == [5, 6]
     assert {path.name for path in folder.iterdir()} <= {
         "attempts.json",
+        "commits.json",
         "events.jsonl",
         "checkpoint-00000005",
         "checkpoint-00000006",
