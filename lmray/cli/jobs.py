@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from lmray.store.storage.store import Store
 
 COLUMNS = ("id", "state", "kind", "name", "started", "seconds", "loss", "left", "owner", "lmray", "doing")
+GPU_COLUMNS = (*COLUMNS[:4], "gpus", "borrowed", *COLUMNS[4:])
+"""The columns while a job runs on a cluster with GPUs."""
 MAX_RECORDS = 200
 """How many of the store's latest records a list reads."""
 MAX_FINISHED = 20
@@ -81,7 +83,8 @@ def list_(
     rows = merge_jobs(infos, published, stored, shows_control_jobs=everything)
     if not rows:
         print_store(store)
-    emit({"jobs": rows}, format_table(COLUMNS, [_format_row(row) for row in rows]), as_json=as_json)
+    columns = GPU_COLUMNS if any(row["gpus"] is not None for row in rows) else COLUMNS
+    emit({"jobs": rows}, format_table(columns, [_format_row(row, columns) for row in rows]), as_json=as_json)
 
 
 @app.command()
@@ -431,7 +434,7 @@ def _find_stored(store: str | None, id: str, *, since: float | None = None) -> J
     return None
 
 
-def _format_row(row: dict[str, Any]) -> list[object]:
+def _format_row(row: dict[str, Any], columns: Sequence[str] = COLUMNS) -> list[object]:
     from lmray.store.audit.owners import format_owner
 
     left = "-" if row["left_s"] is None else human_seconds(row["left_s"])
@@ -443,13 +446,19 @@ def _format_row(row: dict[str, Any]) -> list[object]:
     elif row["doing"]:
         doing = f"{row['doing']} {row['step']}/{row['steps'] or '?'}"
     cells = row | {"left": left, "owner": format_owner(row["owner"]), "lmray": row["lmray_version"], "doing": doing}
-    return ["-" if cells[key] is None else cells[key] for key in COLUMNS]
+    cells["gpus"] = _format_gpus(row["gpus"])
+    cells["borrowed"] = _format_gpus(row["borrowed_gpus"])
+    return ["-" if cells[key] is None else cells[key] for key in columns]
+
+
+def _format_gpus(count: float | None) -> str | None:
+    return None if count is None else f"{count:g}"
 
 
 def _format_status(row: dict[str, Any]) -> str:
     """Has one word for the state. Ray's status and message would add others, so the message is shown only where
     nothing else explains a failure."""
-    hidden = {"status", "attempts", "resumed_as", "lmray_version", "preempted_by"}
+    hidden = {"status", "attempts", "resumed_as", "lmray_version", "preempted_by", "borrowed_gpus"}
     has_error = row["why"] is not None and not row["why"].endswith("see its result")
     if row["state"] != "failed" or has_error:
         hidden.add("message")
@@ -457,6 +466,9 @@ def _format_status(row: dict[str, Any]) -> str:
         hidden.add("waits" if row.get("preempted_by") else "why")  # a cluster with an earlier release has no such key
 
     facts = {"id": row["id"], "state": row["state"]} | row | {"lmray": row["lmray_version"]}
+    facts["gpus"] = _format_gpus(row["gpus"])
+    if row["borrowed_gpus"]:
+        facts["gpus"] = f"{facts['gpus']}, of which {_format_gpus(row['borrowed_gpus'])} borrowed"
     lines = [f"{key:<8} {value}" for key, value in facts.items() if value not in (None, "") and key not in hidden]
     lines += [_format_attempt(number, attempt) for number, attempt in enumerate(row["attempts"], 1)]
     return "\n".join(lines)

@@ -232,6 +232,8 @@ def _make_row(record: JobRecord | None, info: SubmissionInfo | None) -> dict[str
         "owner": record.owner or _get_submitter(info),
         "lmray_version": record.lmray_version or metadata.get("lmray.version"),
         "needs": request.describe(None) if request and request.workers else None,
+        "gpus": record.gpus,
+        "borrowed_gpus": None if record.gpus is None else record.borrowed_gpus,
         "started": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(started)) if started else "-",
         "seconds": round((ended or time.time()) - started) if started else 0,
         "state": state,

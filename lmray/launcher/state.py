@@ -105,6 +105,10 @@ class JobRecord:
     for a trial. Each new driver goes on from these counts."""
     save_cost_s: float = 0.0
     """The time that the driver's workers are expected to need for one checkpoint; 0 if they save nothing large."""
+    gpus: float | None = None
+    """The GPUs that the job holds now. None unless a driver counts them, which it does on a cluster with GPUs."""
+    borrowed_gpus: float = 0.0
+    """The part of `gpus` that the job has borrowed."""
 
     @property
     def has_ended(self) -> bool:
@@ -250,6 +254,14 @@ class SaveCostEstimated:
 
 
 @dataclass(frozen=True)
+class GpusCounted:
+    """The driver has new counts for `JobRecord.gpus` and `JobRecord.borrowed_gpus`."""
+
+    gpus: float | None
+    borrowed_gpus: float = 0.0
+
+
+@dataclass(frozen=True)
 class Returned:
     """The job has its result. No further driver is started."""
 
@@ -304,6 +316,7 @@ Event = (
     | FailuresCounted
     | Saved
     | SaveCostEstimated
+    | GpusCounted
     | ProgressState
     | Returned
     | Exited
@@ -345,6 +358,8 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
             return _change_attempt(record, has_saved=True)
         case SaveCostEstimated():
             return replace(record, save_cost_s=event.save_cost_s)
+        case GpusCounted():
+            return replace(record, gpus=event.gpus, borrowed_gpus=event.borrowed_gpus)
         case ProgressState():
             loss = record.loss if event.loss is None else event.loss
             return replace(record, progress=event, loss=loss)
@@ -376,7 +391,7 @@ def transition(record: JobRecord, event: Event, now: float) -> JobRecord:
 
 def _forget_workers(record: JobRecord) -> JobRecord:
     """The record without what a driver has said of its workers, which end with that driver."""
-    return replace(record, save_cost_s=0.0)
+    return replace(record, save_cost_s=0.0, gpus=None, borrowed_gpus=0.0)
 
 
 def _is_giving_way(record: JobRecord) -> bool:

@@ -228,7 +228,7 @@ class _FilesWriter:
 
 def _drop_progress(record: JobRecord) -> JobRecord:
     """The record without the fields that change all the time while a job works."""
-    return replace(record, progress=None, loss=None, save_cost_s=0.0)
+    return replace(record, progress=None, loss=None, save_cost_s=0.0, gpus=None, borrowed_gpus=0.0)
 
 
 class _Writer:
@@ -310,6 +310,11 @@ def get_reporter() -> Reporter:
     """Returns the function that receives the events of this thread's job. Any thread may call that function. If this
     thread runs no job, the events are dropped."""
     return _REPORTER.get() or (lambda event: None)
+
+
+def has_reporter() -> bool:
+    """Whether this thread runs a job that has a record."""
+    return _REPORTER.get() is not None
 
 
 def get_tracker() -> JobTracker | None:

@@ -21,6 +21,7 @@ from lmray.launcher.preamble import EvaluatePreamble, lock_run
 from lmray.launcher.preemption import find_inbox
 from lmray.on_ray.cluster import connect_ray, read_cluster
 from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
+from lmray.on_ray.held_gpus import post_task_gpus
 from lmray.on_ray.job_leases import offer_workers
 from lmray.on_ray.placement import list_live_nodes, to_bundle, to_options
 from lmray.on_ray.reservation import has_nodes, reserve_workers, resolve_on_cluster
@@ -71,7 +72,8 @@ def _evaluate_here(job: EvaluateJob, marker: StoreMarker) -> Result:
     relay_to_driver("evaluation")
     marker.check(open_run_storage(job))
     marker.adopt_actor()
-    return run_on_one_rank(job)
+    with post_task_gpus():
+        return run_on_one_rank(job)
 
 
 def _await_nodes(job: EvaluateJob, *, reserves: bool, should_stop: Callable[[], bool]) -> EvaluateJob:

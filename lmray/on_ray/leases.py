@@ -17,6 +17,7 @@ import ray
 from lmray.common.logs import get_logger
 from lmray.launcher.preemption import Notice, find_inbox
 from lmray.on_ray import lease_board, private
+from lmray.on_ray.held_gpus import count_as_borrowed
 from lmray.on_ray.lease_board import JobPost
 from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.preemption import Lease
@@ -82,6 +83,11 @@ class LeaseHolder:
         with self._lock:
             self._leases.pop(name, None)
 
+    def count_borrowed_gpus(self) -> float:
+        """The GPUs of the borrowed trials and the extra workers."""
+        with self._lock:
+            return sum(lease.gpus for lease in self._leases.values() if lease.kind != "job")
+
     def want_trials(self, num_trials: int) -> None:
         """Tells the other sweeps how many trials this one could use; see `read_wanted_trials`."""
         self._wanted_trials = num_trials
@@ -122,7 +128,10 @@ def hold_leases(priority: int, *, update: Callable[[LeaseHolder], None] = lambda
         update(holder)
         holder.sync()
 
-    with keep_posting(post_id, poll, interval_s=POLL_S, loss="this job cannot give way to endpoints and jobs"):
+    with (
+        keep_posting(post_id, poll, interval_s=POLL_S, loss="this job cannot give way to endpoints and jobs"),
+        count_as_borrowed(holder.count_borrowed_gpus),
+    ):
         yield holder
 
 

@@ -18,6 +18,7 @@ from ray.util import metrics as ray_metrics
 
 from lmray.on_ray.cluster_state import Fetch, get_log_folder
 from lmray.on_ray.gpu_use import GPU_USE_FILE, count_serving_gpus, publish_gpu_use, split_gpus
+from lmray.on_ray.held_gpus import report_held_gpus
 from lmray.on_ray.jobs.client import connect, query_dashboard
 from lmray.on_ray.jobs.submission import list_jobs
 from lmray.on_ray.lease_board import read_leases
@@ -237,7 +238,8 @@ def _find_log_folder() -> Path:
 
 @contextmanager
 def export_job_metrics(job: Job) -> Iterator[None]:
-    """Exports metrics for this driver's job, the waiting jobs and the cluster's GPUs within the block."""
+    """Exports metrics for this driver's job, the waiting jobs and the cluster's GPUs within the block. Also
+    keeps the job's own GPUs in its record."""
     address = ray.get_runtime_context().gcs_address  # Ray's variables may say `auto`, or name another cluster
     gauges = JobGauges(lambda: list_jobs(address))
     gpus = GpuGauges(lambda path: query_dashboard(connect(address), path))
@@ -250,7 +252,7 @@ def export_job_metrics(job: Job) -> Iterator[None]:
 
     threading.Thread(target=poll, name="lmray-jobs", daemon=True).start()
     try:
-        with gauges.track(job):
+        with gauges.track(job), report_held_gpus(job.name if job.kind == "serve" else None):
             yield
     finally:
         done.set()

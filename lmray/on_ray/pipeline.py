@@ -17,7 +17,7 @@ from lmray.launcher.resources import count_local_cores
 from lmray.launcher.retries import FailureCounts
 from lmray.launcher.signals import collect_signals
 from lmray.launcher.spawn import call_in_named_subprocess
-from lmray.launcher.state import FailuresCounted, JobRecord, SaveCostEstimated, Waiting
+from lmray.launcher.state import FailuresCounted, GpusCounted, JobRecord, SaveCostEstimated, Waiting
 from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.pipeline.capacity import ComputeResources, has_capacity, required_resources
 from lmray.pipeline.graph import format_graph
@@ -65,6 +65,10 @@ class _StepTotals:
             records = self._records.values()
             # The steps save at the same time, and share the store's bandwidth.
             self._report(SaveCostEstimated(sum(step.save_cost_s for step in records)))
+
+            counts = [step.gpus for step in records if step.gpus is not None]
+            borrowed = sum(step.borrowed_gpus for step in records)
+            self._report(GpusCounted(round(sum(counts), 4) if counts else None, round(borrowed, 4)))
 
 
 def _run_step(

@@ -22,6 +22,7 @@ from lmray.launcher.preemption import Notice, describe_claimant
 from lmray.launcher.state import SaveCostEstimated
 from lmray.launcher.tracker import get_reporter
 from lmray.on_ray import lease_board, private
+from lmray.on_ray.held_gpus import count_as_held
 from lmray.on_ray.leases import LeaseHolder, hold_leases
 from lmray.on_ray.tune.mailbox import Mailbox
 from lmray.on_ray.tune.room import Room
@@ -135,6 +136,11 @@ class Borrower:
             num_wanted = max(1, len(live)) if self._is_search_waiting else self._room.limit
             self._room.refresh(num_wanted, [trial.mailbox for trial in live])
 
+    def count_train_run_gpus(self) -> float:
+        """The GPUs of the trials on Ray Train, which have Ray drivers of their own. May be called from any thread."""
+        trials = [trial for trial in list(self._live) if trial.mailbox.read("driver") is not None]
+        return sum(worker.request.gpus for trial in trials for worker in trial.workers)
+
     def _count_allowed(self) -> int:
         """A trial starts only if fewer than these run. Trials above this number go on to their end."""
         # Ray would give what is freed to a waiting trial, and not to the replica.
@@ -244,5 +250,8 @@ def borrow(search: SearchState, trial: ResourceRequest, *, limit: int) -> Iterat
         room = Room(trial, limit, holder) if job.max_concurrent_trials == "auto" else None
         borrower = Borrower(search, holder, room)
         borrower.refresh_room()
-        with polling(borrower.refresh_room, interval_s=ROOM_POLL_S, name="lmray-room", wait_s=ROOM_POLL_S):
+        with (
+            polling(borrower.refresh_room, interval_s=ROOM_POLL_S, name="lmray-room", wait_s=ROOM_POLL_S),
+            count_as_held(borrower.count_train_run_gpus),
+        ):
             yield borrower

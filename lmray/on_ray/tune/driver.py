@@ -26,6 +26,7 @@ from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
 from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.environment import joins_existing_cluster
+from lmray.on_ray.held_gpus import post_task_gpus
 from lmray.on_ray.metrics import SweepGauges
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import read_capacity, report_waiting, reserve
@@ -285,7 +286,7 @@ def _evaluate_here(job: EvaluateJob, place: str, cpus: int, marker: StoreMarker)
     relay_to_driver(f"evaluation `{job.name}`", is_subject=True)
     marker.check(open_run_storage(job, place))
     marker.adopt_actor()
-    with open_local_context(job, place, cpus=cpus, has_report=False, as_worker=True) as context:
+    with post_task_gpus(), open_local_context(job, place, cpus=cpus, has_report=False, as_worker=True) as context:
         return run_program(localize_timing_job(job), context)
 
 

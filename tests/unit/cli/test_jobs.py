@@ -159,6 +159,12 @@ def test_list_shows_every_run(cli, cluster):
     assert [row["id"] for row in json.loads(cli("jobs", "list", "--json").out)["jobs"]] == ["run-1", "other"]
 
 
+def test_list_shows_held_and_borrowed_gpus(cli, cluster):
+    cluster.statuses = {"run-1": JobRecord("run-1", 0.0, gpus=4.0, borrowed_gpus=0.5)}
+    lines = [line.split()[4:6] for line in cli("jobs", "list").out.splitlines()]
+    assert lines == [["gpus", "borrowed"], ["4", "0.5"], ["-", "-"]]
+
+
 def test_list_shows_progress_and_wait_reason(cli, cluster):
     step = ProgressState("step", 12, 100, "loss 2.3401", 65.0)
     cluster.statuses = {

@@ -9,8 +9,8 @@ import pytest
 
 from lmray.errors import ConfigError
 from lmray.launcher.listing import find_stored_job, merge_jobs, read_stored_jobs
-from lmray.launcher.records import encode_record, get_record_key
-from lmray.launcher.state import JobRecord
+from lmray.launcher.records import encode_record, get_record_key, mark_lost
+from lmray.launcher.state import Exited, GpusCounted, JobRecord, Launched, transition
 from lmray.scheduling.queue import ResourceRequest
 
 
@@ -28,6 +28,15 @@ def test_a_job_that_ray_stopped_has_not_lost_its_process(status, is_explained):
     (row,) = merge_jobs([info], {}, [JobRecord("a", 1.0, pid=7, state="lost")])
     assert ("lost its process" in (row["why"] or "")) == is_explained
     assert row["state"] == ("lost" if is_explained else "stopped")
+
+
+def test_a_job_holds_no_gpu_once_its_driver_is_gone():
+    running = transition(transition(JobRecord("a", 1.0), Launched(0), 1.0), GpusCounted(4, 3), 1.0)
+    failed = SimpleNamespace(value="FAILED", is_terminal=lambda: True)
+    info = SimpleNamespace(submission_id="a", status=failed, metadata={}, start_time=1000, end_time=2000)
+    rows = merge_jobs([], {}, [running, transition(running, Exited(0, "hung"), 2.0), mark_lost(running)])
+    rows += merge_jobs([info], {"a": running}, [])
+    assert [(row["gpus"], row["borrowed_gpus"]) for row in rows] == [(4, 3), *[(None, None)] * 3]
 
 
 def test_jobs_that_carry_a_command_are_not_listed():

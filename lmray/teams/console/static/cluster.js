@@ -39,6 +39,10 @@ function describeJob(job) {
   return `${job.doing} ${count(job.step)} of ${job.steps === null ? "?" : count(job.steps)}`;
 }
 
+function describeGpus({ gpus, borrowed_gpus: borrowed }) {
+  return `holds ${count(gpus, "GPU")}${borrowed > 0 ? `, ${count(borrowed)} borrowed` : ""}`;
+}
+
 function jobRow(job, button) {
   const list = { sweep: "sweeps", pipeline: "pipelines" }[job.kind];
   const address = isEndpoint(job) ? isActive(job) && "#/endpoints" : job.kind !== "-" && runAddress(job.name, list);
@@ -47,7 +51,7 @@ function jobRow(job, button) {
     h("td.nowrap", address ? h("a", { href: address }, job.name) : job.name, h("p", h("code.quiet", job.id))),
     [isEndpoint(job) ? "endpoint" : job.kind, job.needs && h("p", h("small.quiet", job.needs)),
       job.lmray_version && h("p", h("small.quiet", `lmray ${job.lmray_version}`))],
-    stateBadge(job.state),
+    [stateBadge(job.state), job.gpus > 0 && h("p", h("small.quiet", describeGpus(job)))],
     h("td.nowrap", when(job.started_at), job.owner && h("p", h("small.quiet", `by ${ownerName(job.owner)}`))),
     ...(isActive(job) ? [] : [h("td.nowrap", { title: `until ${when(job.ended_at)}` },
       duration(job.ended_at - job.started_at))]),
