@@ -83,17 +83,23 @@ def handle_signals(handlers: dict[int, Callable[[int, FrameType | None], object]
 
 
 @contextmanager
-def collect_signals() -> Iterator[list[int]]:
+def collect_signals(*, only_first: bool = False) -> Iterator[list[int]]:
     """Collects SIGINT and SIGTERM in a list within the block. Other threads, which cannot set handlers, share the main
-    thread's list so that all children stop. An ignored SIGINT (as in a shell's background job) stays ignored."""
+    thread's list so that all children stop. An ignored SIGINT (as in a shell's background job) stays ignored.
+    With `only_first`, a repeated signal is dropped."""
     global _signals
     if threading.current_thread() is not threading.main_thread():
         yield _signals
         return
     signals = _signals = []
     numbers = [number for number in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(number) != signal.SIG_IGN]
+
+    def collect(number: int, frame: FrameType | None) -> None:
+        if not (only_first and signals):
+            signals.append(number)
+
     try:
-        with handle_signals(dict.fromkeys(numbers, lambda number, _: signals.append(number))):
+        with handle_signals(dict.fromkeys(numbers, collect)):
             yield signals
     finally:
         _signals = []

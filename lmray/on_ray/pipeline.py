@@ -18,6 +18,7 @@ from lmray.launcher.retries import FailureCounts
 from lmray.launcher.signals import collect_signals
 from lmray.launcher.spawn import call_in_named_subprocess
 from lmray.launcher.state import FailuresCounted, GpusCounted, JobRecord, SaveCostEstimated, Waiting
+from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.pipeline.capacity import ComputeResources, has_capacity, required_resources
 from lmray.pipeline.graph import format_graph
@@ -38,7 +39,8 @@ def pipeline(job: PipelineJob, *, run: Callable[..., Result], progress: bool = T
     log("\n".join(format_graph(job)))
     with (
         storage.write_lock(),
-        collect_signals() as signals,
+        # A supervisor decides itself when to kill. A stop that follows a preemption must not cut the saves short.
+        collect_signals(only_first=SupervisedProcess.current is not None) as signals,
         open_local_context(job, stop=lambda: bool(signals), retry=Retry(log=log)) as context,
     ):
         on_cluster = os.environ.get("RAY_ADDRESS", "") not in ("", "local")  # which queues the steps itself

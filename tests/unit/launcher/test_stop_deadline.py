@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ import psutil
 import pytest
 
 from lmray.launcher import stop_deadline
+from lmray.launcher.signals import collect_signals
 from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, STOP_WAIT_VARIABLE, StopDeadline
 
 
@@ -46,6 +48,14 @@ def test_a_time_that_the_user_gave_ray_holds(kills, monkeypatch):
     deadline.start()
     deadline.close()
     assert not kills.descendants and not kills.own
+
+
+@pytest.mark.parametrize(("only_first", "num_collected"), [(True, 1), (False, 2)])
+def test_a_stop_after_a_preemption_need_not_count_as_a_second_signal(only_first, num_collected):
+    with collect_signals(only_first=only_first) as signals:
+        for _ in range(2):
+            signal.getsignal(signal.SIGTERM)(signal.SIGTERM, None)
+    assert len(signals) == num_collected
 
 
 SUPERVISOR = """
