@@ -16,7 +16,7 @@ from lmray.on_ray.placement import get_own_groups, list_group_workers
 from lmray.on_ray.queue_state import to_worker_request
 from lmray.scheduling.endpoints import Replica
 from lmray.store.metrics.polling import polling
-from lmray.store.runs.save_cost import estimate_save_cost_s
+from lmray.store.metrics.save_cost import estimate_save_cost_s
 
 SURVEY_INTERVAL_S = 2.0
 """The workers are listed less often than notices are read, since Ray lists the groups of its whole history."""

@@ -20,7 +20,7 @@ import torch
 
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import RunContext
-from lmray.store.runs.save_cost import record_commit
+from lmray.store.metrics.save_cost import record_commit
 from lmray.store.storage.files import replace_folder
 from lmray.train.callbacks.base import TrainerState
 

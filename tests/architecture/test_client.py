@@ -26,6 +26,7 @@ LINUX_ONLY = re.compile(
     r"|waitid|fdatasync|posix_fa|copy_file_range|O_TMPFILE|O_PATH|[gs]etxattr"
 )
 ON_NODES_ONLY = {
+    "lmray/launcher/stop_deadline.py",
     "lmray/launcher/supervised.py",
     "lmray/on_ray/cluster.py",
     "lmray/on_ray/jobs/queue.py",

@@ -180,6 +180,15 @@ def test_the_start_is_measured_to_the_first_new_step_and_again_after_a_restart(w
     assert costs == [None, None, None, 30, None]
 
 
+def test_an_extra_worker_takes_as_long_to_save_as_the_whole_group(world, monkeypatch):
+    posts = []
+    monkeypatch.setattr(lease_board, "write_post", lambda _, post: posts.append(post))
+    holder = world.add_job()
+    WorkerLeases(lambda: 0, min_workers=1).update(holder, {"a": [WORKER] * 2}, [], 490)
+    holder.sync()
+    assert [lease.save_cost_s for lease in (*posts[-1].kept, *posts[-1].leases)] == [490, 490]
+
+
 @pytest.mark.parametrize(("fate", "status"), [("saves", "succeeded"), ("hangs", "succeeded"), ("canceled", "stopped")])
 def test_an_elastic_run_restarts_after_a_notice_unless_it_is_stopped(tmp_path, monkeypatch, fate, status):
     end_workers = Mock()

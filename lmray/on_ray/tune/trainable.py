@@ -38,8 +38,8 @@ from lmray.scheduling.queue import to_request
 from lmray.scheduling.resources.hardware import Machine, freeze_gc
 from lmray.store.metrics.events import extract_metrics, read_events
 from lmray.store.metrics.polling import polling
+from lmray.store.metrics.save_cost import estimate_save_cost_s
 from lmray.store.runs.marker import StoreMarker, write_marker
-from lmray.store.runs.save_cost import estimate_save_cost_s
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_json
 from lmray.store.storage.store import open_store

@@ -15,9 +15,9 @@ from safetensors.torch import load_file
 from lmray.context import LocalContext
 from lmray.errors import CheckpointError, DivergenceError
 from lmray.store.metrics.events import EventLog, read_events
+from lmray.store.metrics.save_cost import estimate_save_cost_s
 from lmray.store.runs import checkpoints
 from lmray.store.runs.checkpoints import list_committed
-from lmray.store.runs.save_cost import estimate_save_cost_s
 from lmray.store.storage.files import verify_manifest, write_json
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import run_folder

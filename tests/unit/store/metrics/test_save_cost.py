@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lmray.store.metrics.events import EventLog
+from lmray.store.metrics.save_cost import ASSUMED_BYTES_PER_S, COMMITS, estimate_save_cost_s, record_commit
 from lmray.store.runs.layout import list_foreign_files
-from lmray.store.runs.save_cost import ASSUMED_BYTES_PER_S, COMMITS, estimate_save_cost_s, record_commit
 from lmray.store.storage.files import write_json
 
 
