@@ -77,10 +77,10 @@ def connect(
 
 
 def describe_cluster() -> None:
-    """Print the store and the GPUs of the cluster that runs this command, as JSON."""
+    """Print the store, the GPUs and the kind of the cluster that runs this command, as JSON."""
     from lmray.launcher.records import list_record_keys
     from lmray.on_ray.compatibility import get_installed_version
-    from lmray.on_ray.jobs.command import count_gpus, has_gpus
+    from lmray.on_ray.jobs.command import count_gpus, has_autoscaler, has_gpus
     from lmray.store.storage.store import open_store
 
     store = open_store(retry=None)
@@ -88,6 +88,7 @@ def describe_cluster() -> None:
     gpus = count_gpus()
     facts = {"ray": get_installed_version(), "store": redact_urls(store.location), "gpus": gpus}
     facts["latest_record"] = max(list_record_keys(store), default=None)  # `lmray ui` knows the store by it
+    facts["is_autoscaled"] = has_autoscaler()
     print(json.dumps(facts | {"may_have_gpus": bool(gpus) or has_gpus()}))
 
 
@@ -158,6 +159,8 @@ def _print_cluster(cluster: SavedCluster, facts: Mapping[str, Any], *, as_json: 
         lines["GPUs"] = f"{facts['gpus']:g}"
         if facts["may_have_gpus"] and not facts["gpus"]:
             lines["GPUs"] += ", until the autoscaler adds some"
+        if "is_autoscaled" in facts:  # an earlier release on the cluster does not say
+            lines["size"] = "autoscaled" if facts["is_autoscaled"] else "fixed"
     lines["token file"] = cluster.token_file or "-"
     lines["runtime env"] = cluster.runtime_env or "-"
     if cluster.ca_bundle:

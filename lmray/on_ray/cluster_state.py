@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,8 @@ LOG_FILE = "job-driver-{}.log"
 """Ray's log of a submission, by its id, in Ray's log folder on the submission's node."""
 RECORD_FILE = "job-record-{}.json"
 """The supervisor's copy of the job record, beside that log."""
+FIXED_FILE = "lmray-fixed-size.json"
+"""Marks, in the head's log folder, a cluster that has no autoscaler; see `lmray.on_ray.autoscaler`."""
 Fetch = Callable[[str], Any]
 """GETs a path of the dashboard."""
 
@@ -72,6 +75,16 @@ def is_autoscaled(report: Mapping[str, Any] | None) -> bool:
     autoscaler, like KubeRay's, may write no report."""
     node_types = {**(report or {}).get("nodeTypeMapping", {}), **(report or {}).get("node_type_mapping", {})}
     return not node_types or any(node_type != f"node_{id}" for id, node_type in node_types.items())
+
+
+def fetch_is_fixed(nodes: Mapping[str, Any], fetch: Fetch) -> bool:
+    """Whether a process on the head has marked the cluster as fixed. `nodes` is a response to NODES_PATH."""
+    for node in get_rows(nodes):
+        if node["state"] == "ALIVE" and HEAD_NODE_RESOURCE in node["resources_total"]:
+            query = urlencode({"node_id": node["node_id"], "filename": FIXED_FILE, "lines": -1})
+            with suppress(OSError, ValueError):
+                return fetch(f"/api/v0/logs/file?{query}") in (True, "true")  # a `Fetch` may or may not parse it
+    return False
 
 
 def fetch_record(submission_id: str, node_id: str | None, fetch: Fetch) -> JobRecord | None:

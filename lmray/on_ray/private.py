@@ -345,7 +345,10 @@ AUTOSCALER_REPORT = Feature(
     "a job that is too large for the cluster waits for nodes instead of being refused",
 )
 KUBERAY_CONFIG = Feature(
-    ("ray.autoscaler._private.kuberay.autoscaling_config:AutoscalingConfigProducer",),
+    (
+        "ray.autoscaler._private.kuberay.autoscaling_config:AutoscalingConfigProducer",
+        "ray.autoscaler._private.kuberay.autoscaling_config:MAX_RAYCLUSTER_FETCH_TRIES",
+    ),
     "the node types that KubeRay can add are unknown: a job waits for any node, and `auto` sees only running GPUs",
 )
 CLIENT_REQUESTS = Feature(
@@ -393,13 +396,21 @@ def read_autoscaler_report(gcs: Gcs) -> dict[str, Any] | None:
     return json.loads(gcs.internal_kv_get(DEBUG_AUTOSCALING_STATUS.encode(), None) or b"{}").get("autoscaler_report")
 
 
+def read_session_name(gcs: Gcs) -> str | None:
+    """The name of the cluster's session, which the command lines of its processes contain."""
+    if not AUTOSCALER_REPORT.is_available():
+        return None
+    return (gcs.internal_kv_get(b"session_name", b"session") or b"").decode() or None
+
+
 def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:
     """The autoscaler config that Ray derives from a RayCluster resource."""
     if not KUBERAY_CONFIG.is_available():
         return {"available_node_types": {}}
-    from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
+    from ray.autoscaler._private.kuberay import autoscaling_config
 
-    return AutoscalingConfigProducer(cluster_name, namespace)()
+    with _patch(autoscaling_config, "MAX_RAYCLUSTER_FETCH_TRIES", 1):  # Ray would retry a refusal for 20 s
+        return autoscaling_config.AutoscalingConfigProducer(cluster_name, namespace)()
 
 
 def make_job_client(

@@ -18,7 +18,7 @@ from lmray.config import dump
 from lmray.testing.listening import free_port
 from tests.buckets import NO_CLOUD
 from tests.homes import make_home
-from tests.on_ray.heads import PORTS
+from tests.on_ray.heads import PORTS, get_kuberay_variables
 from tests.on_ray.local import BESIDE_OTHER_TESTS, OBJECT_STORE_BYTES, TOKEN
 
 BIN = Path(sys.executable).parent
@@ -29,7 +29,7 @@ def make_environment(root: Path) -> dict[str, str]:
     environment |= {"HOME": make_home(root / "home"), "PATH": f"{BIN}{os.pathsep}{environment['PATH']}"}
     environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": TOKEN, "RAY_USAGE_STATS_ENABLED": "0"}
     environment |= {"OMP_NUM_THREADS": "1", "LMRAY_CACHE": str(root / "cache"), "LMRAY_STORE": str(root / "store")}
-    return environment | NO_CLOUD | BESIDE_OTHER_TESTS
+    return environment | NO_CLOUD | BESIDE_OTHER_TESTS | get_kuberay_variables()
 
 
 def choose_ports() -> dict[str, int]:

@@ -23,6 +23,13 @@ from tests.on_ray.local import BESIDE_OTHER_TESTS, TOKEN
 
 PORTS = ("port", "dashboard-port", "dashboard-agent-listen-port", "dashboard-agent-grpc-port")
 PORTS += ("runtime-env-agent-port", "metrics-export-port", "ray-client-server-port")
+KUBERAY = {"RAY_USAGE_STATS_KUBERAY_IN_USE": "1", "RAY_CLOUD_INSTANCE_ID": "head-0", "RAY_NODE_TYPE_NAME": "headgroup"}
+"""KubeRay gives every pod these variables, on which `ray start` runs the v2 monitor."""
+
+
+def get_kuberay_variables() -> dict[str, str]:
+    """With `TEST_KUBERAY=1`, the tests' heads start as under KubeRay."""
+    return KUBERAY if os.environ.get("TEST_KUBERAY") == "1" else {}
 
 
 @pytest.fixture(scope="module")
@@ -38,6 +45,7 @@ def head(tmp_path_factory, bucket_server):
     environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": TOKEN, "RAY_USAGE_STATS_ENABLED": "0"}
     environment |= {"OMP_NUM_THREADS": "1", "LMRAY_CACHE": str(root / "cache"), "LMRAY_STORE": str(root / "store")}
     environment |= {**NO_CLOUD, **BESIDE_OTHER_TESTS, "AWS_ENDPOINT_URL": bucket_server.url}
+    environment |= get_kuberay_variables()
     # On a busy machine, `ray start` would give up after 30 s, though its dashboard has answered already.
     environment |= {"RAY_raylet_start_wait_time_s": "180", "RAY_agent_register_timeout_ms": "180000"}
     command = [str(Path(sys.executable).parent / "ray"), "start", "--head", "--block", "--num-cpus=2"]

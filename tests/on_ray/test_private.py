@@ -122,6 +122,7 @@ def test_the_gcs_names_the_dashboard_and_the_autoscalers_report(ray_cluster):
     assert private.read_dashboard_address(gcs) is None, "this head has no dashboard"
     wait_until(lambda: private.read_autoscaler_report(gcs), "the monitor's report")
     assert ray.nodes()[0]["NodeID"] in private.read_autoscaler_report(gcs)["node_type_mapping"]
+    assert private.read_session_name(gcs) in ray.nodes()[0]["RayletSocketName"]
 
 
 def test_the_job_client_makes_requests():

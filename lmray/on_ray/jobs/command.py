@@ -209,6 +209,11 @@ def has_gpus() -> bool:
     return any(node.gpus for node in nodes)
 
 
+def has_autoscaler() -> bool:
+    """Whether nodes may be added to the cluster. Call it inside a remote command."""
+    return read_autoscaler(private.connect_gcs(os.environ["RAY_ADDRESS"])).is_autoscaled
+
+
 def count_gpus() -> float:
     """Counts the GPUs that the cluster has now. Call it inside a remote command. Raises RemoteError."""
     client = connect()

@@ -31,7 +31,14 @@ from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.listing import MAX_NAMED, choose_by_name, is_control_job, make_ambiguity_error
 from lmray.launcher.state import JobRecord
 from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, MIN_STOP_WAIT_S, STOP_WAIT_VARIABLE
-from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, NODES_PATH, fetch_record, is_autoscaled, parse_nodes
+from lmray.on_ray.cluster_state import (
+    LMRAY_ENTRYPOINT,
+    NODES_PATH,
+    fetch_is_fixed,
+    fetch_record,
+    is_autoscaled,
+    parse_nodes,
+)
 from lmray.on_ray.compatibility import MIN_VERSIONS as MIN_VERSIONS
 from lmray.on_ray.compatibility import NEWEST_RAY as NEWEST_RAY
 from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
@@ -387,7 +394,11 @@ def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:
     nodes = query_dashboard(client, NODES_PATH)
     status = query_dashboard(client, STATUS_PATH) or {}
     report = ((status.get("data") or {}).get("clusterStatus") or {}).get("autoscalerReport")
-    if nodes is not None and not is_autoscaled(report):  # else the job's supervisor knows more
+    if nodes is None:
+        return
+
+    is_fixed = not is_autoscaled(report) if report else fetch_is_fixed(nodes, partial(query_dashboard, client))
+    if is_fixed:  # else the job's supervisor knows more
         check_fits(needs, Cluster(parse_nodes(nodes)))
 
 

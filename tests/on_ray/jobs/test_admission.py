@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from lmray.errors import CapacityError, RemoteError
+from lmray.on_ray.cluster_state import FIXED_FILE
 from lmray.on_ray.jobs import client as job_client
 from lmray.on_ray.jobs import submission
 from lmray.on_ray.jobs.client import connect
 from lmray.on_ray.jobs.submission import MIN_VERSIONS, NEWEST_RAY, check_cluster, check_versions
+from lmray.on_ray.private import HEAD_NODE_RESOURCE
 from lmray.scheduling.queue import ResourceRequest
 
 WHERE = "http://there:8265"
@@ -48,6 +50,17 @@ def test_autoscaled_cluster_decides_for_itself(responses):
     check_cluster(Client(), ResourceRequest(3, 3, 1))
     responses.clear()
     check_cluster(Client(), ResourceRequest(3, 3, 1))
+
+
+def test_a_cluster_without_a_report_is_fixed_once_its_head_says_so(responses):
+    head = {"state": "ALIVE", "node_id": "8022", "resources_total": {"CPU": 2.0, HEAD_NODE_RESOURCE: 1.0}}
+    responses[submission.NODES_PATH] = {"data": {"result": {"result": [head]}}}
+    responses[submission.STATUS_PATH] = {"data": {"clusterStatus": None}}
+    check_cluster(Client(), ResourceRequest(3, 3, 1))
+
+    responses[f"/api/v0/logs/file?node_id=8022&filename={FIXED_FILE}&lines=-1"] = "true"
+    with pytest.raises(CapacityError):
+        check_cluster(Client(), ResourceRequest(3, 3, 1))
 
 
 @pytest.mark.parametrize(

@@ -34,6 +34,7 @@ def sent(cluster, monkeypatch, tmp_path):  # noqa: F811
     monkeypatch.setattr(client, "_check_reachable", lambda url: None)
     monkeypatch.setattr(client, "_make_client", make_client)
     monkeypatch.setattr(command, "count_gpus", lambda: 8)
+    monkeypatch.setattr(command, "has_autoscaler", lambda: False)
     monkeypatch.setattr(cluster_version, "fetch_version", lambda client, **_: "9.9")
     Path("token").write_text("hunter2\n")
     return urls
@@ -50,6 +51,13 @@ def test_a_cluster_is_checked_saved_shown_and_forgotten(cli, cluster, sent, capl
     assert len(cluster.calls) == 1
     cli("connect", "--forget")
     assert json.loads(cli("connect", "--json").out) == {"address": None}
+
+
+@pytest.mark.parametrize(("is_autoscaled", "word"), [(False, "fixed"), (True, "autoscaled")])
+def test_the_kind_of_cluster_is_shown(cli, sent, monkeypatch, is_autoscaled, word):
+    monkeypatch.setattr(command, "has_autoscaler", lambda: is_autoscaled)
+    lines = cli("connect", URL, "--token-file", "token").out.splitlines()
+    assert ["size", word] in [line.split() for line in lines]
 
 
 def test_the_saved_token_file_outlives_the_folder_that_it_was_named_from(cli, sent):
