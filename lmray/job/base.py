@@ -144,29 +144,38 @@ class Job(Config):
     submitted job's priority counts, not the priority of a sweep's `job` or of a pipeline's step."""
     preemptible: Annotated[bool, OmitFromRunKey()] = False
     """When an endpoint needs the resources of this job, the job saves, waits in the cluster's queue, and resumes. Only
-    the submitted job's setting counts. An endpoint, or a federation with `superlink`, cannot be preemptible."""
+    the submitted job's setting counts. It has no effect with NVMe offload or `superlink`; an endpoint refuses it."""
 
     @model_validator(mode="after")
     def _check_preemptible(self):
-        hint = "remove `preemptible`"
         if self.preemptible and self.kind == "serve":
-            raise ValueError(f"an endpoint cannot be `preemptible`, since jobs give way to it; hint: {hint}")
-        if self.preemptible and getattr(self, "superlink", None) is not None:
-            raise ValueError(f"sites behind `superlink` hold nothing of the cluster to give back; hint: {hint}")
-        if self.preemptible and not self._can_resume():
-            found = "a `preemptible` job resumes from a checkpoint, which NVMe offload does not support"
-            raise ValueError(f"{found}; hint: {hint}, or offload to the `cpu` instead of `nvme`")
+            raise ValueError(
+                "an endpoint cannot be `preemptible`, since jobs give way to it; hint: remove `preemptible`"
+            )
         return self
+
+    def find_preemption_obstacle(self) -> str | None:
+        """Returns why this job cannot give way, if it cannot. Such a job runs as if it were not `preemptible`:
+        generated files have that setting, and it must not make a change to them invalid."""
+        if getattr(self, "superlink", None) is not None:
+            return "sites behind `superlink` hold nothing of the cluster to give back"
+        if not self._can_resume():
+            return "training with NVMe offload cannot resume from a checkpoint"
+        return None
+
+    def list_inner_jobs(self) -> list[Job]:
+        """Returns the job of a sweep or a federation, or the jobs of a pipeline's steps."""
+        inner_jobs = [getattr(self, "job", None)]
+        if self.kind == "pipeline":
+            inner_jobs = [step.job for step in getattr(self, "steps", {}).values()]
+        return [job for job in inner_jobs if job is not None]
 
     def _can_resume(self) -> bool:
         """Whether every training in this job, also in its inner jobs, can resume from a checkpoint."""
         sharding = getattr(self, "sharding", None)
         if sharding is not None:
             return sharding.can_resume
-        inner_jobs = [getattr(self, "job", None)]
-        if self.kind == "pipeline":
-            inner_jobs = [step.job for step in getattr(self, "steps", {}).values()]
-        return all(job._can_resume() for job in inner_jobs if job is not None)
+        return all(job._can_resume() for job in self.list_inner_jobs())
 
     @model_serializer(mode="wrap")
     def _omit_default_priority(self, handler) -> Any:
@@ -210,7 +219,8 @@ class Job(Config):
 
     def _add_queue_terms(self, request: ResourceRequest, *, is_elastic: bool = False) -> ResourceRequest:
         """Returns `request` with this job's priority and preemption settings, which override an inner job's."""
-        return replace(request, priority=self.priority, is_preemptible=self.preemptible, is_elastic=is_elastic)
+        is_preemptible = self.preemptible and self.find_preemption_obstacle() is None
+        return replace(request, priority=self.priority, is_preemptible=is_preemptible, is_elastic=is_elastic)
 
     def resolve_gpus(self, cluster: Cluster) -> Self:
         """Returns this job with each `gpus_per_worker: auto` replaced by its number on `cluster`, in inner jobs too. If

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal, NamedTuple
@@ -214,13 +215,17 @@ class SweepJob(Job):
         With `auto` it requests one trial, and borrows the others."""
         request = self.job.request_resources()
         num_trials = 1 if self.max_concurrent_trials == "auto" else self.max_concurrent_trials
-        return replace(
-            request,
-            max_workers=request.max_workers * num_trials,
-            priority=self.priority,
-            is_preemptible=self.preemptible,
-            is_elastic=False,
-        )
+        return self._add_queue_terms(replace(request, max_workers=request.max_workers * num_trials))
+
+    def _can_resume(self) -> bool:
+        jobs = [self.job]
+        for key, space in self.space.items():
+            if key.partition(".")[0] != "sharding":
+                continue
+            for value in space.choice or ():
+                with suppress(ConfigError):  # the value is valid only under its `when`
+                    jobs.append(with_values(self.job, {key: value}))
+        return all(job.sharding.can_resume for job in jobs)
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler) -> Any:

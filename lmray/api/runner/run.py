@@ -59,8 +59,20 @@ def run(
     Raises:
         LmrayError: The error that stopped the job, even if a worker raised it.
     """
-    _warn_of_idle_gpus(job)
     _note_unused_preemptible(job)
+    return _run(job, progress=progress, reload_job=reload_job or again, restart=restart or anew, download=download)
+
+
+def _run(
+    job: Job,
+    *,
+    progress: bool = True,
+    reload_job: Callable[[], Job] | None = None,
+    restart: bool = False,
+    download: bool = True,
+) -> Result:
+    """`run` for any job, also for a pipeline's step, whose own `preemptible` does not count."""
+    _warn_of_idle_gpus(job)
 
     # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
     with (
@@ -74,10 +86,10 @@ def run(
 
         if job.kind == "serve":
             launch = load_launcher(job)
-            reload_job = reload_job or again or (lambda: job)
+            reload_job = reload_job or (lambda: job)
             result = launch(job, reload_job=reload_job)
         else:
-            with _prepare_launch(job, report, restart=restart or anew) as launch:
+            with _prepare_launch(job, report, restart=restart) as launch:
                 result = launch(keep_resolved_versions(job), progress=progress)
 
         report(Returned(result.to_json()))
@@ -106,15 +118,22 @@ def _resolve_hardware(job: Job) -> Job:
 
 
 def _note_unused_preemptible(job: Job) -> None:
-    if find_inbox() is not None:
+    """Says why a job on a cluster will not give way, although its file says `preemptible`. Generated files have that
+    setting, so it needs no note on a machine that the job has to itself."""
+    if find_inbox() is not None or not joins_existing_cluster():
         return
-    inner = getattr(job, "job", None)
-    if job.preemptible:
+
+    obstacle = job.find_preemption_obstacle()
+    if job.preemptible and obstacle is not None:
+        logger.info(f"note: `preemptible` has no effect, because {obstacle}")
+    elif job.preemptible:
         logger.info(
             "note: `preemptible` has no effect here; it counts for a job that `lmray submit` queues on a cluster"
         )
-    elif inner is not None and inner.preemptible:
-        logger.info("note: `job.preemptible` has no effect; set `preemptible: true` at the top of the file")
+    elif obstacle is None and any(inner.preemptible for inner in job.list_inner_jobs()):
+        logger.info(
+            "note: `job.preemptible` has no effect; to give way, set `preemptible: true` at the top of the file"
+        )
 
 
 def _warn_of_idle_gpus(job: Job) -> None:
@@ -146,8 +165,8 @@ def _prepare_launch(job: Job, report: Reporter, *, restart: bool) -> Iterator[La
         if process is not None:
             process.finish_imports()
         if kind.runs_jobs:
-            # A pipeline runs its steps through `run`, which it cannot import: this package is a layer above it.
-            launch = partial(launch, run=partial(run, download=False))
+            # A pipeline runs its steps through `_run`, which it cannot import: this package is a layer above it.
+            launch = partial(launch, run=partial(_run, download=False))
 
         with use_pool(partial(open_data_pool, job)):  # the pool starts only if there is large data to prepare
             yield launch

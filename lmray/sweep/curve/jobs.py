@@ -58,6 +58,7 @@ def make_curve_sweep(
     trained = job.changed({"output": None, "evaluate.tasks": [dump(task) for task in tasks]})
     fields = {"name": f"{job.name[:58]}-curve", "storage": job.storage, "job": dump(trained), "space": space}
     fields |= {"objectives": {name: get_metric(name).better or "max"}, "scheduler": "none"}
+    fields |= {"priority": job.priority, "preemptible": job.preemptible}  # they count only at the top
     sweep = decode(SweepJob, Document(where, fields | {"max_concurrent_trials": max_concurrent_trials}))
 
     is_new_default = metric is None and name != "eval.loss" and name in list_validation_metrics(job.method)

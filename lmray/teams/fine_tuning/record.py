@@ -157,7 +157,9 @@ class FineTuningRecord(QueuedRecord):
         arguments = self.make_arguments(PROGRAM, store_location, endpoint)
         request = to_request(Resources(**self.template.get("resources", {})))
         request = replace(request, priority=int(self.template.get("priority", 0)))
-        request = replace(request, is_preemptible=bool(self.template.get("preemptible")))
+        sharding = self.template.get("sharding")
+        uses_nvme = isinstance(sharding, dict) and sharding.get("nvme_path") is not None  # such a job cannot resume
+        request = replace(request, is_preemptible=bool(self.template.get("preemptible")) and not uses_nvme)
         return Submission(
             self.submission_id,
             arguments,

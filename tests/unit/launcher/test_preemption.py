@@ -36,6 +36,8 @@ from lmray.launcher.tracker import JobTracker
 from lmray.on_ray.jobs import queue
 from lmray.on_ray.jobs.requeue import supervise_with_requeues
 from lmray.scheduling.queue import ResourceRequest, parse_request
+from lmray.sweep.curve.jobs import make_curve_sweep
+from lmray.teams.fine_tuning.record import FineTuningRecord
 
 STOPPED = Returned({"status": "stopped"})
 NOTICE = (Launched(0), Preempted("chat"))
@@ -53,24 +55,61 @@ def test_the_field_reaches_the_queue_and_no_key(kind):
     assert dump_for_run_key(preemptible) == dump_for_run_key(job) and "preemptible" not in str(dump(job))
 
 
-def test_the_field_is_refused_or_named_where_it_does_nothing(capfd):
+def test_an_endpoint_refuses_the_field():
     with pytest.raises(ConfigError, match="remove `preemptible`"):
         load("configs/serve/demo.yaml", "preemptible=true")
 
-    _note_unused_preemptible(load("configs/train/demo.yaml", "preemptible=true"))
-    assert "`preemptible` has no effect" in capfd.readouterr().err
 
-    sweep = load("configs/sweep/demo.yaml", "job.preemptible=true")
-    _note_unused_preemptible(sweep)
-    assert "`job.preemptible` has no effect" in capfd.readouterr().err and not sweep.request_resources().is_preemptible
+@pytest.mark.parametrize(
+    ("kind", "key"),
+    [("train", "preemptible"), ("sweep", "job.preemptible"), ("pipeline", "steps.train.job.preemptible")],
+)
+def test_a_setting_without_effect_is_named_only_on_a_cluster(capfd, monkeypatch, kind, key):
+    job = load(f"configs/{kind}/demo.yaml", f"{key}=true")
+    monkeypatch.setattr("lmray.api.runner.run.joins_existing_cluster", lambda: False)
+    _note_unused_preemptible(job)
+    assert not capfd.readouterr().err
+
+    monkeypatch.setattr("lmray.api.runner.run.joins_existing_cluster", lambda: True)
+    _note_unused_preemptible(job)
+    assert "preemptible` has no effect" in capfd.readouterr().err
+    assert job.request_resources().is_preemptible == (kind == "train")
 
 
-@pytest.mark.parametrize(("kind", "prefix"), [("train", ""), ("sweep", "job."), ("pipeline", "steps.train.job.")])
-def test_a_job_that_cannot_resume_cannot_be_preemptible(kind, prefix):
-    disk = {"name": "deepspeed", "stage": 3, "offload_param": "nvme", "nvme_path": "/disk"}
-    job = load(f"configs/{kind}/demo.yaml").changed({f"{prefix}sharding": disk})
-    with pytest.raises(ConfigError, match="NVMe offload does not support"):
-        job.changed({"preemptible": True})
+DISK = {"name": "deepspeed", "stage": 3, "offload_param": "nvme", "nvme_path": "/disk"}
+SITES = [{"name": "north"}, {"name": "south"}]
+
+
+@pytest.mark.parametrize(
+    ("path", "changes", "reason"),
+    [
+        ("train/demo", {"sharding": DISK}, "NVMe"),
+        ("sweep/demo", {"job.sharding": DISK}, "NVMe"),
+        ("sweep/demo", {"space.sharding": {"choice": ["ddp", DISK]}}, "NVMe"),
+        ("pipeline/demo", {"steps.train.job.sharding": DISK}, "NVMe"),
+        ("federate/demo", {"superlink": {"address": "localhost:9092"}, "sites": SITES}, "superlink"),
+    ],
+)
+def test_a_job_that_cannot_give_way_runs_as_not_preemptible(capfd, monkeypatch, path, changes, reason):
+    job = load(f"configs/{path}.yaml").changed(changes | {"preemptible": True})
+    assert not job.request_resources().is_preemptible
+
+    monkeypatch.setattr("lmray.api.runner.run.joins_existing_cluster", lambda: True)
+    _note_unused_preemptible(job)
+    assert reason in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("sharding", "expected"), [("auto", True), (DISK, False)])
+def test_so_does_a_job_of_the_fine_tuning_api(sharding, expected):
+    fields = {"request": {"model": "m", "training_file": "file-1"}, "max_adapter_bytes": 1}
+    template = {"preemptible": True, "sharding": sharding}
+    record = FineTuningRecord(id=FineTuningRecord.make_id(), team="default", template=template, **fields)
+    assert record.to_submission("/store", "chat").request.is_preemptible == expected
+
+
+def test_a_learning_curve_takes_over_the_jobs_terms_in_the_queue():
+    request = make_curve_sweep(load("configs/train/demo.yaml", "preemptible=true", "priority=2")).request_resources()
+    assert (request.is_preemptible, request.priority) == (True, 2)
 
 
 def test_a_preempted_job_says_who_displaced_it():
