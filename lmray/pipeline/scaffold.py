@@ -52,6 +52,7 @@ HEAD = """\
 # `lmray run` does it and resumes it. Read some new rows in the report: a small teacher makes mistakes.
 kind: pipeline
 name: $name
+preemptible: true  # on a cluster, it saves and waits while an endpoint needs its GPUs
 max_concurrent_steps: 1
 steps:
 """

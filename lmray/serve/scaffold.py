@@ -60,7 +60,9 @@ REQUIRE_KEY = "  require_api_key: true  # other machines reach this host; `lmray
 KEEP_KEYS = "  require_api_key: true  # the endpoint has keys, and must never start without them\n"
 TAIL = """\
   separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
-autoscaling: {max_replicas: 1}  # each replica holds a full copy of the model
+autoscaling:
+  min_replicas: 1  # always running; with 0, an idle endpoint frees its GPU, and the next request waits for a replica
+  max_replicas: 1  # each replica holds a full copy of the model
 """
 PORTS = range(8000, 8100)
 STAGE = "production"

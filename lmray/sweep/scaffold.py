@@ -92,6 +92,7 @@ def scaffold_sweep(
     Raises:
         ConfigError: If the budget is invalid or too short, or if the job does not suit the sweep.
     """
+    header = _list_header(job, name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}")
     changes = _list_changes(job, prune=prune)
     sizes = []
     if prune:
@@ -135,7 +136,7 @@ def scaffold_sweep(
     elif prune:
         stages += ", then the sizes"
     lines: list[Line] = [
-        *_list_header(job, name or f"{job.name[:57]}-{'sizes' if prune else 'sweep'}"),
+        *header,
         ("  extends", path, baseline),
         *changes,
         ("space", None, ""),
@@ -216,6 +217,7 @@ def scaffold_base_models(
     if not others:
         raise ConfigError("--base", "names only the job's own model", hint="name another model, or leave it out")
 
+    header = _list_header(job, name or f"{job.name[:58]}-bases")
     changes = _JobChanges(job)
     if job.data.eval is None:
         changes.add("data", {"eval": {"split": 0.1}}, "trials are compared on a validation set")
@@ -239,7 +241,7 @@ def scaffold_base_models(
     rates = [min(low for low, _ in ranges), max(high for _, high in ranges)]
     objectives = {metric: get_metric(metric).better, "model.parameters": "min"}
     lines: list[Line] = [
-        *_list_header(job, name or f"{job.name[:58]}-bases"),
+        *header,
         ("  extends", path, "its own values are the first trial, the baseline"),
         *changes.list_lines(),
         ("space", None, ""),
@@ -515,8 +517,19 @@ def _list_criteria(job: TrainJob, depth_sizes: Sequence[float]) -> list[Line]:
 
 
 def _list_header(job: TrainJob, name: str) -> list[Line]:
-    storage: list[Line] = [("storage", job.storage, "that of the job")] if job.storage else []
-    return [("kind", "sweep", ""), ("name", name, "the same name resumes or extends it"), *storage, ("job", None, "")]
+    """The lines up to `job:`. `job` must be as its file has it: a changed copy forgets `preemptible: false`."""
+    lines: list[Line] = [("kind", "sweep", ""), ("name", name, "the same name resumes or extends it")]
+    if job.storage:
+        lines.append(("storage", job.storage, "that of the job"))
+
+    # The queue reads these two settings only at the top of a file.
+    if job.priority:
+        lines.append(("priority", job.priority, "that of the job"))
+    if job.preemptible or "preemptible" not in job.model_fields_set:
+        lines.append(("preemptible", True, "on a cluster, it saves and waits while an endpoint needs its GPUs"))
+    else:
+        lines.append(("preemptible", False, "that of the job"))
+    return [*lines, ("job", None, "")]
 
 
 def _grid(values: Sequence[Any]) -> dict[str, Any]:

@@ -97,6 +97,7 @@ HEAD = """\
 # Trains a model on your own data. `lmray check` shows what this file will do, `lmray run` does it.
 kind: train
 name: $name  # of the run; to start over: `lmray run job.yaml --restart`
+preemptible: true  # on a cluster, it saves and waits while an endpoint needs its GPUs
 """
 MODEL = """\
 model: $model  # a Hugging Face Hub id, or a folder

@@ -50,7 +50,9 @@ def new(cli, tiny_model):
 
 
 def test_with_labeled_rows_every_step_holds_out_the_same_ones_and_a_gate_guards_production(new):
-    steps = new("faq.jsonl", "--documents", DOCUMENTS, "--unlabelled", "tickets.csv").steps
+    job = new("faq.jsonl", "--documents", DOCUMENTS, "--unlabelled", "tickets.csv")
+    assert job.request_resources().is_preemptible
+    steps = job.steps
     assert list(steps) == ["teacher", "questions", "labels", "train", "evaluate", "promote"]
     train = steps["train"].job
     assert [one.source for one in train.data.train] == ["faq.jsonl", "${steps.questions.data}", "${steps.labels.data}"]

@@ -206,6 +206,12 @@ def test_other_jobs_keep_their_engine_and_are_told_of_vllm(tiny_model, install, 
     assert "cpu_fraction" not in dump(job), "its submission id would change"
 
 
+def test_the_file_shows_its_minimum(tiny_model, tmp_path):
+    register(tiny_model, tmp_path)
+    assert generate(CPUS).autoscaling.min_replicas == 1
+    assert "min_replicas: 1" in scaffold_serve_job([], name="endpoint").text
+
+
 def test_replicas_leave_cores_to_jobs_on_a_cluster(tiny_model, tmp_path, monkeypatch):
     register(tiny_model, tmp_path)
     for nodes, max_replicas, num_cpus in [(CPUS, 1, 3), (CPUS, 3, 1), (GPUS, 4, 12)]:

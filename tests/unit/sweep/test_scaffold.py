@@ -35,6 +35,21 @@ def scaffold(tiny_model, tiny_data, tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("lines", "expected"),
+    [("", (True, 0)), ("preemptible: true\npriority: 5\n", (True, 5)), ("preemptible: false\n", (False, 0))],
+)
+def test_the_sweep_takes_over_the_jobs_terms_in_the_queue(tiny_model, tiny_data, tmp_path, lines, expected):
+    tree = dump(tiny_job(tiny_model, tiny_data, tmp_path / "store", data__eval=None))
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(tree) + lines)
+    job = load(tmp_path / "job.yaml")
+    text = scaffold_sweep(job, "job.yaml", name=None, prune=False, budget=None, time=lambda _: 1200).text
+    (tmp_path / "sweep.yaml").write_text(text)
+
+    request = load(tmp_path / "sweep.yaml").request_resources()
+    assert (request.is_preemptible, request.priority) == expected
+
+
+@pytest.mark.parametrize(
     ("changes", "prune", "num_keys"), [({}, False, 3), ({"data__eval": None}, True, 5), ({"adapter": "full"}, False, 1)]
 )
 def test_the_job_is_the_baseline(scaffold, changes, prune, num_keys):

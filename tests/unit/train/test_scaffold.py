@@ -97,6 +97,7 @@ def test_single_example_has_no_validation_set(tmp_path, tiny_model):
     path.write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="one").text, encoding="utf-8")
     job = load(path)
     assert job.data.eval is None and make_plan(job).steps == 2
+    assert job.request_resources().is_preemptible
 
 
 @pytest.mark.integration
