@@ -139,13 +139,18 @@ class Http(Config):
     followed. Empty: only `data:` URLs."""
     defaults: Annotated[RequestDefaults, OmitDefaultFromRunKey()] = NO_OVERRIDES
     """Overrides or turns off the system message and the decoding that a request gets from its version."""
+    refuse_when_starved: Annotated[bool, OmitDefaultFromRunKey()] = False
+    """Answer 503 with `Retry-After` while a model has no replica, nothing on the cluster can give way to one, and no
+    node will come. False: its requests wait."""
 
     @model_serializer(mode="wrap")
     def _omit_unused_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, object]:
-        """A submission's id is a hash of the dump, and must stay what it was before jobs had this field."""
+        """A submission's id is a hash of the dump, and must stay what it was before jobs had these fields."""
         fields = handler(self)
         if self.defaults == NO_OVERRIDES:
             fields.pop("defaults", None)
+        if not self.refuse_when_starved:
+            fields.pop("refuse_when_starved", None)
         return fields
 
     @field_validator("route_prefix")

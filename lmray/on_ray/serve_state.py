@@ -64,13 +64,15 @@ class DeploymentStatus:
     """The replicas of one model, or the gateways."""
 
     status: str
-    """Ray Serve's, in lower case: `healthy`, `updating`, `upscaling`, `downscaling`, `unhealthy`, `deploy_failed`."""
+    """Ray Serve's, in lower case: `healthy`, `updating`, `upscaling`, `downscaling`, `unhealthy`, `deploy_failed`. Or
+    `starved`: the model has no replica, nothing can give way to one, and no node will come."""
     replicas: int = 0
     """The number of replicas that serve requests."""
     min_replicas: int = 0
     max_replicas: int = 0
     message: str = ""
-    """Ray Serve's whole message, and why the model does not have the version of its stage."""
+    """Ray Serve's whole message, why the model does not have the version of its stage, and who holds the resources
+    that a replica waits for."""
     version: str | None = None
     """The first 12 digits of the served artifact's version, or else of the digest of the weights."""
     phase: str | None = None
@@ -78,6 +80,17 @@ class DeploymentStatus:
     node`, `starting`, `downloading` or `loading`. None if none is on its way."""
     engine: str | None = None
     """The engine that a model's replicas run, such as `vllm`."""
+
+
+@dataclass(frozen=True)
+class WaitStatus:
+    """What a driver reports of an application whose replicas wait for resources."""
+
+    model: str | None
+    """None for the gateways, and for a new endpoint that has deployed nothing yet."""
+    message: str
+    num_starved: int = 0
+    """The number of waiting replicas, if nothing can give way to them and no node will come; else 0."""
 
 
 @dataclass(frozen=True)
@@ -96,7 +109,8 @@ class EndpointStatus:
 
     name: str
     status: str
-    """`starting` until it has a route; then `running`, `deploying`, `unhealthy`, `deploy_failed` or `deleting`."""
+    """`starting` until it has a route; then `running`, `deploying`, `unhealthy`, `deploy_failed`, `deleting`, or
+    `starved` if a model is."""
     url: str | None
     driver: str | None
     """Id of the job that runs its driver; None if there is none."""
@@ -129,7 +143,7 @@ def list_endpoints(
         jobs_by_id = {job["submission_id"] or job["job_id"]: job for job in jobs}
         for name, endpoint in found.items():
             if endpoint.driver is not None:
-                endpoint = _add_driver_report(endpoint, jobs_by_id[endpoint.driver], fetch)
+                endpoint = _add_driver_report(endpoint, jobs_by_id[endpoint.driver], fetch, applications)
                 endpoint = replace(endpoint, lmray_version=_fetch_version(jobs_by_id[endpoint.driver], fetch))
             adapters = _fetch_adapters(applications.get(name, {}), fetch)
             if endpoint.status == "running" and not all(adapter.version for adapter in adapters.values()):
@@ -189,17 +203,23 @@ def _describe_endpoint(name: str, details: Details, driver: str | None, host: st
     return EndpointStatus(name, status, url, driver, _summarize(application, GATEWAY), models, is_declared, phase)
 
 
-def _add_driver_report(endpoint: EndpointStatus, job: Mapping[str, Any], fetch: Fetch) -> EndpointStatus:
+def _add_driver_report(
+    endpoint: EndpointStatus, job: Mapping[str, Any], fetch: Fetch, applications: Mapping[str, Any]
+) -> EndpointStatus:
     """`endpoint` with what its driver has published. `job`: the driver's, from the list of jobs."""
+    report = fetch_driver_report(endpoint.name, job, fetch)
+    waits = read_waits(report)
     if endpoint.gateways is None and job["submission_id"]:
         record = fetch_record(job["submission_id"], job.get("driver_node_id"), fetch)
         if record is not None and record.wait_reason:  # in the queue, or for nodes
-            return replace(endpoint, phase=record.wait_reason)
+            return _add_waits(replace(endpoint, phase=record.wait_reason), waits, applications)
 
-    report = fetch_driver_report(endpoint.name, job, fetch)
     if not report:
         return endpoint
+    return _add_waits(_add_phase_and_errors(endpoint, report), waits, applications)
 
+
+def _add_phase_and_errors(endpoint: EndpointStatus, report: Mapping[str, Any]) -> EndpointStatus:
     models = dict(endpoint.models)
     for model, message in (*report["errors"].items(), *report.get("warnings", {}).items()):
         if model in models:
@@ -211,6 +231,36 @@ def _add_driver_report(endpoint: EndpointStatus, job: Mapping[str, Any], fetch: 
         models[report["model"]] = replace(models[report["model"]], phase=report["phase"])
     status = "deploying" if endpoint.status == "running" else endpoint.status  # Ray Serve knows of no update yet
     return replace(endpoint, status=status, models=models, phase=format_phase(report["phase"], report["model"]))
+
+
+def _add_waits(
+    endpoint: EndpointStatus, waits: Mapping[str, WaitStatus], applications: Mapping[str, Any]
+) -> EndpointStatus:
+    """`endpoint` with the reasons for which its replicas wait. `waits` are by application."""
+    for application, wait in waits.items():
+        deployments = applications.get(application, {}).get("deployments", {})
+        replicas = [replica for deployment in deployments.values() for replica in deployment["replicas"]]
+        is_unplaced = any(replica["state"] == "STARTING" and not replica.get("node_id") for replica in replicas)
+        if application and not is_unplaced:  # the report is out of date, as while the driver restarts
+            continue
+        if wait.model is None or wait.model not in endpoint.models:  # the gateways, or a model that is new
+            endpoint = replace(endpoint, phase=format_phase(wait.message, wait.model))
+            continue
+
+        # In an update, the model's running replicas may be those of another application.
+        model = _add_message(endpoint.models[wait.model], wait.message)
+        if model.replicas == 0 and len(replicas) <= wait.num_starved and model.status != "unhealthy":
+            model = replace(model, status="starved")
+            if endpoint.status in ("running", "deploying"):
+                endpoint = replace(endpoint, status="starved")
+        endpoint = replace(endpoint, models={**endpoint.models, wait.model: model})
+    return endpoint
+
+
+def read_waits(report: Mapping[str, Any]) -> dict[str, WaitStatus]:
+    """The waits in a driver's report, by application. The name is empty while a new endpoint waits for nodes."""
+    waits = report.get("waits", {})
+    return {name: WaitStatus(one["model"], one["message"], one["num_starved"]) for name, one in waits.items()}
 
 
 def _fetch_version(job: Mapping[str, Any], fetch: Fetch) -> str | None:

@@ -49,6 +49,18 @@ class QueueFullError(CapacityError):
         """The time until the queue has room again."""
 
 
+class StarvedError(RemoteError):
+    """A model has no replica, nothing on the cluster can give way to one, and no node will come."""
+
+    retry_after_s = 30
+    """OpenAI's clients ignore a `Retry-After` of more than a minute."""
+
+    def __init__(self) -> None:
+        # Clients see this text, so it does not name who holds the resources.
+        found = "the model has no replica, and the cluster has no room for one; `lmray endpoints status` says why"
+        super().__init__("endpoint", found)
+
+
 class HttpError(Exception):
     """An HTTP error response."""
 
@@ -85,7 +97,9 @@ def to_http_error(error: Exception) -> HttpError:
         retry_after_s = error.retry_after_s if isinstance(error, QueueFullError) else 1.0
         return HttpError(429, body, {"Retry-After": str(max(1, math.ceil(retry_after_s)))})
     if isinstance(error, RemoteError):
-        return HttpError(503, error_body(error.found, kind="server_error", code="unavailable"), {"Retry-After": "1"})
+        body = error_body(error.found, kind="server_error", code="unavailable")
+        retry_after_s = error.retry_after_s if isinstance(error, StarvedError) else 1
+        return HttpError(503, body, {"Retry-After": str(retry_after_s)})
     if isinstance(error, LmrayError):
         logger.error("a request failed: %s", error)
         return HttpError(500, error_body(error.found, kind="server_error"))

@@ -71,12 +71,16 @@ class ServeApplications:
         self._phases = phases or PhaseReporter(record.name)
         self.lease: LeaseHolder | None = None
         """Holds the versions that are deployed, or that a rollback would deploy. Its owner renews and releases it."""
+        self.models: dict[str, str] = {}
+        """The name of the model of each application that this driver has deployed or adopted."""
         self._should_stop = ended
         self._runtime_env = _get_replica_environment()
 
     def put(self, serving: EndpointState, group: ReplicaGroup | None) -> bool:
         self._hold_versions(serving, keeps_others=True)  # before a replica reads them
         name = self._get_name(group)
+        if group is not None:
+            self.models[name] = group.name
         digest = self._compute_digest(serving, group)
         record = self._record
         running = ray_serve.status().applications.get(name)

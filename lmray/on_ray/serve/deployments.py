@@ -106,6 +106,7 @@ def _bind_gateways(
             max_wait_s=compute_max_wait_s(preset.first_token_s),
             start_timeout_s=compute_start_timeout_s(one),
             max_slots=one.engine.max_batch_size * one.autoscaling.max_replicas,
+            refuses_when_starved=job.http.refuse_when_starved,
         )
         models.append(model)
     slots = sum(

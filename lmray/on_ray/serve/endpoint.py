@@ -50,6 +50,7 @@ from lmray.on_ray.serve.preflight import (
     start_preflight,
 )
 from lmray.on_ray.serve.records import EndpointRecord
+from lmray.on_ray.serve.waits import WaitReporter
 from lmray.on_ray.serve_state import Details, check_address, format_url, is_deployed, make_running_error
 from lmray.scheduling.queue import ResourceRequest
 from lmray.serve.fallbacks import keep_planned_models
@@ -103,7 +104,9 @@ class Service:
             lambda: self._rollout.serving.job, self._stopping, run=evaluate_unreserved, reason=describe_failure
         )
         threading.Thread(target=self._renew_lease, name="lmray-lease", daemon=True).start()
-        preemptor = Preemptor(job.name, partial(list_waiting_replicas, job.name))
+        list_waiting = partial(list_waiting_replicas, job.name)
+        waits = WaitReporter(job.name, self._phases, list_waiting, self._applications.models)
+        preemptor = Preemptor(job.name, waits.list_waiting, on_waits=waits.report)
         threading.Thread(target=self._preempt, args=(preemptor,), name="lmray-preemptor", daemon=True).start()
 
     def _preempt(self, preemptor: Preemptor) -> None:
@@ -265,7 +268,11 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
                     await_plans(job, plans, ended)  # only a valid job may start something on a shared cluster
                 # Between the reservation and the first replicas, nothing in Ray holds what the jobs have freed.
                 waiting: dict[str, ResourceRequest] = {}
-                with Preemptor(job.name, waiting.copy, keeps_room=lambda: not has_replicas(job.name)).run():
+                waits = WaitReporter(job.name, phases, waiting.copy, models={})
+                preemptor = Preemptor(
+                    job.name, waits.list_waiting, keeps_room=lambda: not has_replicas(job.name), on_waits=waits.report
+                )
+                with preemptor.run():
                     service = _start(job, plans, details, record, claim, phases, waiting, ended=ended)
         record.origin = sha256_json(dump(job))
         record.write()

@@ -52,6 +52,7 @@ class GatewayModel:
     start_timeout_s: float = START_TIMEOUT_S
     max_slots: int | None = None
     """The batch slots of the most replicas that it may have."""
+    refuses_when_starved: bool = False
 
 
 class Gateway(AppBuilder):
@@ -125,7 +126,13 @@ class Gateway(AppBuilder):
 def _connect_engines(engines: DeploymentHandle | str, plan: ServePlan, model: GatewayModel) -> RoutedReplicas:
     handle = ray_serve.get_deployment_handle(ENGINE, engines) if isinstance(engines, str) else engines
     version = get_artifact_ref(plan.source)
-    return RoutedReplicas(handle, version=version, max_wait_s=model.max_wait_s, start_timeout_s=model.start_timeout_s)
+    return RoutedReplicas(
+        handle,
+        version=version,
+        max_wait_s=model.max_wait_s,
+        start_timeout_s=model.start_timeout_s,
+        refuses_when_starved=model.refuses_when_starved,
+    )
 
 
 def _check_keys_files(plan: ServePlan) -> None:

@@ -17,9 +17,11 @@ from ray.serve.handle import DeploymentHandle
 
 from lmray.errors import CapacityError, LmrayError, RemoteError
 from lmray.inference.engines.base import Request, TokenEvent
+from lmray.inference.protocol.failures import StarvedError
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.on_ray import private
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
+from lmray.on_ray.serve.waits import count_starved_replicas
 from lmray.on_ray.serve_state import has_failed_to_start
 from lmray.scheduling.autoscaling import START_TIMEOUT_S
 from lmray.serve.fleet.request_queue import MIN_WAIT_S, RequestQueue
@@ -28,6 +30,9 @@ from lmray.serve.fleet.startup import StartupWatch, make_start_error
 BROADCAST_TIMEOUT_S = 60.0
 """Timeout of a call to all replicas."""
 RECENTLY_SERVED_S = 5.0
+DEMAND_S = 30.0
+"""How long a call stands in for refused requests in Ray Serve's queue. Ray Serve samples the length of that queue
+twice in a preset's `look_back_period_s`."""
 
 
 class RoutedReplicas:
@@ -41,6 +46,7 @@ class RoutedReplicas:
         version: str | None = None,
         max_wait_s: float = MIN_WAIT_S,
         start_timeout_s: float = START_TIMEOUT_S,
+        refuses_when_starved: bool = False,
     ):
         """`version`: the `NAME@VERSION` that the requests were tokenized for, if the model is an artifact.
         `max_wait_s`: the expected wait for a running replica above which a request is refused."""
@@ -51,7 +57,11 @@ class RoutedReplicas:
         self._queue = RequestQueue(max_wait_s)
 
         self._start_timeout_s = start_timeout_s
-        self._startup = StartupWatch(self._read_start_state)
+        self._is_starved = False
+        self._startup = StartupWatch(
+            self._read_start_state, is_starved=lambda: self._is_starved, refuses_when_starved=refuses_when_starved
+        )
+        self._demand: asyncio.Task[None] | None = None
         self._is_scaling_up = False
         self._served_s = -math.inf
         self._cold_s = -math.inf
@@ -81,6 +91,10 @@ class RoutedReplicas:
                 for event in events:
                     yield event
                 events = await anext(messages, None)
+        except StarvedError:
+            if self._demand is None or self._demand.done():
+                self._demand = asyncio.create_task(self._show_demand(), context=contextvars.Context())
+            raise
         except DeploymentUnavailableError:  # Ray Serve has given up
             raise make_start_error() from None
         except asyncio.CancelledError:
@@ -111,20 +125,34 @@ class RoutedReplicas:
         if self._version is not None and event.version not in (None, self._version):
             raise RemoteError("endpoint", "the model is being replaced by another version", hint="retry shortly")
 
+    async def _show_demand(self) -> None:
+        """Keeps a cheap call waiting for a replica. The autoscaler sees only calls that wait, so it would give the
+        replica up while clients are still being refused."""
+        with suppress(Exception):  # mostly the timeout; whatever else fails, the next refusal tries again
+            response = self._engines.stats.remote()
+            try:
+                async with asyncio.timeout(DEMAND_S):
+                    await response
+            finally:
+                response.cancel()
+
     async def _read_start_state(self) -> bool:
-        """Notes whether replicas run and start. Returns whether none runs, and the last ones failed to start."""
+        """Notes whether replicas run, start or are starved. Returns whether none runs, and the last ones failed to
+        start."""
         if time.monotonic() - self._served_s < RECENTLY_SERVED_S:
             # Replicas run. Under an overload every gateway gets here, so it asks the controller the cheap way.
             self._queue.note_replicas(is_running=True)
             with suppress(Exception):  # the controller is unavailable
                 status = await private.read_deployment_status(self._engines.app_name, self._engines.deployment_name)
                 self._is_scaling_up = status == "UPSCALING"
+            self._is_starved = False
             return False
 
         try:
             status = await asyncio.to_thread(ray_serve.status)
             deployment = status.applications[self._engines.app_name].deployments[self._engines.deployment_name]
         except Exception:  # the controller is unavailable, while replicas may well be running
+            self._is_starved = False
             return False
 
         states = [state for state, count in deployment.replica_states.items() if count]
@@ -132,6 +160,13 @@ class RoutedReplicas:
         self._queue.note_replicas(is_running="RUNNING" in states)
         if "RUNNING" not in states and self._queue.num_waiting:  # `/ready` also asks for a model that rests at zero
             self._cold_s = time.monotonic()
+
+        is_starved = False
+        if states == ["STARTING"]:
+            # One of several new replicas may have its resources, and will answer once it has loaded the model.
+            num_starved = await asyncio.to_thread(count_starved_replicas, self._engines.app_name)
+            is_starved = num_starved >= sum(deployment.replica_states.values())
+        self._is_starved = is_starved
         return has_failed_to_start(deployment.message, is_running="RUNNING" in states)
 
     async def call_all(self, method: str, *arguments: object) -> list[Any]:

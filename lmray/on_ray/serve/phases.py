@@ -21,7 +21,7 @@ from lmray.launcher.tracker import get_reporter
 from lmray.on_ray import private
 from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve_logs import ReplicaPlace
-from lmray.on_ray.serve_state import format_phase, get_driver_file
+from lmray.on_ray.serve_state import WaitStatus, format_phase, get_driver_file
 from lmray.store.metrics.progress_state import ProgressState
 from lmray.store.storage.files import write_atomic
 
@@ -42,6 +42,7 @@ class PhaseReporter:
         self._errors: Mapping[str, str] = {}
         self._warnings: dict[str, str] = {}
         self._failed_replicas: dict[str | None, list[ReplicaPlace]] = {}
+        self._waits: dict[str, WaitStatus] = {}
 
     def set_phase(self, phase: str, model: str | None = None, *, num_ready: int = 0, num_replicas: int = 1) -> None:
         """Reports the phase of `model`, or of the whole endpoint, if it is new."""
@@ -71,6 +72,23 @@ class PhaseReporter:
             self._warnings[model] = message
             self._publish()
 
+    def set_wait(self, application: str, wait: WaitStatus | None) -> None:
+        """Reports why a replica of `application` waits for resources, if that is new. None: no replica waits."""
+        with self._lock:
+            last = self._waits.get(application)
+            if wait == last:
+                return
+
+            if wait is None:
+                ended = self._waits.pop(application)
+                logger.info("%s: %s", self._endpoint, format_phase("no longer waits for resources", ended.model))
+            else:
+                self._waits[application] = wait
+                if last is None or last.message != wait.message:
+                    log = logger.warning if wait.num_starved else logger.info
+                    log("%s: %s", self._endpoint, format_phase(wait.message, wait.model))
+            self._publish()
+
     def set_failed_replicas(self, model: str | None, replicas: list[ReplicaPlace]) -> None:
         """Those of the last deployment of `model`, or of the gateways, that did not start."""
         with self._lock:
@@ -91,6 +109,7 @@ class PhaseReporter:
             "model": self._model,
             "errors": self._errors,
             "warnings": dict(self._warnings),
+            "waits": {application: asdict(wait) for application, wait in self._waits.items()},
             "failed_replicas": [asdict(one) for replicas in self._failed_replicas.values() for one in replicas],
         }
         publish_file(get_driver_file(self._endpoint), report)

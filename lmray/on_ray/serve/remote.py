@@ -83,13 +83,14 @@ def stop_endpoint(name: str, address: str | None = None) -> None:
 
 
 class _PhaseLog:
-    """Logs the phase of an endpoint, when called, if its driver has reported a new one."""
+    """Logs the phase of an endpoint, and why its replicas wait, when called, if its driver has reported a change."""
 
     def __init__(self, client: JobSubmissionClient, name: str, driver: str):
         self._fetch = partial(query_dashboard, client)
         self._name = name
         self._driver = driver
         self._last = ""
+        self._last_waits: list[str] = []
         self._due_s = 0.0
 
     def __call__(self) -> None:
@@ -105,6 +106,12 @@ class _PhaseLog:
         if phase != self._last:
             logger.info("%s: %s", self._name, phase)
             self._last = phase
+
+        waits = [serve_state.format_phase(one.message, one.model) for one in serve_state.read_waits(report).values()]
+        for wait in waits:
+            if wait not in self._last_waits:
+                logger.info("%s: %s", self._name, wait)
+        self._last_waits = waits
 
 
 def _query(client: JobSubmissionClient, path: str) -> Any:

@@ -42,7 +42,7 @@ class StartingReplicas(Protocol):
     """Replicas that a cluster starts on demand, which takes long and may fail."""
 
     async def check_start(self) -> None:
-        """Raises RemoteError if no replica runs, and the last ones failed to start."""
+        """Raises RemoteError if no replica runs, and the last ones failed to start or the next one is starved."""
         ...
 
     def get_start_allowance_s(self, within_s: float) -> float:
@@ -83,7 +83,7 @@ class Fleet:
 
     async def check_ready(self, merged: str | None) -> None:
         """Raises RemoteError while no replica of a merged model, or of the base model (None), runs, unless a request
-        would start one: the model scales to zero, and its last start did not fail."""
+        would start one: the model scales to zero, its last start did not fail, and it is not starved."""
         if await self._stats_caches[merged].get():
             return
         replicas = self._replicas_by_model[merged]

@@ -25,6 +25,7 @@ from lmray.errors import (
     did_you_mean,
 )
 from lmray.inference.engines.base import Request
+from lmray.inference.protocol.failures import StarvedError
 from lmray.serve.models.canaries import Canaries, CanaryComparison, to_response_id
 from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
 from lmray.store.artifacts.artifact import Artifact
@@ -111,6 +112,9 @@ class Attempts:
 
     async def prepare_retry(self, error: LmrayError) -> bool:
         """Records `error`, waits as needed and sets up the next attempt. Returns False if there is none."""
+        if isinstance(error, StarvedError):  # no replica has died, and no other version has a replica either
+            return False
+
         if isinstance(error, _OtherVersionError):
             self._versions = [self._group.version]
             self._comparison = None

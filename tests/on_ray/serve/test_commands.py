@@ -123,6 +123,54 @@ def test_update_logs_each_phase_while_it_waits(dashboard, capsys, caplog, monkey
     assert caplog.messages[-2:] == ["old: a: downloading", "old: a: loading"] and len(caplog.messages) == 3
 
 
+def make_wait(model: str | None = "a", num_starved: int = 1) -> dict[str, Any]:
+    return {"model": model, "message": "a replica waits for 1 GPU, held by job big-1", "num_starved": num_starved}
+
+
+@pytest.mark.parametrize(
+    ("states", "num_starved", "status"),
+    [
+        (["STARTING"], 1, "starved"),
+        (["STARTING"], 0, "running"),
+        (["STARTING", "RUNNING"], 1, "running"),
+        (["STARTING", "STARTING"], 1, "running"),
+    ],
+)
+def test_status_names_who_holds_what_a_replica_waits_for(dashboard, capsys, states, num_starved, status):
+    get_deployment(dashboard, "old:a")["replicas"] = [{"state": state} for state in states]
+    report(dashboard, waits={"old:a": make_wait(num_starved=num_starved)})
+    lines = run(capsys, "status", "old")
+    assert lines[-2:] == ["a:", make_wait()["message"]]
+    assert any(line.startswith("a - starved") for line in lines) == (status == "starved")
+    assert run(capsys, "list")[-1].startswith(f"old {status} ")
+
+
+def test_wait_is_not_shown_once_the_replica_has_a_node(dashboard, capsys):
+    get_deployment(dashboard, "old:a")["replicas"] = [{"state": "STARTING", "node_id": "n", "actor_id": "e"}]
+    report(dashboard, waits={"old:a": make_wait()})
+    lines = run(capsys, "status", "old")
+    assert "status running" in lines and make_wait()["message"] not in lines
+
+
+def test_wait_of_a_new_endpoint_is_its_phase(dashboard, capsys):
+    dashboard[SERVE_PATH] = details()
+    report(dashboard, phase="preparing", waits={"": make_wait(None)})
+    assert {"status starting", f"phase {make_wait()['message']}"} < {*run(capsys, "status", "old")}
+
+
+def test_update_logs_why_a_replica_waits(dashboard, capsys, caplog, monkeypatch):
+    def execute(arguments, address, *, on_poll, **options):
+        for waits in ({}, {"old:a": make_wait()}, {"old:a": make_wait()}):
+            report(dashboard, phase="waiting for a node", model="a", waits=waits)
+            on_poll()
+        return {"stdout": '{"error": null}'}
+
+    monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", execute)
+    monkeypatch.setattr(remote, "PHASE_INTERVAL_S", 0.0)
+    run(capsys, "update", CONFIGS / "serve" / "demo.yaml", "name=old")
+    assert caplog.messages[1:] == ["old: a: waiting for a node", f"old: a: {make_wait()['message']}"]
+
+
 def test_logs_are_those_of_the_driver_the_gateways_and_live_and_dead_engines(dashboard, capsys):
     def place(id: str, state: str = "RUNNING") -> dict[str, str]:
         return {"state": state, "node_id": "n", "replica_id": id, "actor_id": id, "log_file_path": f"/serve/{id}.log"}

@@ -357,7 +357,7 @@ def test_status_warns_while_the_only_replica_is_replaced(cluster, start, job, re
     def read_message(report: str) -> str:
         models = {"a": serve_state.DeploymentStatus("healthy")}
         status = serve_state.EndpointStatus("endpoint", "running", None, "endpoint-1", models["a"], models)
-        return serve_state._add_driver_report(status, DRIVER_JOB, lambda path: report).models["a"].message
+        return serve_state._add_driver_report(status, DRIVER_JOB, lambda path: report, {}).models["a"].message
 
     service = start(with_models(job, a="a1"))
     service.update(with_models(job, a="a2"))

@@ -11,6 +11,7 @@ import pytest
 
 from lmray.errors import AdapterCacheFullError, ArtifactError, CapacityError, DataError, LmrayError, RemoteError
 from lmray.inference.engines.base import Request, SamplingParams, TokenEvent
+from lmray.inference.protocol.failures import StarvedError
 from lmray.serve.fleet import retry
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
@@ -67,6 +68,13 @@ def ask(
 
 
 DEAD = RemoteError("endpoint", "no replica responded: ActorDiedError")
+
+
+def test_request_for_a_starved_model_is_not_sent_again(small):
+    replicas = FakeReplicas(StarvedError(), num_tokens=(0,))
+    with pytest.raises(StarvedError):
+        ask(make(small, replicas))
+    assert len(replicas.requests) == 1
 
 
 def test_request_is_sent_with_the_current_version(small):
