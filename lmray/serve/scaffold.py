@@ -59,6 +59,7 @@ http:
 REQUIRE_KEY = "  require_api_key: true  # other machines reach this host; `lmray keys create` gives it a key\n"
 KEEP_KEYS = "  require_api_key: true  # the endpoint has keys, and must never start without them\n"
 TAIL = """\
+  refuse_when_starved: true  # answer 503 at once while other work holds all GPUs and cannot give way; false: wait
   separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
 autoscaling:
   min_replicas: 1  # always running; with 0, an idle endpoint frees its GPU, and the next request waits for a replica
