@@ -237,6 +237,7 @@ def _add_waits(
     endpoint: EndpointStatus, waits: Mapping[str, WaitStatus], applications: Mapping[str, Any]
 ) -> EndpointStatus:
     """`endpoint` with the reasons for which its replicas wait. `waits` are by application."""
+    may_starve = not is_draining(endpoint.name, {name: one["status"] for name, one in applications.items()})
     for application, wait in waits.items():
         deployments = applications.get(application, {}).get("deployments", {})
         replicas = [replica for deployment in deployments.values() for replica in deployment["replicas"]]
@@ -249,7 +250,8 @@ def _add_waits(
 
         # In an update, the model's running replicas may be those of another application.
         model = _add_message(endpoint.models[wait.model], wait.message)
-        if model.replicas == 0 and len(replicas) <= wait.num_starved and model.status != "unhealthy":
+        are_all_starved = sum(replica["state"] != "STOPPING" for replica in replicas) <= wait.num_starved
+        if may_starve and are_all_starved and model.replicas == 0 and model.status != "unhealthy":
             model = replace(model, status="starved")
             if endpoint.status in ("running", "deploying"):
                 endpoint = replace(endpoint, status="starved")
@@ -330,6 +332,12 @@ def find_phase(deployment: Mapping[str, Any], read_phase: Callable[[str], str]) 
 def has_failed_to_start(message: str, *, is_running: bool) -> bool:
     """Whether a deployment with this message is down because its last replicas did not start."""
     return not is_running and START_FAILURE_TEXT in message
+
+
+def is_draining(name: str, statuses: Mapping[str, str]) -> bool:
+    """Whether an update is removing one of the endpoint's applications, given the status of each. Ray Serve no longer
+    lists the replicas of such an application, so a replica that waits for their resources only seems starved."""
+    return any(other.startswith(f"{name}:") and status == "DELETING" for other, status in statuses.items())
 
 
 def list_drivers(jobs: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:

@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 import math
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -22,7 +22,7 @@ from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.on_ray import private
 from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
 from lmray.on_ray.serve.waits import count_starved_replicas
-from lmray.on_ray.serve_state import has_failed_to_start
+from lmray.on_ray.serve_state import has_failed_to_start, is_draining
 from lmray.scheduling.autoscaling import START_TIMEOUT_S
 from lmray.serve.fleet.request_queue import MIN_WAIT_S, RequestQueue
 from lmray.serve.fleet.startup import StartupWatch, make_start_error
@@ -161,13 +161,20 @@ class RoutedReplicas:
         if "RUNNING" not in states and self._queue.num_waiting:  # `/ready` also asks for a model that rests at zero
             self._cold_s = time.monotonic()
 
-        is_starved = False
-        if states == ["STARTING"]:
-            # One of several new replicas may have its resources, and will answer once it has loaded the model.
-            num_starved = await asyncio.to_thread(count_starved_replicas, self._engines.app_name)
-            is_starved = num_starved >= sum(deployment.replica_states.values())
-        self._is_starved = is_starved
+        self._is_starved = await self._read_starvation(deployment.replica_states, status.applications)
         return has_failed_to_start(deployment.message, is_running="RUNNING" in states)
+
+    async def _read_starvation(self, replica_states: Mapping[Any, int], applications: Mapping[str, Any]) -> bool:
+        """Whether all replicas are starved, except those that stop. The arguments are from Ray Serve's status."""
+        if {state for state, count in replica_states.items() if count} - {"STOPPING"} != {"STARTING"}:
+            return False
+        application = self._engines.app_name
+        others = {name: other.status for name, other in applications.items() if name != application}
+        if is_draining(application.partition(":")[0], others):
+            return False
+
+        # One of several new replicas may have its resources, and will answer once it has loaded the model.
+        return await asyncio.to_thread(count_starved_replicas, application) >= replica_states["STARTING"]
 
     async def call_all(self, method: str, *arguments: object) -> list[Any]:
         try:

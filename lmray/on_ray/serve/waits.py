@@ -21,7 +21,6 @@ QUIET_S = 3.0
 """How long a wait, or a starvation, must last before it is reported. Ray's view of resources lags."""
 LAPSE_S = 20.0
 """How long the gateways believe a starvation that the driver has not confirmed. It allows for the nodes' clocks."""
-STARVED_TEXT = "nothing can give way, and no node will come"
 _STARVED_KEY = "endpoint/{}/starved"
 
 
@@ -64,24 +63,24 @@ class WaitReporter:
 
         statuses = {}
         for application, wait in waits.items():
-            if now_s - self._waiting_since_s[application] >= QUIET_S:
-                is_starved = now_s - self._starved_since_s.get(application, now_s) >= QUIET_S
-                statuses[application] = self._describe(application, wait.reason, is_starved=is_starved)
+            since_s = self._starved_since_s.get(application, self._waiting_since_s[application])
+            if now_s - since_s >= QUIET_S:
+                statuses[application] = self._describe(application, wait)
+            elif application in self._reported:
+                statuses[application] = self._reported[application]
 
         for application in self._reported.keys() | statuses.keys():
             self._phases.set_wait(application, statuses.get(application))
         self._reported = statuses
         self._post({name: status.num_starved for name, status in statuses.items() if status.num_starved}, now_s)
 
-    def _describe(self, application: str, reason: str, *, is_starved: bool) -> WaitStatus:
-        model = self._models.get(application)
+    def _describe(self, application: str, wait: ReplicaWait) -> WaitStatus:
         subject = "a gateway" if application == self._endpoint else "a replica"
-        if not is_starved:
-            return WaitStatus(model, f"{subject} {reason}")
-
-        # Ray Serve names an actor `SERVE_REPLICA::APPLICATION#DEPLOYMENT#ID`.
-        num_starved = sum(f"::{application}#" in actor for actor in self._actors)
-        return WaitStatus(model, f"{subject} {reason}; {STARVED_TEXT}", num_starved)
+        num_starved = 0
+        if wait.is_starved:
+            # Ray Serve names an actor `SERVE_REPLICA::APPLICATION#DEPLOYMENT#ID`.
+            num_starved = sum(f"::{application}#" in actor for actor in self._actors)
+        return WaitStatus(self._models.get(application), f"{subject} {wait.reason}", num_starved)
 
     def _post(self, starved: Mapping[str, int], now_s: float) -> None:
         key = _STARVED_KEY.format(self._endpoint)

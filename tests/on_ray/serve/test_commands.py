@@ -131,6 +131,7 @@ def make_wait(model: str | None = "a", num_starved: int = 1) -> dict[str, Any]:
     ("states", "num_starved", "status"),
     [
         (["STARTING"], 1, "starved"),
+        (["STARTING", "STOPPING"], 1, "starved"),
         (["STARTING"], 0, "running"),
         (["STARTING", "RUNNING"], 1, "running"),
         (["STARTING", "STARTING"], 1, "running"),

@@ -16,7 +16,7 @@ from lmray.inference.protocol.failures import StarvedError
 from lmray.on_ray.serve import endpoint, handles, phases, waits
 from lmray.on_ray.serve.deployments import get_application_name
 from lmray.on_ray.serve.handles import RoutedReplicas
-from lmray.on_ray.serve.waits import LAPSE_S, QUIET_S, STARVED_TEXT, WaitReporter, count_starved_replicas
+from lmray.on_ray.serve.waits import LAPSE_S, QUIET_S, WaitReporter, count_starved_replicas
 from lmray.scheduling.preemption import ReplicaWait
 from lmray.scheduling.queue import ResourceRequest
 from lmray.serve.prepare import prepare_endpoint
@@ -26,7 +26,7 @@ from tests.unit.serve.stored_jobs import make_job
 
 APPLICATION = "chat:faq:1234"
 REASON = "waits for 1 GPU, held by job secret-1 (3 GPUs)"
-STARVED = ReplicaWait(REASON, is_starved=True)
+STARVED = ReplicaWait(f"{REASON}; nothing can give way", is_starved=True)
 EVENTS = [TokenEvent("r", 70, "length")]
 
 
@@ -73,7 +73,7 @@ def test_each_change_of_a_wait_is_logged_once(driver, reports, caplog):
 
     assert [(record.levelname, record.message) for record in caplog.records] == [
         ("INFO", f"chat: faq: a replica {REASON}"),
-        ("WARNING", f"chat: faq: a replica {REASON}; {STARVED_TEXT}"),
+        ("WARNING", f"chat: faq: a replica {STARVED.reason}"),
         ("INFO", "chat: faq: no longer waits for resources"),
     ]
     assert [[wait["num_starved"] for wait in report["waits"].values()] for report in reports] == [[0], [1], []]
@@ -134,6 +134,7 @@ class Engines:
     def __init__(self) -> None:
         self.replica_states = {"STARTING": 1}
         self.message = ""
+        self.other_applications = {"other:faq:1234": "DELETING"}
         self.queued: list[Call] = []
         self.num_reads = 0
         self.has_replica = asyncio.Event()
@@ -148,7 +149,8 @@ class Engines:
 
     def read_status(self):
         self.num_reads += 1
-        return SimpleNamespace(applications={APPLICATION: SimpleNamespace(deployments={"engine": self})})
+        others = {name: SimpleNamespace(status=status) for name, status in self.other_applications.items()}
+        return SimpleNamespace(applications={APPLICATION: SimpleNamespace(deployments={"engine": self}), **others})
 
     def start_replica(self) -> None:
         self.replica_states = {"RUNNING": 1, "STARTING": 1}
@@ -197,6 +199,7 @@ def test_held_and_new_requests_are_refused_until_a_replica_runs(driver, engines)
         await engines.await_reads(2)
         assert not held.done()
 
+        engines.replica_states["STOPPING"] = 1  # a replica that was given up while it waited
         driver.starve()
         for request in (held, collect(replicas)):
             with pytest.raises(StarvedError):
@@ -236,11 +239,11 @@ def test_one_waiting_call_stands_in_for_refused_requests_for_a_while(driver, eng
 
 
 @pytest.mark.parametrize(
-    ("refuses", "states"),
-    [(False, {"STARTING": 1}), (True, {"STARTING": 2}), (True, {"STARTING": 1, "STOPPING": 1})],
-    ids=["the default", "another replica loads", "the old replica drains"],
+    ("refuses", "num_starting", "others"),
+    [(False, 1, {}), (True, 2, {}), (True, 1, {"chat:faq:old": "DELETING"})],
+    ids=["the default", "another replica loads", "the old version drains"],
 )
-def test_request_waits_for_a_starved_replica(driver, engines, refuses, states):
+def test_request_waits_for_a_starved_replica(driver, engines, refuses, num_starting, others):
     async def main() -> None:
         held = asyncio.create_task(collect(RoutedReplicas(engines, refuses_when_starved=refuses)))
         while engines.num_reads < 3 and not held.done():
@@ -249,7 +252,8 @@ def test_request_waits_for_a_starved_replica(driver, engines, refuses, states):
         assert await held == EVENTS
 
     driver.starve()
-    engines.replica_states = states
+    engines.replica_states = {"STARTING": num_starting}
+    engines.other_applications = others
     asyncio.run(main())
 
 
