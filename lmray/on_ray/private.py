@@ -720,6 +720,7 @@ def customize_scaling(get_holds: Callable[[], Mapping[str, Collection[str]]]) ->
     cls: Any = deployment_state.DeploymentState
     scale_by_ray = cls.scale_deployment_replicas
     upscale_by_ray = cls._get_upscale_replicas
+    stop_by_ray = cls._stop_replica
 
     def scale(state: Any, *arguments: object, **named: object) -> object:
         actors = get_holds().get(state.app_name)
@@ -738,6 +739,12 @@ def customize_scaling(get_holds: Callable[[], Mapping[str, Collection[str]]]) ->
             to_add -= max(0, state.target_num_replicas - scaling.min_replicas)
         return upscale_by_ray(state, to_add, *arguments, **named)
 
+    def stop(state: Any, replica: Any, graceful_stop: bool = True) -> None:
+        # A replica without a node never answers the call to stop, and would stay in Ray's queue for the drain time.
+        is_pending = replica.actor_details.state == "STARTING" and not replica.actor_node_id
+        stop_by_ray(state, replica, graceful_stop=graceful_stop and not is_pending)
+
+    cls._stop_replica = stop
     cls.scale_deployment_replicas = scale
     cls._get_upscale_replicas = upscale
 

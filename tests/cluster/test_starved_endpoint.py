@@ -97,3 +97,15 @@ def test_refused_requests_keep_the_replica_requested_and_probes_do_not(cluster, 
         cluster.wait(lambda: probe(endpoint) == 200, "readiness")
         assert not list_replicas()
         assert ask(endpoint, model).status_code == 503
+
+
+def test_starved_endpoint_stops_without_draining_its_pending_replica(cluster):  # noqa: F811
+    endpoint = make_endpoint(cluster).changed({"http.limits.answer_timeout_s": 3600})
+    cluster.submit(endpoint)
+    cluster.await_serving()
+    group = placement_group([{"GPU": 1}])
+    cluster.wait(lambda: group.wait(1) and not list_replicas(), "the GPU of the sleeping endpoint")
+    assert ask(endpoint, cluster.model.name).status_code == 503
+
+    cluster.run("endpoints", "stop", "chat")
+    cluster.wait(lambda: not any(count for _, count in private.read_unmet_demand()[0]), "no pending replica")
