@@ -22,6 +22,7 @@ from lmray.scheduling.endpoints import Replica
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 from lmray.store.runs.storage import FolderRunStorage
 from tests.on_ray.serve.fake_cluster import FakeCluster
+from tests.on_ray.serve.test_replica_ranks import model, to_details
 
 GPU = ResourceRequest(1, 1, 1, 1)
 WORKER = Replica(GPU, "n")
@@ -111,6 +112,19 @@ def test_only_a_preemptible_job_is_taken_and_its_supervisor_is_told(world, monke
 def test_an_elastic_job_shrinks_only_if_its_minimum_is_safe(world, num_replicas, num_taken):
     world.add_job(first="job", second="extra_workers", third="extra_workers")
     assert len(world.poll(world.add_endpoint(dict.fromkeys("abc"[:num_replicas], GPU)))) == num_taken
+
+
+def test_a_new_version_waits_for_the_old_one_to_drain_instead_of_taking_a_trial(world, monkeypatch):
+    world.add_job(a="trial")
+    details = to_details(model(1, "DEPLOYING", new="PENDING"), last=model(1, old="RUNNING"))
+    monkeypatch.setattr(private, "read_serve_details", lambda: details)
+    endpoint = world.add_endpoint({"new": GPU})
+    assert world.poll(endpoint) == []
+
+    details["applications"]["chat:last"] |= {"status": "DELETING", "deployments": {}}
+    assert world.poll(endpoint, times=20) == []
+    del details["applications"]["chat:last"]
+    assert world.poll(endpoint, times=20) == ["chat"], "something else has taken the GPU"
 
 
 def test_dead_drivers_leave_nothing(world):

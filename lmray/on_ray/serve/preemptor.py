@@ -63,6 +63,8 @@ class Preemptor:
         self._post_id = lease_board.make_post_id()
         self._post = EndpointPost()
         self._since_s: dict[str, float] = {}
+        self._draining: list[Lease] = []
+        """The replicas that were about to stop at the last poll."""
 
     @contextmanager
     def run(self) -> Iterator[None]:
@@ -95,7 +97,9 @@ class Preemptor:
             self._publish(replace(self._post, pending=()) if keeps_room else EndpointPost())
             return {}
 
-        replicas = _rank_replicas(private.read_serve_details())
+        details = private.read_serve_details()
+        replicas = _rank_replicas(details)
+        replicas.leases += self._recall_deleted(details, replicas.leases)
         pending = [self._to_claim(name, request, replicas) for name, request in waiting.items()]
         others = [replica for replica in lease_board.read_pending_replicas() if replica.endpoint != self._endpoint]
         can_hold = _can_hold_replicas()
@@ -115,6 +119,14 @@ class Preemptor:
             if replica.name not in replicas.successors:
                 waits.setdefault(replica.application, allocation.claim_waits[replica])
         return waits
+
+    def _recall_deleted(self, details: Tree, leases: Sequence[Lease]) -> list[Lease]:
+        """Ray Serve lists no replica of an application that it deletes, although such replicas still drain."""
+        deleting = {name for name, one in details.get("applications", {}).items() if one["status"] == "DELETING"}
+        listed = {lease.id for lease in leases}
+        unlisted = [lease for lease in self._draining if lease.application in deleting and lease.id not in listed]
+        self._draining = [*unlisted, *(lease for lease in leases if lease.preempted_by)]
+        return unlisted
 
     def _to_claim(self, name: str, request: ResourceRequest, replicas: ReplicaRanks) -> PendingReplica:
         of_reservation = Rank.MINIMUM if name == MINIMUM_RESERVATION else Rank.FIRST

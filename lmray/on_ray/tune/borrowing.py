@@ -18,7 +18,7 @@ import ray
 from ray.tune.experiment import Trial as TuneTrial
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
-from lmray.launcher.preemption import Notice, describe_claimant
+from lmray.launcher.preemption import Notice, find_inbox, describe_claimant
 from lmray.launcher.state import SaveCostEstimated
 from lmray.launcher.tracker import get_reporter
 from lmray.on_ray import lease_board, private
@@ -91,7 +91,8 @@ class Borrower:
 
         job = search.job
         self._uses_ray_train = needs_ray_train(job.job.resources) or "resources.workers" in job.space
-        self.ends_idle_actors = room is not None or job.preemptible or self._uses_ray_train
+        is_preemptible = job.preemptible or find_inbox() is not None  # the latter in a preemptible pipeline
+        self.ends_idle_actors = room is not None or is_preemptible or self._uses_ray_train
         """Tune keeps an idle actor for a later trial. That actor would hold resources which are in no lease, or the
         workers of a trial that was stopped at a rung."""
 
