@@ -1,5 +1,7 @@
 """One order for every claim on a GPU, on a real Ray whose three GPUs are declared."""
 
+# ruff: noqa: F811  the fixture `cluster` is imported
+
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor

@@ -18,7 +18,7 @@ import ray
 from ray.tune.experiment import Trial as TuneTrial
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
-from lmray.launcher.preemption import Notice, find_inbox, describe_claimant
+from lmray.launcher.preemption import Notice, describe_claimant, find_inbox
 from lmray.launcher.state import SaveCostEstimated
 from lmray.launcher.tracker import get_reporter
 from lmray.on_ray import lease_board, private
