@@ -12,19 +12,26 @@ import itertools
 import math
 import random
 import statistics
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from autoscaling import Simulation, Trace, drive_ray_serve
 
 from lmray.config.search import SearchConfig
+from lmray.job import SweepJob, TrainJob, load
 from lmray.scheduling.admission import QueuedJob, QueueState, find_wait
 from lmray.scheduling.allocation import allocate
 from lmray.scheduling.endpoints import NODE_ID_LABEL, Endpoint, Replica
 from lmray.scheduling.preemption import Lease, PendingClaim, PendingReplica, PendingWorkers, Rank, Usage
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
+from lmray.sweep.scaffold import scaffold_sweep
+from lmray.testing.jobs import tiny_rows, write_jsonl
+from lmray.testing.tiny import tiny_model_folder
+from lmray.train.scaffold import scaffold_train_job
 
 REPLICA_START_S = 150
 DRIVER_START_S = 40
@@ -63,8 +70,27 @@ ARMS = {
     "fixed split, autoscaled": Arm(is_split=True),
     "shared, nothing gives way": Arm(),
     "shared, borrowed trials give way": Arm(borrows=True),
-    "shared, preemptible jobs too": Arm(borrows=True, is_preemptible=True),
 }
+GENERATED = "shared, the generated files"
+
+
+def read_generated_arm() -> Arm:
+    """Generates a training job and its sweep for a tiny model, and reads from their files what they lend."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        rows = write_jsonl(folder / "rows.jsonl", tiny_rows())
+        model = tiny_model_folder(folder / "model")
+        (folder / "job.yaml").write_text(scaffold_train_job([str(rows)], model=str(model), name="job").text)
+        job = load(folder / "job.yaml")
+        assert isinstance(job, TrainJob)
+
+        scaffold = scaffold_sweep(job, "job.yaml", name=None, prune=False, budget=None, time=lambda job: 1200.0)
+        (folder / "sweep.yaml").write_text(scaffold.text)
+        sweep = load(folder / "sweep.yaml")
+        assert isinstance(sweep, SweepJob)
+
+    is_preemptible = job.request_resources().is_preemptible and sweep.request_resources().is_preemptible
+    return Arm(borrows=sweep.max_concurrent_trials == "auto", is_preemptible=is_preemptible)
 
 
 def draw_traces(day_s: int, rng: random.Random) -> dict[str, Trace]:
@@ -339,7 +365,7 @@ class Day:
             job.is_leaving = False
 
 
-def format_row(name: str, days: list[Counter[str]], day_s: int) -> str:
+def format_row(name: str, arm: Arm, days: list[Counter[str]], day_s: int) -> str:
     def summarize(measure: Callable[[Counter[str]], float]) -> str:
         values = [measure(day) for day in days]
         return f"{statistics.mean(values):.1f} ({min(values):.1f} to {max(values):.1f})"
@@ -347,7 +373,7 @@ def format_row(name: str, days: list[Counter[str]], day_s: int) -> str:
     useful = summarize(lambda day: 100 * (day["training"] + day["serving"]) / (16 * day_s))
     cells = [
         name,
-        "" if ARMS[name].is_always_on else useful,  # its replicas run whether or not the load needs them
+        "" if arm.is_always_on else useful,  # its replicas run whether or not the load needs them
         summarize(lambda day: 100 - 100 * day["held"] / (16 * day_s)),
         summarize(lambda day: day["training"] / 3600),
         summarize(lambda day: 100 * day["on_time"] / day["requests"]),
@@ -401,9 +427,9 @@ def main() -> None:
     day_s = options.hours * 3600
     print("| arm | useful, % | idle, % | GPU-hours of training | requests within the target, % | work lost, % |")
     print("|---|---|---|---|---|---|")
-    for name, arm in ARMS.items():
+    for name, arm in (ARMS | {GENERATED: read_generated_arm()}).items():
         days = [Day(arm, day_s, seed).run() for seed in range(options.seeds)]
-        print(format_row(name, days, day_s), flush=True)
+        print(format_row(name, arm, days, day_s), flush=True)
 
     print("\n| decision, with 1,000 GPUs and 5,000 jobs | CPU seconds |")
     print("|---|---|")
