@@ -1,5 +1,7 @@
 """An opened model is prompted as it was trained, and changes only its own store."""
 
+from dataclasses import replace
+
 import datasets
 import pandas as pd
 import pytest
@@ -11,6 +13,7 @@ from lmray.api.location import Location
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError, ContextLengthError, DataError
 from lmray.evaluate.completions import read_completions
+from lmray.models import precision
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.audit.log import ACTOR_VARIABLE
 from lmray.store.storage.store import open_store, run_folder
@@ -43,6 +46,13 @@ def complete(folder, prompt):
     ids = torch.tensor([tokenizer(prompt)["input_ids"]])
     output = AutoModelForCausalLM.from_pretrained(folder).generate(ids, max_new_tokens=12, do_sample=False)
     return tokenizer.decode(output[0, ids.shape[1] :], skip_special_tokens=True)
+
+
+@pytest.fixture(autouse=True)
+def _open_in_float32(monkeypatch):
+    """The tests compare with float32, and a CPU with bfloat16 instructions would open a model in that."""
+    machine = replace(precision.get_local_machine(), cpu_bfloat16=None)
+    monkeypatch.setattr(precision, "get_local_machine", lambda: machine)
 
 
 @pytest.fixture(scope="module")

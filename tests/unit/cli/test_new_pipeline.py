@@ -97,6 +97,7 @@ def test_the_pipeline_labels_trains_and_promotes(new, tmp_path):
 def test_a_pipeline_that_trains_all_weights_evaluates_and_promotes_a_model(new, tmp_path):
     write_jsonl(Path("faq.jsonl"), [{"prompt": f"{index}?", "completion": "y"} for index in range(10)])
     changes = {"steps.teacher.job.train.learning_rate": 0.02, "steps.teacher.job.train.max_steps": 30}
+    changes["steps.train.job.train.learning_rate"] = 1e-3  # three steps must gain more than bfloat16 rounds away
     job = new("faq.jsonl", "--unlabeled", "tickets.csv", "adapter=full", "train.max_steps=3").changed(changes)
     result = pipeline(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"), StepExecutor(run_in_process))
     assert result.status == "succeeded", result.details.get("failed")
