@@ -201,7 +201,7 @@ else:
 @pytest.mark.parametrize("is_preemptible", [True, False])
 def test_the_supervisor_requeues_a_driver_that_saves_and_one_that_misses_its_deadline(monkeypatch, is_preemptible):
     waits = []
-    monkeypatch.setattr(queue, "wait_in_queue", lambda current, *_: waits.append(current.metadata))
+    monkeypatch.setattr(queue, "wait_in_queue", lambda current, *_, **__: waits.append(current.metadata))
     request = ResourceRequest(1, 1, 1, 1, is_preemptible=is_preemptible)
     current = queue.Submission("a", replace(request, is_gpu_optional=True).to_metadata())
     tracker = JobTracker()

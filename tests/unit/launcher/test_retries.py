@@ -87,7 +87,7 @@ if child.attempt == 0:
 
 @pytest.mark.integration
 def test_the_count_survives_a_preemption_and_not_the_job(monkeypatch):
-    monkeypatch.setattr(queue, "wait_in_queue", lambda *arguments: None)
+    monkeypatch.setattr(queue, "wait_in_queue", lambda *_, **__: None)
     metadata = ResourceRequest(1, 1, 1, 1, is_preemptible=True).to_metadata()
     for submission_id in ("first", "second"):
         tracker = JobTracker()
