@@ -16,6 +16,7 @@ from lmray.launcher.listing import find_stored_job, list_resumable
 from lmray.launcher.records import LOST_AFTER_S, PREEMPTED_KEY, encode_record, get_record_key, get_record_name
 from lmray.launcher.resumption import give_up_endpoint
 from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
+from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, STOP_WAIT_VARIABLE
 from lmray.on_ray.jobs import resume
 from lmray.on_ray.jobs.resume import resume_job, resume_lost_jobs
 from lmray.on_ray.runtime_env import use_runtime_env
@@ -113,6 +114,14 @@ def test_a_job_comes_back_as_it_was_submitted(world, capsys):
     assert job.env["pip"] == runtime_env["pip"] and job.env["env_vars"]["MODE"] == "fast"
     assert {"ana", world.store.location} <= set(job.env["env_vars"].values())
     assert "HF_TOKEN" not in job.env["env_vars"] and "HF_TOKEN" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("stored_s", "resumed_s"), [(None, MAX_STOP_WAIT_S), (120, MAX_STOP_WAIT_S), (900, 900)])
+def test_a_resumed_job_gets_the_time_to_save_unless_its_user_chose_one(world, stored_s, resumed_s):
+    variables = {} if stored_s is None else {STOP_WAIT_VARIABLE: str(stored_s)}
+    world.add("large", JobFiles("kind: train", runtime_env={"env_vars": variables}))
+    world.resume_lost()
+    assert world.submitted[0].env["env_vars"][STOP_WAIT_VARIABLE] == str(resumed_s)
 
 
 @pytest.mark.parametrize("has_archived", [False, True])
