@@ -19,7 +19,7 @@ from lmray.errors import ConfigError, LmrayError
 _SECTIONS = "data|model|method|adapter|train|evaluate|resources|output|sharding"
 _OVERRIDE = re.compile(rf"({_SECTIONS})(\.[\w-]+)+=")
 _COMPONENT = re.compile(r"(method|adapter)=(\{.*\}|[^/*?]+)")
-_WHOLE_FIELD = re.compile(r"(name|model|sharding|output|report_to|callbacks)=([^*?]+)")
+_WHOLE_FIELD = re.compile(r"(name|model|sharding|output|report_to|callbacks|preemptible|priority)=([^*?]+)")
 _SOURCE_FIELD = re.compile(r"`(mapping|sheet|header_row|encoding): ([^`\n]+)`")
 _JOB_FIELD = re.compile(rf"`((?:{_SECTIONS})(?:\.\w+)+): ([^`\n]+)`")
 _SECOND_MAPPING = re.compile(r"; for `lmray new train --embed`, `--mapping [^`\n]+`")

@@ -159,6 +159,8 @@ def test_a_whole_field_is_not_taken_for_a_file(tmp_path, monkeypatch):
         check_data_argument("name=faq")
     with pytest.raises(ConfigError, match="`sharding` in the job file"):
         check_data_argument("sharding=fsdp2")
+    with pytest.raises(ConfigError, match="change `preemptible` in the job file"):
+        check_data_argument("preemptible=false")
     check_data_argument("method=dpo")
     assert is_override("method=dpo") and is_override("adapter={name: lora, init_from: runs/a}")
     (tmp_path / "method=dpo").mkdir()
