@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +26,15 @@ def result_cache_path(folder: Path, label: str) -> Path:
 def clear_result_cache(folder: Path) -> None:
     for path in (*folder.glob(FILES), folder / REPLIES):
         path.unlink(missing_ok=True)
+
+
+def count_cached_bytes(folder: Path) -> int:
+    """The size of all that an interrupted evaluation in `folder` would not have to compute again."""
+    num_bytes = 0
+    for path in (*folder.glob(FILES), folder / REPLIES):
+        with suppress(FileNotFoundError):
+            num_bytes += path.stat().st_size
+    return num_bytes
 
 
 def make_processor_key(tokenizer: PreTrainedTokenizerBase) -> list[str]:

@@ -15,6 +15,7 @@ from lmray.scheduling.preemption import JOB_PREFIX as JOB_PREFIX
 from lmray.store.storage.files import write_atomic
 
 INBOX_VARIABLE = "LMRAY_PREEMPTION_INBOX"
+PREEMPTED_VARIABLE = "LMRAY_WAS_PREEMPTED"
 
 
 def describe_claimant(name: str) -> str:
@@ -48,9 +49,11 @@ class NoticeInbox:
     path: Path
     priority: int
     """The priority of the submitted job, which a pipeline's step does not know."""
+    was_preempted: bool = False
+    """Whether an earlier driver of the job has given way."""
 
     def to_variables(self) -> dict[str, str]:
-        return {INBOX_VARIABLE: f"{self.priority}:{self.path}"}
+        return {INBOX_VARIABLE: f"{self.priority}:{self.path}", PREEMPTED_VARIABLE: str(int(self.was_preempted))}
 
     def write(self, notice: Notice) -> None:
         write_atomic(self.path, notice.encode())
@@ -65,4 +68,5 @@ class NoticeInbox:
 def find_inbox() -> NoticeInbox | None:
     """The inbox of this process's job; None unless the job is preemptible and has a queue to go back to."""
     priority, _, path = os.environ.get(INBOX_VARIABLE, "").partition(":")
-    return NoticeInbox(Path(path), int(priority)) if path else None
+    was_preempted = os.environ.get(PREEMPTED_VARIABLE) == "1"
+    return NoticeInbox(Path(path), int(priority), was_preempted) if path else None

@@ -218,7 +218,8 @@ def _make_inbox(record: JobRecord, scratch: Path) -> NoticeInbox | None:
     request = parse_request(record.resources)
     if request is None or not request.is_preemptible:
         return None
-    return NoticeInbox(scratch / "notice.json", request.priority)
+    was_preempted = any(attempt.preempted_by for attempt in record.attempts)
+    return NoticeInbox(scratch / "notice.json", request.priority, was_preempted)
 
 
 def _spawn(call: Call, link: Connection, *, attempt: int, scratch: str, is_driver: bool) -> subprocess.Popen[bytes]:

@@ -22,13 +22,12 @@ from lmray.launcher.preemption import find_inbox
 from lmray.on_ray.cluster import connect_ray, read_cluster
 from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.held_gpus import post_task_gpus
-from lmray.on_ray.job_leases import offer_workers
+from lmray.on_ray.job_leases import count_scoring_progress, offer_workers
 from lmray.on_ray.placement import list_live_nodes, to_bundle, to_options
 from lmray.on_ray.reservation import has_nodes, reserve_workers, resolve_on_cluster
 from lmray.on_ray.workdir import call_in_workdir
 from lmray.programs import run_on_one_rank
 from lmray.scheduling.queue import ResourceRequest, to_request
-from lmray.store.metrics.progress_state import count_done_items
 from lmray.store.runs.marker import StoreMarker, mark_store
 from lmray.store.runs.storage import open_run_storage
 
@@ -99,7 +98,7 @@ def _place_preemptible(job: EvaluateJob, folder: Path) -> Iterator[dict[str, Any
     selectors: Any = [dict(request.label_selector)] if request.label_selector else None
     group = placement_group([to_bundle(request)], bundle_label_selector=selectors)
     try:
-        with offer_workers(job.priority, partial(count_done_items, folder)):
+        with offer_workers(job.priority, partial(count_scoring_progress, folder)):
             options = to_options(replace(request, label_selector={}))
             yield options | {"scheduling_strategy": PlacementGroupSchedulingStrategy(group)}
     finally:

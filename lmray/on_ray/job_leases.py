@@ -16,6 +16,7 @@ from lmray.on_ray.placement import get_own_groups, list_group_workers
 from lmray.on_ray.queue_state import to_worker_request
 from lmray.scheduling.endpoints import Replica
 from lmray.store.metrics.polling import polling
+from lmray.store.metrics.progress_state import count_done_items
 from lmray.store.metrics.save_cost import estimate_save_cost_s
 
 SURVEY_INTERVAL_S = 2.0
@@ -127,6 +128,20 @@ def offer_workers(
         hold_leases(priority, update=update) if lends_workers else nullcontext(),
     ):
         yield
+
+
+def count_scoring_progress(folder: Path) -> int:
+    """The `count_done` of an evaluation, or of a run's ending, in `folder`.
+
+    A preemption loses the unfinished pass over the examples, which may take longer than the minimum running time. So
+    after one, only what is cached counts, and the job is exempt until it has something to show for its new turn.
+    """
+    from lmray.evaluate.result_cache import count_cached_bytes  # it imports torch
+
+    inbox = find_inbox()
+    if inbox is not None and inbox.was_preempted:
+        return count_cached_bytes(folder)
+    return count_done_items(folder)
 
 
 def _list_actors() -> list[Replica]:

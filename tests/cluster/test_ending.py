@@ -9,7 +9,7 @@ import pytest
 from lmray.launcher.preemption import Notice
 from lmray.on_ray import lease_board
 from lmray.store.metrics.events import read_attempts
-from lmray.store.metrics.progress_state import PROGRESS_FILE
+from lmray.store.metrics.progress_state import PROGRESS_FILE, count_done_items
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here
@@ -77,6 +77,9 @@ def test_a_preempted_ending_comes_back_on_one_worker(cluster):
 
     lease_board.write_notice(lease.id, Notice("chat", time.time() + 120))
     cluster.wait(lambda: len(read_attempts(run_folder(job))) == 2, "the ending's return")
+    num_items = count_done_items(run_folder(job))
+    cluster.wait(lambda: count_done_items(run_folder(job)) > num_items + 80, "long scoring that caches nothing")
+    assert [lease.start_cost_s for lease in lease_board.read_leases()] == [None], "it is exempt this time"
     (run_folder(job) / "hold").unlink()
     cluster.await_success("job")
 

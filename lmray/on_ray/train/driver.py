@@ -36,7 +36,7 @@ from lmray.launcher.supervisor import STOPPING_MESSAGE
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
 from lmray.on_ray.environment import joins_existing_cluster
-from lmray.on_ray.job_leases import offer_workers
+from lmray.on_ray.job_leases import count_scoring_progress, offer_workers
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
 from lmray.on_ray.private import ELASTIC_POLICY, PREEMPTION_NOTICES, make_trainer
 from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
@@ -195,7 +195,7 @@ def _offer_workers(
 
     def count_done() -> int:
         if is_trained:  # an ending takes no step, and would otherwise be exempt as a job that is still starting
-            return count_done_items(storage.folder)
+            return count_scoring_progress(storage.folder)
         events = read_events(storage.folder / "events.jsonl")
         return events[-1]["step"] if events else 0
 

@@ -186,6 +186,7 @@ from lmray.launcher.supervised import SupervisedProcess
 
 child = SupervisedProcess.get()
 child.saves_on_stop = True
+assert find_inbox() is None or find_inbox().was_preempted == (child.attempt > 0)
 if find_inbox() is None or child.attempt == 2:
     child.send(Returned({"status": "succeeded"}))
 else:
