@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 
@@ -29,6 +30,8 @@ from lmray.store.runs.kind import check_same_kind
 from lmray.store.runs.owner import name_owner_in_refusals
 from lmray.store.runs.storage import open_run_storage
 
+_IS_STEP = ContextVar("is_step", default=False)
+"""Whether the running job is a pipeline's step, whose own `preemptible` does not count."""
 logger = get_logger(__name__)
 
 
@@ -59,20 +62,8 @@ def run(
     Raises:
         LmrayError: The error that stopped the job, even if a worker raised it.
     """
-    _note_unused_preemptible(job)
-    return _run(job, progress=progress, reload_job=reload_job or again, restart=restart or anew, download=download)
-
-
-def _run(
-    job: Job,
-    *,
-    progress: bool = True,
-    reload_job: Callable[[], Job] | None = None,
-    restart: bool = False,
-    download: bool = True,
-) -> Result:
-    """`run` for any job, also for a pipeline's step, whose own `preemptible` does not count."""
     _warn_of_idle_gpus(job)
+    _note_unused_preemptible(job)
 
     # `report` passes events to whoever keeps the job's record: the supervisor, or else this process.
     with (
@@ -86,10 +77,10 @@ def _run(
 
         if job.kind == "serve":
             launch = load_launcher(job)
-            reload_job = reload_job or (lambda: job)
+            reload_job = reload_job or again or (lambda: job)
             result = launch(job, reload_job=reload_job)
         else:
-            with _prepare_launch(job, report, restart=restart) as launch:
+            with _prepare_launch(job, report, restart=restart or anew) as launch:
                 result = launch(keep_resolved_versions(job), progress=progress)
 
         report(Returned(result.to_json()))
@@ -117,10 +108,18 @@ def _resolve_hardware(job: Job) -> Job:
     return job
 
 
+def _run_step(job: Job, *, progress: bool = True, restart: bool = False) -> Result:
+    token = _IS_STEP.set(True)
+    try:
+        return run(job, progress=progress, restart=restart, download=False)
+    finally:
+        _IS_STEP.reset(token)
+
+
 def _note_unused_preemptible(job: Job) -> None:
     """Says why a job on a cluster will not give way, although its file says `preemptible`. Generated files have that
     setting, so it needs no note on a machine that the job has to itself."""
-    if find_inbox() is not None or not joins_existing_cluster():
+    if _IS_STEP.get() or find_inbox() is not None or not joins_existing_cluster():
         return
 
     obstacle = job.find_preemption_obstacle()
@@ -165,8 +164,8 @@ def _prepare_launch(job: Job, report: Reporter, *, restart: bool) -> Iterator[La
         if process is not None:
             process.finish_imports()
         if kind.runs_jobs:
-            # A pipeline runs its steps through `_run`, which it cannot import: this package is a layer above it.
-            launch = partial(launch, run=partial(_run, download=False))
+            # A pipeline runs its steps through `run`, which it cannot import: this package is a layer above it.
+            launch = partial(launch, run=_run_step)
 
         with use_pool(partial(open_data_pool, job)):  # the pool starts only if there is large data to prepare
             yield launch

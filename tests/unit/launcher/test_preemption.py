@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lmray.api.runner.run import _note_unused_preemptible
+from lmray.api.runner.run import _note_unused_preemptible, _run_step
 from lmray.config import dump
 from lmray.config.annotations import dump_for_run_key
 from lmray.errors import ConfigError
@@ -215,3 +215,13 @@ def test_the_supervisor_requeues_a_driver_that_saves_and_one_that_misses_its_dea
     assert [attempt.cause for attempt in tracker.record.attempts] == [*causes, ""]
     assert [(wait[PREEMPTED_KEY], parse_request(wait)) for wait in waits] == [("chat", request)] * len(causes)
     assert tracker.record.outcome == {"status": "succeeded"}
+
+
+def test_a_step_leaves_the_note_about_its_setting_to_its_pipeline(capfd, monkeypatch):
+    monkeypatch.setattr("lmray.api.runner.run.joins_existing_cluster", lambda: True)
+    monkeypatch.setattr("lmray.api.runner.run.run", lambda job, **_: _note_unused_preemptible(job))
+    job = load("configs/train/demo.yaml", "preemptible=true")
+    _run_step(job)
+    assert not capfd.readouterr().err
+    _note_unused_preemptible(job)
+    assert "no effect" in capfd.readouterr().err
