@@ -338,6 +338,8 @@ class _Admission:
 
 def _can_be_passed(job: QueuedJob) -> bool:
     """Whether `job` takes its resources back. The endpoints of every release take those of preemptible jobs."""
+    if job.is_shared:  # it asks Ray for nothing
+        return False
     return job.knows_backfill or (job.is_endpoint and not job.is_fifo)
 
 
@@ -388,7 +390,7 @@ def _grant_pending(allocation: Allocation, state: QueueState, usage: Usage, misf
     has_workers = {lease.job_id for lease in usage.leases}
     for claim in claims:
         is_granted = claim in grants.granted
-        if not is_granted and any(_competes(claim, other) for other in grants.granted):
+        if not is_granted and any(_competes(claim, other, state.cluster) for other in grants.granted):
             allocation.withheld.append(claim)
         if claim.rank == Rank.JOB and claim in grants.starved and claim.owner in misfits - has_workers:
             started = [JOB_PREFIX + id for id in sorted(passed.get(claim.owner, set()) & admitted)]
@@ -399,10 +401,12 @@ def _grant_pending(allocation: Allocation, state: QueueState, usage: Usage, misf
         allocation.claim_waits[claim] = _explain_claim(claim, held, is_granted, is_starved=claim in grants.starved)
 
 
-def _competes(claim: PendingClaim, granted: PendingClaim) -> bool:
+def _competes(claim: PendingClaim, granted: PendingClaim, cluster: Cluster) -> bool:
     """Whether Ray might give `claim` what is meant for `granted`. Replicas of one rank take what comes first."""
     is_later = claim.rank > granted.rank or (claim.rank == granted.rank == Rank.JOB and claim.owner != granted.owner)
-    return is_later and bool(claim.request.gpus) == bool(granted.request.gpus)
+    if not is_later or bool(claim.request.gpus) != bool(granted.request.gpus):
+        return False
+    return any(claim.request.count_workers(node) and granted.request.count_workers(node) for node in cluster.nodes)
 
 
 def _explain_claim(claim: PendingClaim, held: Counter[str], is_granted: bool, *, is_starved: bool) -> ReplicaWait:

@@ -111,7 +111,6 @@ class PendingReplica:
     request: ResourceRequest
     since_s: float
     rank: Rank = Rank.FIRST
-    """The endpoints of earlier releases do not say."""
     application: str = ""
     """Its Ray Serve application; empty while a new endpoint reserves the nodes of its first replicas."""
     name: str = ""
@@ -188,9 +187,9 @@ def grant_claims(usage: Usage, cluster: Cluster) -> Grants:
     """Finds room for the pending claims, in their order. Nothing ends for a claim that would still not fit. Leases that
     are ending already count as free, so they are not replaced by further victims. `cluster` says which nodes an
     autoscaler may add."""
-    grants = _grant_beside_elastic_jobs(usage, cluster)
+    grants = _grant_whole_groups(usage, cluster)
     if grants.starved:
-        soon = _grant_beside_elastic_jobs(replace(usage, now_s=usage.now_s + PATIENCE_S), cluster)
+        soon = _grant_whole_groups(replace(usage, now_s=usage.now_s + PATIENCE_S), cluster)
         grants.starved = [claim for claim in grants.starved if claim in soon.starved]
     return grants
 
@@ -230,6 +229,24 @@ def compute_save_deadline_s(lease: Lease) -> float:
     """The time that preempted work has to finish its step and to save, before it is ended without a checkpoint."""
     step_s = max(MIN_SAVE_DEADLINE_S, SAVE_DEADLINE_PER_START * (lease.start_cost_s or 0.0))
     return step_s + SAVE_DEADLINE_PER_COMMIT * lease.save_cost_s
+
+
+def _grant_whole_groups(usage: Usage, cluster: Cluster) -> Grants:
+    """Ray places a job's workers of all sizes together or not at all. So room for only some of them is of no use."""
+    grants = _grant_beside_elastic_jobs(usage, cluster)
+    groups = defaultdict[tuple[str, float], list[PendingClaim]](list)
+    for claim in usage.pending:
+        if claim.rank == Rank.JOB:  # the steps of a pipeline ask at different times
+            groups[claim.owner, claim.since_s].append(claim)
+
+    for group in groups.values():
+        if 0 < sum(claim in grants.granted for claim in group) < len(group):
+            others = [claim for claim in usage.pending if claim not in group]
+            without_group = _grant_whole_groups(replace(usage, pending=others), cluster)
+            if any(claim in grants.starved for claim in group):
+                without_group.starved += group
+            return without_group
+    return grants
 
 
 def _grant_beside_elastic_jobs(usage: Usage, cluster: Cluster) -> Grants:

@@ -89,6 +89,11 @@ def test_only_a_preemptible_job_backfills_and_only_past_jobs_that_take_their_roo
     assert find_wait(small, make_state(replace(large, can_reclaim=False), extra=AWAKE)) is not None
 
 
+def test_no_job_backfills_past_a_shared_job_which_would_start_on_the_same_gpus():
+    jobs = job("running", 1, has_started=True), replace(job("shared", 8), is_shared=True)
+    assert find_wait(job("small", 1, is_preemptible=True), make_state(*jobs)) is not None
+
+
 def test_any_job_passes_a_job_that_waits_for_a_lasting_replica():
     state = QueueState((job("large", 8),), ONE_NODE, (Endpoint("chat", extra=tuple(AWAKE), lasting=tuple(AWAKE)),))
     assert find_turn(job("small", 1), state) == Turn()
@@ -116,6 +121,25 @@ def test_backfill_that_has_no_workers_yet_stays_away_and_goes_back_to_the_line()
     pending = [replace(workers_of(small), since_s=0), workers_of(large)]
     allocation = decide(pending, [], small, large, free_gpus=8)
     assert (allocation.withheld, allocation.requeued) == (pending[:1], {"small": "job:large"})
+
+
+def test_a_job_with_workers_of_two_sizes_is_granted_all_or_none():
+    jobs = job("first", 5, has_started=True), job("second", 5, has_started=True)
+    pending = [PendingWorkers(one.id, worker(gpus), NOW_S) for one in jobs for gpus in (4, 1)]
+    assert decide(pending[:2], [lease("trial", "trial", "a")], *jobs).preemptions == []
+
+    growing = QueueState(jobs, Cluster((NODE,), ((NODE, 2),), is_autoscaled=True))
+    allocation = allocate(growing, Usage(pending, [], {"a": NodeSpec(64, 2)}, NOW_S))
+    assert allocation.withheld == [], "the autoscaler would hear of neither job"
+
+
+def test_a_claim_stays_in_rays_queue_if_it_cannot_use_the_nodes_of_a_granted_claim():
+    a100, h100 = (replace(NODE, accelerator_type=name) for name in ("A100", "H100"))
+    state = QueueState((), Cluster((a100,), ((h100, 1),), is_autoscaled=True))
+    waking = PendingReplica("tool", worker(accelerator_type="H100"), NOW_S)
+    draining = lease("old", "further_replica", "a", preempted_by="update")
+    usage = Usage([waking, replica(Rank.MINIMUM)], [draining], {"a": replace(a100, gpus=0)}, NOW_S)
+    assert allocate(state, usage).withheld == []
 
 
 def test_backfill_leaves_the_head_to_the_job_that_it_passes():

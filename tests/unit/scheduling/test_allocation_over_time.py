@@ -238,9 +238,8 @@ class SharedCluster(RuleBasedStateMachine):
             return
         if job.queued.is_endpoint:
             self.jobs.remove(job)
-            self.models.append(
-                Model(job.queued.name, replace(job.queued.request, parts=0), int(job.queued.name[-1]), 1)
-            )
+            min_replicas = int(job.queued.name[-1])
+            self.models.append(Model(job.queued.name, replace(job.queued.request, parts=0), min_replicas, 1))
             self.scale_models()
         else:
             assert job.queued.can_give_way or not turn.passed
