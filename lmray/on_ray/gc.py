@@ -18,7 +18,7 @@ from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, LOG_FILE, RECORD_FILE, get_log_folder
 from lmray.on_ray.jobs.client import connect, convert_api_errors
 from lmray.on_ray.jobs.command import KIND as COMMAND_KIND
-from lmray.on_ray.markers import JobMarkers
+from lmray.on_ray.markers import list_markers
 from lmray.store.storage.cache_gc import CacheEntry, CacheSurvey, remove_entries, survey_cache
 
 T = TypeVar("T")
@@ -107,10 +107,11 @@ def join_cluster() -> Iterator[ClusterCleaner]:
 def remove_submission_files(folder: Path, ids: Collection[str], kept: Collection[str], before: float) -> None:
     """Removes the files of each of `ids` from a node's log `folder`. A command of `--address` removes the submissions
     of earlier ones but not their logs, so those of the commands that are not `kept` go too."""
+    for name in list_markers(folder, ids):
+        (folder / name).unlink(missing_ok=True)
     for id in ids:
         if "/" in id:  # a user may choose any id
             continue
-        JobMarkers(id, folder).clear()
         for pattern in (LOG_FILE, RECORD_FILE):
             (folder / pattern.format(id)).unlink(missing_ok=True)
 

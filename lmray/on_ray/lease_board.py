@@ -189,8 +189,8 @@ def _decode_lease(tree: Mapping[str, Any], notices: Mapping[str, Notice]) -> Lea
 
 def _decode_replica(tree: Mapping[str, Any]) -> PendingReplica:
     replica = PendingReplica(tree["endpoint"], _decode_request(tree["request"]), tree["since_s"])
-    if "rank" not in tree:
-        return replica
+    if "rank" not in tree:  # the driver of an earlier release stops no replica, so none may be counted as its victim
+        return replace(replica, rank=Rank.FURTHER)
     return replace(replica, rank=Rank(tree["rank"]), application=tree["application"], name=tree["name"])
 
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 from collections import defaultdict
 from collections.abc import Collection, Iterable
@@ -24,6 +25,7 @@ RECLAIMS_FILE = STARTED_FILE + ".reclaims"
 """Marks a submission whose release knows backfill, and takes its resources back from the jobs that have passed it."""
 _WORKERS = "workers"
 _PASSED = "passed"
+_SUFFIX = re.compile(rf"\.(preempted|reclaims|{_WORKERS}-\d+|{_PASSED}-[0-9a-f]+)$")
 logger = get_logger(__name__)
 
 
@@ -59,10 +61,8 @@ class JobMarkers:
 
     def clear(self) -> None:
         """Removes all markers of the submission. Every poll lists the markers, so none should outlive its job."""
-        for pattern in (STARTED_FILE, PREEMPTED_FILE, RECLAIMS_FILE):
-            self.set(pattern, False)
-        self.set_workers(None)
-        self.set_passed(())
+        if self.folder is not None:
+            self._replace(list_markers(self.folder, [self.id]), None)
 
     def _list_own(self, topic: str) -> list[str]:
         if self.folder is None or not self.folder.is_dir():
@@ -80,6 +80,13 @@ class JobMarkers:
                 (self.folder / old_name).unlink(missing_ok=True)
         except OSError as error:  # Ray still gives no resource to two jobs
             logger.warning(f"the other jobs in the queue cannot be told what this one holds: {error}")
+
+
+def list_markers(folder: Path, ids: Iterable[str]) -> list[str]:
+    """The names of all markers of the submissions `ids`. Ray's log `folder` can be large, and is listed once."""
+    stems = {STARTED_FILE.format(id) for id in ids}
+    names = os.listdir(folder) if folder.is_dir() else []
+    return [name for name in names if name in stems or _SUFFIX.sub("", name) in stems]
 
 
 def find_driver_markers() -> JobMarkers:

@@ -4,22 +4,26 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx
 import pytest
 import ray
+from safetensors.torch import load_file, save_file
 
 import lmray
 from lmray.on_ray import private
 from lmray.store.metrics.events import read_attempts, read_events
 from lmray.store.storage.store import run_folder
 from lmray.testing.listening import free_port
-from tests.cluster.nodes import write_job
+from tests.cluster.nodes import start_command, write_job
 from tests.cluster.test_preemption import ONE_GPU, cluster, head  # noqa: F401  fixtures
 from tests.on_ray.heads import no_token_of_other_tests  # noqa: F401  a fixture
 
+# ruff: noqa: F811
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("no_token_of_other_tests")]
 
 
@@ -92,6 +96,40 @@ def test_a_minimum_holds_across_an_update_and_a_death(cluster):
     cluster.wait(lambda: set(list_replicas(sales, "RUNNING")) - {killed}, "another replica")
     assert ask(cluster, sales) == 200
     assert len(read_attempts(run_folder(job))) == 1 and not list_replicas(tool, "RUNNING")
+
+
+def test_a_minimum_of_two_replicas_holds_across_an_update_to_other_weights(cluster):
+    port = free_port()
+    sales = make_endpoint(cluster, "sales", port, min_replicas=1)
+    sales = sales.changed({"autoscaling.min_replicas": 2, "autoscaling.max_replicas": 2})
+    tool = make_endpoint(cluster, "tool", port, min_replicas=0)
+    job = make_job(cluster, "job", 1, train__max_steps=1000)
+    cluster.submit(sales)
+    cluster.submit(tool)
+    await_serving(cluster, sales)
+    await_serving(cluster, tool)
+    cluster.submit(job)
+    await_step(cluster, job)
+    assert ask(cluster, tool, timeout_s=5) != 200
+    cluster.wait(lambda: list_replicas(tool, "STARTING"), "the tool's replica in Ray's queue")
+
+    other = shutil.copytree(cluster.model, cluster.root / "other" / cluster.model.name)
+    weights = load_file(other / "model.safetensors")
+    save_file({name: 2 * one for name, one in weights.items()}, other / "model.safetensors", {"format": "pt"})
+    old = set(list_replicas(sales))
+    path = write_job(sales.changed({"model.source": str(other)}), cluster.root)
+
+    def has_replaced_both():
+        assert not list_replicas(tool, "RUNNING"), "the tool has a GPU of the minimum"
+        assert ask(cluster, sales) == 200
+        return len(set(list_replicas(sales, "RUNNING")) - old) == 2
+
+    with start_command(
+        [sys.executable, "-m", "lmray", "endpoints", "update", path, "--address", cluster.url],
+        cluster.environment,
+        cluster.root / "update.log",
+    ):
+        cluster.wait(has_replaced_both, "two new replicas")
 
 
 def test_a_first_replica_takes_a_further_replica_of_another_endpoint(cluster):

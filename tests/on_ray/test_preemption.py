@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import os
+from dataclasses import asdict
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -121,10 +124,22 @@ def test_a_new_version_waits_for_the_old_one_to_drain_instead_of_taking_a_trial(
     endpoint = world.add_endpoint({"new": GPU})
     assert world.poll(endpoint) == []
 
-    details["applications"]["chat:last"] |= {"status": "DELETING", "deployments": {}}
+    details["applications"]["chat:base:last"] |= {"status": "DELETING", "deployments": {}}
     assert world.poll(endpoint, times=20) == []
-    del details["applications"]["chat:last"]
+    del details["applications"]["chat:base:last"]
     assert world.poll(endpoint, times=20) == ["chat"], "something else has taken the GPU"
+
+
+def test_a_replica_of_an_earlier_release_keeps_no_first_replica_from_a_further_one(world, monkeypatch):
+    details = to_details(model(1, a="RUNNING", b="RUNNING", c="PENDING"))
+    monkeypatch.setattr(private, "read_serve_details", lambda: details)
+    monkeypatch.setattr(preemptor, "_can_hold_replicas", lambda: True)
+    old = {"pending": [{"endpoint": "chat", "request": asdict(GPU), "since_s": 0}], "is_preempting": False}
+    key = f"preemption/endpoints/{make_post_id()}"
+    private.write_value(lease_board.NAMESPACE, key, json.dumps(old | {"written_s": 0}).encode())
+
+    world.poll(world.add_endpoint({"first": GPU}, "tool"))
+    assert lease_board.read_holds() == {"chat:base:used": {"b"}}
 
 
 def test_dead_drivers_leave_nothing(world):
@@ -138,6 +153,16 @@ def test_gc_removes_the_marker_of_a_preempted_job_that_was_killed(tmp_path):
     (tmp_path / "job-started-a.preempted").touch()
     remove_submission_files(tmp_path, ["a"], [], before=0)
     assert not list(tmp_path.iterdir())
+
+
+def test_gc_lists_the_log_folder_once_for_all_markers(tmp_path, monkeypatch):
+    for name in ("a", "a.workers-1", "b.passed-0f", "a.b", "a.b.workers-1"):
+        (tmp_path / f"job-started-{name}").touch()
+    listdir = Mock(side_effect=os.listdir)
+    monkeypatch.setattr(os, "listdir", listdir)
+    remove_submission_files(tmp_path, list("abcdef"), [], before=0)
+    assert listdir.call_count <= 1
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["job-started-a.b", "job-started-a.b.workers-1"]
 
 
 def test_a_reservation_stays_away_until_a_new_endpoint_has_asked_for_its_replicas(world, monkeypatch):

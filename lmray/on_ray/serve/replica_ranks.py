@@ -38,10 +38,13 @@ def rank_replicas(details: Tree, groups: Sequence[Tree] = ()) -> ReplicaRanks:
     # In an update, the gateways move to another application of the model, and the earlier one is deleted afterwards.
     # If the new replicas wait, they wait for that.
     moved = set[str]()
+    used_minimums: dict[str, int] = {}  # by model
     for name, application in applications.items():
         is_used = any(application is other for other in lasting)
-        if is_used and _is_model(name, application) and _is_updating(application):
-            moved.add(name.partition(":")[0])
+        if is_used and _is_model(name, application):
+            used_minimums[_strip_version(name)] = sum(map(_read_min_replicas, application["deployments"].values()))
+            if _is_updating(application):
+                moved.add(name.partition(":")[0])
 
     for name, application in applications.items():
         is_used = any(application is other for other in lasting)
@@ -51,7 +54,11 @@ def rank_replicas(details: Tree, groups: Sequence[Tree] = ()) -> ReplicaRanks:
             request = read_replica_request(deployment)
             if not any(request.size):
                 continue
-            ranks = _rank_deployment(deployment, is_used=is_used)
+            ranks = {}
+            if is_used:
+                ranks = _rank_deployment(deployment)
+            elif is_model and _is_updating(application):  # the gateways move to it once it runs
+                ranks = _rank_deployment(deployment, old_minimum=used_minimums.get(_strip_version(name)))
 
             for replica in deployment["replicas"]:
                 actor = replica["actor_name"]
@@ -84,19 +91,34 @@ def _is_updating(application: Tree) -> bool:
     return application["status"] == "DEPLOYING"
 
 
-def _rank_deployment(deployment: Tree, *, is_used: bool) -> dict[str, Rank]:
+def _strip_version(name: str) -> str:
+    """What stays of the name `ENDPOINT:MODEL:DIGEST[.MERGED:VERSION]` of a model's application in an update."""
+    endpoint, _, rest = name.partition(":")
+    model, _, rest = rest.partition(":")
+    merged = rest.partition(".")[2].partition(":")[0]
+    return f"{endpoint}:{model}:{merged}"
+
+
+def _read_min_replicas(deployment: Tree) -> int:
+    scaling = deployment["deployment_config"].get("autoscaling_config") or {}
+    return scaling.get("min_replicas", deployment["target_num_replicas"])
+
+
+def _rank_deployment(deployment: Tree, old_minimum: int | None = None) -> dict[str, Rank]:
     """The replicas that rank above further ones, by their actors' names. Running and old replicas come first. A replica
-    that stops stands for its successor, if the minimum needs that. `is_used`: gateways send requests to it."""
-    if not is_used:
-        return {}
+    that stops stands for its successor, if the minimum needs that.
+
+    `old_minimum` is that of the model's earlier version, if this still gets the requests. On a full cluster an update
+    lowers it by one to make room. The new version's replicas make up for that, and its other replicas are spares.
+    """
 
     def order(replica: Tree) -> tuple[bool, bool, bool, float]:
         state = replica["state"]
         return state == "STOPPING", state != "RUNNING", not replica.get("node_id"), replica["start_time_s"]
 
-    scaling = deployment["deployment_config"].get("autoscaling_config") or {}
-    min_replicas = scaling.get("min_replicas", deployment["target_num_replicas"])
+    min_replicas = _read_min_replicas(deployment)
     replicas = sorted(deployment["replicas"], key=order)
-    if min_replicas:
-        return {replica["actor_name"]: Rank.MINIMUM for replica in replicas[:min_replicas]}
-    return {replica["actor_name"]: Rank.FIRST for replica in replicas[:1]}
+    if min_replicas == 0 and old_minimum is None:
+        return {replica["actor_name"]: Rank.FIRST for replica in replicas[:1]}
+    num_lacking = max(0, min_replicas - (old_minimum or 0))
+    return {replica["actor_name"]: Rank.MINIMUM for replica in replicas[:num_lacking]}

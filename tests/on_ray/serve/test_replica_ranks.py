@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from lmray.on_ray.queue_state import MODELS_KEY, parse_endpoints
 from lmray.on_ray.serve.replica_ranks import rank_replicas
 from lmray.scheduling.endpoints import LASTING_S
@@ -24,9 +26,13 @@ def model(min_replicas, status="RUNNING", **states):
 
 def to_details(used, **others):
     gateway = {"replicas": [], "required_resources": {}, "deployment_config": {"user_config": {MODELS_KEY: {}}}}
-    gateway["deployment_config"]["user_config"][MODELS_KEY]["model"] = ["chat:used"]
+    gateway["deployment_config"]["user_config"][MODELS_KEY]["model"] = ["chat:base:used"]
     applications = {"chat": {"status": "RUNNING", "route_prefix": "/", "deployments": {"gateway": gateway}}}
-    return {"applications": applications | {"chat:used": used} | {f"chat:{key}": one for key, one in others.items()}}
+    return {
+        "applications": applications
+        | {"chat:base:used": used}
+        | {f"chat:base:{key}": one for key, one in others.items()}
+    }
 
 
 def describe_leases(found):
@@ -35,7 +41,7 @@ def describe_leases(found):
 
 def test_replicas_above_the_minimum_are_leases():
     found = rank_replicas(to_details(model(1, a="RUNNING", b="RUNNING", c="PENDING")))
-    assert describe_leases(found) == {"b": "further_replica"} and found.ranks["c"] == (Rank.FURTHER, "chat:used")
+    assert describe_leases(found) == {"b": "further_replica"} and found.ranks["c"] == (Rank.FURTHER, "chat:base:used")
     found = rank_replicas(to_details(model(0, a="RUNNING", b="STARTING")))
     assert describe_leases(found) == {"a": "first_replica", "b": "further_replica"}
 
@@ -57,6 +63,20 @@ def test_a_new_version_is_a_spare_until_the_gateways_use_it():
     assert before.ranks["new"][0] == Rank.FURTHER and before.leases == []
     after = rank_replicas(to_details(model(1, "DEPLOYING", new="PENDING"), last=model(1, old="RUNNING")))
     assert after.ranks["new"][0] == Rank.MINIMUM and describe_leases(after) == {"old": "ending"}
+
+
+def test_a_new_version_inherits_the_part_of_the_minimum_that_the_old_one_gives_up():
+    shrunk = model(1, "DEPLOYING", a="RUNNING", b="STOPPING")
+    found = rank_replicas(to_details(shrunk, next=model(2, "DEPLOYING", c="PENDING", d="PENDING")))
+    assert [found.ranks[name][0] for name in "cd"] == [Rank.MINIMUM, Rank.FURTHER]
+
+
+@pytest.mark.parametrize("name", ["chat:other:1", "chat:base:used.merged:1"])
+@pytest.mark.parametrize(("min_replicas", "rank"), [(1, Rank.MINIMUM), (0, Rank.FIRST)])
+def test_a_model_that_an_update_adds_has_no_spare(name, min_replicas, rank):
+    details = to_details(model(1, old="RUNNING"))
+    details["applications"][name] = model(min_replicas, "DEPLOYING", new="PENDING")
+    assert rank_replicas(details).ranks["new"][0] == rank
 
 
 def test_a_replica_above_the_minimum_lasts_after_a_while():
