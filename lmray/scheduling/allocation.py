@@ -15,7 +15,7 @@ The driver of every job runs on the head, so a job also waits while the head has
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -409,15 +409,17 @@ def _competes(claim: PendingClaim, granted: PendingClaim, cluster: Cluster) -> b
     return any(claim.request.count_workers(node) and granted.request.count_workers(node) for node in cluster.nodes)
 
 
-def _explain_claim(claim: PendingClaim, held: Counter[str], is_granted: bool, *, is_starved: bool) -> ReplicaWait:
+def _explain_claim(
+    claim: PendingClaim, held: Mapping[str, float], is_granted: bool, *, is_starved: bool
+) -> ReplicaWait:
     request = claim.request
     if not request.gpus:
         reason = WAIT_PREFIX + format_count(request.workers * (request.cpus or 1), "CPU")
     else:
         reason = WAIT_PREFIX + format_count(request.workers * request.gpus, "GPU")
-        others = held.copy()
+        others = dict(held)
         if claim.rank == Rank.JOB:
-            del others[f"job {claim.owner}"]
+            others.pop(f"job {claim.owner}", None)
         if others:
             reason += f", held by {_describe_holders(others)}"
 
@@ -428,9 +430,9 @@ def _explain_claim(claim: PendingClaim, held: Counter[str], is_granted: bool, *,
     return ReplicaWait(reason, is_starved)
 
 
-def _count_held_gpus(state: QueueState, leases: Sequence[Lease] = ()) -> Counter[str]:
+def _count_held_gpus(state: QueueState, leases: Sequence[Lease] = ()) -> dict[str, float]:
     """The GPUs of each started job and each endpoint, by its name in a message. Only `leases` show borrowed GPUs."""
-    held = Counter[str]()
+    held = defaultdict[str, float](float)
     for endpoint in list_endpoints(state):
         placed = [one for one in (*endpoint.replicas, *endpoint.extra) if one.node_id is not None]
         held[f"endpoint `{endpoint.name}`"] += sum(replica.request.gpus for replica in placed)
@@ -438,20 +440,22 @@ def _count_held_gpus(state: QueueState, leases: Sequence[Lease] = ()) -> Counter
         if job.has_started and job.request is not None and not job.is_endpoint:
             held[_describe_job(job)] += job.request.workers * job.request.gpus
 
-    leased = Counter[str]()
+    leased = defaultdict[str, float](float)
     for lease in leases:
         if lease.kind == "job":
             leased[f"job {lease.job_id}"] += lease.gpus
-    held |= leased  # a sweep with a number of trials holds more than its minimum
+    for name, gpus in leased.items():  # a sweep with a number of trials holds more than its minimum
+        held[name] = max(held[name], gpus)
     for lease in leases:
         if lease.kind in ("trial", "extra_workers"):
             held[f"job {lease.job_id}"] += lease.gpus
-    return +held
+    return {name: gpus for name, gpus in held.items() if gpus}
 
 
-def _describe_holders(held: Counter[str]) -> str:
+def _describe_holders(held: Mapping[str, float]) -> str:
     """Such as "job a-1 (7 GPUs), endpoint `chat` (1 GPU)"."""
-    named = [f"{name} ({format_count(gpus, 'GPU')})" for name, gpus in held.most_common(MAX_NAMED_HOLDERS)]
+    largest = sorted(held, key=lambda name: -held[name])[:MAX_NAMED_HOLDERS]
+    named = [f"{name} ({format_count(held[name], 'GPU')})" for name in largest]
     text = ", ".join(named)
     if len(held) > len(named):
         text += f" and {len(held) - len(named)} more"
