@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 
@@ -200,7 +200,8 @@ class _Admission:
             self._hold_back(job)
         self._shortages: dict[tuple[ResourceRequest, bool], str | None] = {}
         """Caches what each request lacks of `room`, since a long queue has few different requests."""
-        self._gpu_holders = _describe_holders(_count_held_gpus(state))
+        ranged = [job for job in self._holders if job.request and job.request.max_workers > job.request.workers]
+        self._gpu_holders = _describe_holders(_count_held_gpus(state), {_describe_job(job) for job in ranged})
 
         # Endpoints never end, so one job may always run beside them.
         running = [job for job in state.jobs if job.has_started and job.has_driver]
@@ -452,10 +453,13 @@ def _count_held_gpus(state: QueueState, leases: Sequence[Lease] = ()) -> dict[st
     return {name: gpus for name, gpus in held.items() if gpus}
 
 
-def _describe_holders(held: Mapping[str, float]) -> str:
+def _describe_holders(held: Mapping[str, float], may_hold_more: Collection[str] = ()) -> str:
     """Such as "job a-1 (7 GPUs), endpoint `chat` (1 GPU)"."""
     largest = sorted(held, key=lambda name: -held[name])[:MAX_NAMED_HOLDERS]
-    named = [f"{name} ({format_count(held[name], 'GPU')})" for name in largest]
+    named = []
+    for name in largest:
+        count = format_count(held[name], "GPU")
+        named.append(f"{name} (at least {count})" if name in may_hold_more else f"{name} ({count})")
     text = ", ".join(named)
     if len(held) > len(named):
         text += f" and {len(held) - len(named)} more"

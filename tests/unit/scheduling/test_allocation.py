@@ -164,6 +164,9 @@ def test_a_wait_names_the_holders_and_says_if_it_is_hopeless():
     reason = str(find_wait(job("next", 2), make_state(running, extra=AWAKE)))
     assert "job running (7 GPUs), endpoint `chat` (1 GPU)" in reason
 
+    elastic = job("elastic", 1, max_workers=8, has_started=True)
+    assert "job elastic (at least 1 GPU)" in str(find_wait(job("next", 2), make_state(elastic)))
+
     claim = replica(Rank.FIRST, "tool")
     wait = decide([claim], [], running).claim_waits[claim]
     assert wait.is_starved and "job running (7 GPUs)" in wait.reason
