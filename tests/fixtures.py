@@ -12,6 +12,7 @@ import ssl
 import threading
 import uuid
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
@@ -23,7 +24,7 @@ from matplotlib.figure import Figure
 
 from lmray.models import precision
 from lmray.models.kernels.packing_support import probe_packing_support
-from lmray.scheduling.resources.hardware import measure_flops
+from lmray.scheduling.resources.hardware import get_local_machine, measure_flops
 from lmray.store.metrics import plots
 from lmray.store.storage.files import write_json
 from lmray.testing.jobs import tiny_rows, write_jsonl
@@ -192,3 +193,10 @@ def matrix_model(tiny_model, wide_model) -> Callable[[str], Path]:
 def tiny_data(tmp_path) -> Path:
     """Prompt and completion rows, some in Japanese."""
     return write_jsonl(tmp_path / "データ.jsonl", tiny_rows())
+
+
+@pytest.fixture
+def cpu_without_bfloat16(monkeypatch):
+    """For a test that compares with float32. A CPU with bfloat16 instructions would open a model in that dtype."""
+    machine = replace(get_local_machine(), cpu_bfloat16=None)
+    monkeypatch.setattr("lmray.models.precision.get_local_machine", lambda: machine)

@@ -1,7 +1,5 @@
 """An opened model is prompted as it was trained, and changes only its own store."""
 
-from dataclasses import replace
-
 import datasets
 import pandas as pd
 import pytest
@@ -13,7 +11,6 @@ from lmray.api.location import Location
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError, ContextLengthError, DataError
 from lmray.evaluate.completions import read_completions
-from lmray.models import precision
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.audit.log import ACTOR_VARIABLE
 from lmray.store.storage.store import open_store, run_folder
@@ -46,13 +43,6 @@ def complete(folder, prompt):
     ids = torch.tensor([tokenizer(prompt)["input_ids"]])
     output = AutoModelForCausalLM.from_pretrained(folder).generate(ids, max_new_tokens=12, do_sample=False)
     return tokenizer.decode(output[0, ids.shape[1] :], skip_special_tokens=True)
-
-
-@pytest.fixture(autouse=True)
-def _open_in_float32(monkeypatch):
-    """The tests compare with float32, and a CPU with bfloat16 instructions would open a model in that."""
-    machine = replace(precision.get_local_machine(), cpu_bfloat16=None)
-    monkeypatch.setattr(precision, "get_local_machine", lambda: machine)
 
 
 @pytest.fixture(scope="module")
@@ -105,6 +95,7 @@ def test_prompts_must_bring_a_system_message_that_the_rows_do_not_share(model_fo
         model.generate(["say it"])
 
 
+@pytest.mark.usefixtures("cpu_without_bfloat16")
 def test_rows_are_prompted_as_in_training(model_folder, tmp_path, caplog):
     rows = [row | {"rules": "Be brief."} for row in tiny_rows()]
     mapping = {"prompt": ["topic", "prompt"], "completion": "completion", "system": "rules"}
@@ -130,6 +121,7 @@ def test_rows_are_prompted_as_in_training(model_folder, tmp_path, caplog):
         model.generate(frame, max_tokens=5000)
 
 
+@pytest.mark.usefixtures("cpu_without_bfloat16")
 def test_plain_text_is_continued_and_no_prompt_is_dropped(model_folder, tmp_path):
     changes = {"method": "pretrain", "data__max_length": 16}
     rows = [{"text": row["prompt"], "topic": row["topic"]} for row in tiny_rows()]
@@ -139,6 +131,7 @@ def test_plain_text_is_continued_and_no_prompt_is_dropped(model_folder, tmp_path
         model.generate([" ", "say"])
 
 
+@pytest.mark.usefixtures("cpu_without_bfloat16")
 def test_decisions_are_those_of_the_evaluation(model_folder, tmp_path):
     rows = [row | {"label": "ab"[index // 6 % 2]} for index, row in enumerate(tiny_rows())]
     mapping = {"name": "decision", "input": "prompt", "choices": ["a", "b"]}

@@ -91,6 +91,7 @@ def ask(endpoint, model: str, text: str) -> list[float]:
 
 
 @pytest.mark.parametrize("name", ["router", "short"])
+@pytest.mark.usefixtures("cpu_without_bfloat16")
 def test_every_way_to_ask_gives_the_heads_answer(name, endpoint, job, folders, tmp_path):
     expected = decide_as_theirs(folders[name], TEXTS)
     labels = [CHOICES[index] for index in expected.argmax(axis=1)]
