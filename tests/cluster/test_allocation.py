@@ -84,16 +84,23 @@ def test_a_minimum_holds_across_an_update_and_a_death(cluster):
     cluster.submit(job)
     await_step(cluster, job)
 
-    assert ask(cluster, tool, timeout_s=5) != 200
-    cluster.wait(lambda: list_replicas(tool, "STARTING"), "the tool's replica in Ray's queue")
+    def is_replaced(old):
+        assert ask(cluster, tool, timeout_s=2) != 200, "the tool has taken the GPU of the minimum"
+        return set(list_replicas(sales, "RUNNING")) - {old}
+
     (old,) = list_replicas(sales)
-    cluster.run("endpoints", "update", write_job(sales.changed({"engine.max_batch_size": 3}), cluster.root))
-    assert ask(cluster, sales) == 200 and list_replicas(sales) != [old]
+    cluster.wait(lambda: is_replaced(old) or list_replicas(tool, "STARTING"), "the tool's replica in Ray's queue")
+    with ThreadPoolExecutor(1) as pool:
+        path = write_job(sales.changed({"engine.max_batch_size": 3}), cluster.root)
+        update = pool.submit(cluster.run, "endpoints", "update", path)
+        cluster.wait(lambda: is_replaced(old) and update.done(), "the update")
+        update.result()
+    assert ask(cluster, sales) == 200
 
     cluster.wait(lambda: list_replicas(tool, "STARTING"), "the tool's replica in Ray's queue again")
     (killed,) = list_replicas(sales)
     ray.kill(ray.get_actor(killed, "serve"))
-    cluster.wait(lambda: set(list_replicas(sales, "RUNNING")) - {killed}, "another replica")
+    cluster.wait(lambda: is_replaced(killed), "another replica")
     assert ask(cluster, sales) == 200
     assert len(read_attempts(run_folder(job))) == 1 and not list_replicas(tool, "RUNNING")
 
