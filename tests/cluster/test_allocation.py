@@ -100,7 +100,12 @@ def test_a_minimum_holds_across_an_update_and_a_death(cluster):
     cluster.wait(lambda: list_replicas(tool, "STARTING"), "the tool's replica in Ray's queue again")
     (killed,) = list_replicas(sales)
     ray.kill(ray.get_actor(killed, "serve"))
-    cluster.wait(lambda: is_replaced(killed), "another replica")
+
+    def is_back_beside_a_busy_tool():
+        ask(cluster, tool, timeout_s=2)  # Ray gives it the GPU before Ray Serve has noticed the death
+        return set(list_replicas(sales, "RUNNING")) - {killed}
+
+    cluster.wait(is_back_beside_a_busy_tool, "another replica")
     assert ask(cluster, sales) == 200
     assert len(read_attempts(run_folder(job))) == 1 and not list_replicas(tool, "RUNNING")
 

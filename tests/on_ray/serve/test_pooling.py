@@ -63,7 +63,8 @@ def test_app_is_answered_while_an_embedder_replaces_a_language_model_and_back(ti
     registry.promote(language_model.ref, "production")
 
     fields = {"name": "desk", "storage": registry.store.location, "http": {"port": free_port()}}
-    fields |= {"model": {"source": "artifact:router@production"}, "engine": {"name": "best_available"}}
+    fields |= {"model": {"source": "artifact:router@production", "dtype": "float32"}}
+    fields |= {"engine": {"name": "best_available"}}
     fields |= {"adapters": [{"artifact": "router", "stage": "production"}]}
     fields |= {"resources": {"cpus_per_worker": 1}, "autoscaling": {"max_replicas": 1}}
     body = {"model": "router", "input": "card fee", "questions": [question.to_request()]}
