@@ -113,7 +113,7 @@ def test_manifest_and_events_describe_the_output(job, run):
     assert [*manifest["files"]] == [*parts(job())] == [f"part-00000{index}.jsonl" for index in range(3)]
     assert (manifest["rows"], manifest["errors"]) == (10, 0)
     assert manifest["digest"] == result.details["digest"] and manifest["seconds"] > 0
-    assert manifest["tokens_per_s"] == pytest.approx(manifest["completion_tokens"] / manifest["seconds"], rel=0.01)
+    assert manifest["completion_tokens"] / manifest["tokens_per_s"] == pytest.approx(manifest["seconds"], abs=0.00051)
     events = read_events(run_folder(job()) / "events.jsonl")
     assert [event["generate.rows"] for event in events] == [4, 8, 10]
 
