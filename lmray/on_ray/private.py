@@ -724,7 +724,10 @@ def customize_scaling(get_holds: Callable[[], Mapping[str, Collection[str]]]) ->
 
     def scale(state: Any, *arguments: object, **named: object) -> object:
         actors = get_holds().get(state.app_name)
-        for replica in state._replicas.get() if actors else ():
+        if not actors:
+            return scale_by_ray(state, *arguments, **named)
+
+        for replica in state._replicas.get():
             details = replica.actor_details
             if details.actor_name in actors and details.state != "STOPPING":
                 state._replicas.remove([replica.replica_id])

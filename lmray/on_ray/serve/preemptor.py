@@ -163,8 +163,11 @@ class Preemptor:
 
 def _rank_replicas(details: Tree) -> ReplicaRanks:
     """`rank_replicas` on the connected cluster."""
+    if not details:  # Ray Serve is not running
+        return ReplicaRanks()
+
     groups = []
-    for group in placement_group_table().values() if details else ():
+    for group in placement_group_table().values():
         if group["state"] == "CREATED":
             nodes = group["bundles_to_node_id"]
             bundles = [{"unit_resources": one, "node_id": nodes[index]} for index, one in group["bundles"].items()]
