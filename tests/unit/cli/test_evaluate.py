@@ -126,6 +126,7 @@ def test_progress_goes_to_stderr(cli, monkeypatch, tiny_model, tiny_data):
     done = {"wait": lambda refs, timeout: (refs, []), "get": lambda result: result}
     monkeypatch.setattr(on_ray, "ray", SimpleNamespace(remote=lambda **_: _called_at_once, **done))
     monkeypatch.setattr(on_ray, "connect_ray", nullcontext)
+    monkeypatch.setattr(on_ray, "post_task_gpus", nullcontext)  # an earlier test may have left a driver connected
     monkeypatch.setattr("lmray.on_ray.workdir.hide_unassigned_gpus", lambda: None)  # it would start a real Ray
     monkeypatch.setattr(on_ray, "reserve_workers", lambda job, *_, **__: nullcontext(job))
     arguments = ["base", "--model", tiny_model, "--tasks", "f1", "--data", tiny_data, "--max-new-tokens", "2"]
