@@ -159,6 +159,7 @@ class LocalModel:
                 pad_token_id=prompt.token_ids[0],  # padding is masked, so any token will do
                 device=self._device,
                 progress=lambda num_done: progress("deciding", num_done, len(encoded)),
+                shares_prefixes=True,
             )
 
     def _apply_head(self, texts: Sequence[str], batch_size: int) -> Sequence[Sequence[float]]:

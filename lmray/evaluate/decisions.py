@@ -24,6 +24,7 @@ from lmray.data.tokenization.table import IGNORED, TokenizedExample
 from lmray.errors import DataError, DivergenceError
 from lmray.evaluate.loss import held_out_batches
 from lmray.models.kernels.lm_loss import supervised_logits
+from lmray.models.kernels.prefix_sharing import share_prefixes
 from lmray.models.pooling.head import DecisionHead
 from lmray.models.precision import mixed_precision
 
@@ -87,8 +88,10 @@ def read_next_logprobs(
     pad_token_id: int,
     device: str,
     progress: Callable[[int], None] = lambda num_done: None,
+    shares_prefixes: bool = False,
 ) -> list[list[float]]:
-    """For each prompt, the log-probabilities of `token_ids` as its next token. The training mode is restored."""
+    """For each prompt, the log-probabilities of `token_ids` as its next token. The training mode is restored. See
+    `held_out_batches` for `shares_prefixes`."""
     order = sorted(range(len(prompts)), key=lambda index: -len(prompts[index]))  # batch similar lengths
     rows = []
     for index in order:  # the logits are computed where a label is predicted, whichever label that is
@@ -99,8 +102,11 @@ def read_next_logprobs(
     was_training = model.training
     model.eval()
     logprobs: list[list[float]] = []
-    for num_done, batch in held_out_batches(model, rows, batch_size, pad_token_id=pad_token_id, device=device):
-        with mixed_precision(model):
+    batches = held_out_batches(
+        model, rows, batch_size, pad_token_id=pad_token_id, device=device, shares_prefixes=shares_prefixes
+    )
+    for num_done, batch in batches:
+        with mixed_precision(model), share_prefixes(model, batch.prefix_tree):
             logits_EV, _ = supervised_logits(model, batch.inputs, batch.labels_BT)
         logprobs += logits_EV.float().log_softmax(-1)[:, list(token_ids)].tolist()
         progress(num_done)
@@ -135,6 +141,11 @@ def read_distributed_logprobs(
     table_EC = torch.zeros(len(prompts), len(token_ids), dtype=torch.float64)
     table_EC[rank::world_size] = torch.tensor(logprobs, dtype=torch.float64)[: len(local)]
     return all_reduce(table_EC).tolist()
+
+
+def ends_with_code(example: TokenizedExample, codes: Sequence[int]) -> bool:
+    """Whether the loss of `example` is just that of its choice, which `read_next_logprobs` also gives."""
+    return example.num_supervised == 1 and int(example.labels[-1]) in codes and not example.images
 
 
 def check_decisions_fit(examples: Sequence[Example], prompts: Sequence[Sequence[int]], limit: int | None) -> None:

@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from inspect import signature
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -42,6 +42,7 @@ from lmray.evaluate.decisions import (
     calibrate,
     check_decisions_fit,
     compute_raw_confidences,
+    ends_with_code,
     list_labels,
     read_next_logprobs,
     warn_of_unknown_labels,
@@ -78,6 +79,7 @@ ARE_CUT_OFF = "cut off"
 except in the caches of earlier releases."""
 MAX_LOSS_BATCH_SIZE = 8
 """The loss takes `evaluate.batch_size` sequences at once, up to this many: they are packed to the full length."""
+TokenIds = tuple[int, ...]
 LossesFn = Callable[..., list[tuple[float, int]]]
 """A function like `example_losses`."""
 logger = get_logger(__name__)
@@ -131,10 +133,14 @@ class ModelEvaluator:
     losses_fn: LossesFn = example_losses
     engine: EngineFn | None = None
     """Generates in place of the native engine on `model`."""
+    shares_prefixes: bool = False
+    """Whether forward passes compute the common prefix of their examples once."""
+    _known_logprobs: dict[tuple[TokenIds, TokenIds], list[float]] = field(default_factory=dict)
+    """What the model has answered so far, by the codes of the choices and the prompt."""
 
     def compute_losses(self, rows: Sequence[PackedSequence], key: str = LOSSES) -> list[tuple[float, int]]:
         compute = partial(
-            self.losses_fn,
+            self._with_prefix_sharing(self.losses_fn),
             self.model,
             rows,
             pad_token_id=get_pad_token_id(self.tokenizer),
@@ -192,7 +198,7 @@ class ModelEvaluator:
             items,
             shots=self.shots,
             device=self.device,
-            losses_fn=self.losses_fn,
+            losses_fn=self._with_prefix_sharing(self.losses_fn),
         )
         total = sum(map(len, options))
         with _with_adapter(self.model, self.adapter):
@@ -206,23 +212,52 @@ class ModelEvaluator:
         prompts = [prompt.encode(get_input(example)) for example in examples]
         check_decisions_fit(examples, prompts, get_max_positions(self.model.config))
         key = f"decisions {sha256_json([prompts, prompt.token_ids])[:16]}"
-        compute = partial(
-            logprobs_fn,
-            self.model,
-            prompts,
-            prompt.token_ids,
-            pad_token_id=get_pad_token_id(self.tokenizer),
-            device=self.device,
-        )
-        with _with_adapter(self.model, self.adapter):
-            return self._run_cached(
-                key,
-                compute,
-                phase="decisions",
-                total=len(prompts),
-                batch_size=self.loss_batch_size,
-                runs_here=logprobs_fn is read_next_logprobs,
+        read = partial(self._read_logprobs, prompts, prompt.token_ids, logprobs_fn, phase="decisions")
+        return self.cache.get_or_compute(key, read)
+
+    def compute_choice_losses(
+        self, examples: Sequence[TokenizedExample], codes: Sequence[int], logprobs_fn: LogprobsFn
+    ) -> list[tuple[float, int]]:
+        """`compute_losses` for examples that pass `ends_with_code`. `read_choice_logprobs` then needs no pass of its
+        own for their prompts."""
+
+        def compute() -> list[tuple[float, int]]:
+            prompts = [example.input_ids[:-1].tolist() for example in examples]
+            raw = self._read_logprobs(prompts, codes, logprobs_fn, phase="loss")
+            columns = {code: index for index, code in enumerate(codes)}
+            pairs = zip(examples, raw, strict=True)
+            losses = [-logprobs[columns[int(example.labels[-1])]] for example, logprobs in pairs]
+            self.cache.values[LAST_LOSSES] = losses
+            return [(loss, 1) for loss in losses]
+
+        return [(loss, count) for loss, count in self.cache.get_or_compute(LOSSES, compute)]
+
+    def _read_logprobs(
+        self, prompts: Sequence[Sequence[int]], codes: Sequence[int], logprobs_fn: LogprobsFn, *, phase: str
+    ) -> list[list[float]]:
+        """For each prompt, the log-probabilities of `codes` as its next token. The model runs once for each prompt."""
+        codes = tuple(codes)
+        keys = [(codes, tuple(prompt)) for prompt in prompts]
+        missing = [key for key in dict.fromkeys(keys) if key not in self._known_logprobs]
+
+        def run(batch_size: int) -> list[list[float]]:
+            self.progress(phase, 0, len(missing))
+            return self._with_prefix_sharing(logprobs_fn)(
+                self.model,
+                [list(prompt) for _, prompt in missing],
+                codes,
+                batch_size=batch_size,
+                pad_token_id=get_pad_token_id(self.tokenizer),
+                device=self.device,
+                progress=lambda done: self.progress(phase, done, len(missing)),
             )
+
+        if missing:
+            runs_here = logprobs_fn is read_next_logprobs
+            with _with_adapter(self.model, self.adapter):
+                computed = self.fit_batch(run, self.loss_batch_size, phase=phase, runs_here=runs_here)
+            self._known_logprobs.update(zip(missing, computed, strict=True))
+        return [self._known_logprobs[key] for key in keys]
 
     def read_head_logprobs(
         self, pooler: Pooler, head: DecisionHead, examples: Sequence[Example], *, batch_size: int
@@ -288,6 +323,10 @@ class ModelEvaluator:
             return halve_batch_on_oom(compute, batch_size, phase=phase)
         return compute(batch_size)
 
+    def _with_prefix_sharing(self, compute: Callable[..., T]) -> Callable[..., T]:
+        """A caller's own function need not know the argument, so it is passed only if the caller has asked for it."""
+        return partial(compute, shares_prefixes=True) if self.shares_prefixes else compute
+
     def _run_cached(
         self, key: str, compute: Callable[..., Any], *, phase: str, total: int, batch_size: int, runs_here: bool = True
     ) -> Any:
@@ -343,11 +382,13 @@ def evaluate_model(
     engine: EngineFn | None = None,
     decisions: DecisionTarget | None = None,
     episodes: EpisodeTarget | None = None,
+    shares_prefixes: bool = False,
 ) -> TargetResult:
     """Run the tasks of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
 
     `loss` is the held-out loss if already known. The loss never uses few-shot examples, from which the model could
-    copy. Outputs in `cache` are not recomputed. A judge's scores are left to `lmray.evaluate.judging`.
+    copy. Outputs in `cache` are not recomputed. A judge's scores are left to `lmray.evaluate.judging`. With
+    `shares_prefixes`, a forward pass computes the common prefix of its examples once, where that is exact.
     """
     size = loss_batch_size or min(args.batch_size, MAX_LOSS_BATCH_SIZE)
     evaluator = ModelEvaluator(
@@ -362,6 +403,7 @@ def evaluate_model(
         size,
         losses_fn or example_losses,
         engine,
+        shares_prefixes,
     )
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
 
@@ -424,10 +466,13 @@ def _score_losses(
     evaluator: ModelEvaluator, tasks: Sequence[Task], held_out: EvalData, loss: float | None, decisions: DecisionTarget
 ) -> list[tuple[Task, tuple[ScoredExample, ...]]]:
     """Each task that is a loss, with its sums and token counts. `loss` is the held-out loss if already known."""
+    decides = any(isinstance(task, Decision) for task in tasks)
     scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:
-        if task.needs == "loss" and held_out.rows:
-            sums = _compute_held_out_losses(evaluator, held_out, decisions) if loss is None else [(loss, 1)]
+        if task.needs == "loss" and held_out.rows and loss is not None:
+            sums = [(loss, 1)]
+        elif task.needs == "loss" and held_out.rows:
+            sums = _compute_held_out_losses(evaluator, held_out, decisions, decides=decides)
         elif isinstance(task, Retention):
             sums = evaluator.compute_retention_losses(task)
         else:
@@ -437,16 +482,33 @@ def _score_losses(
 
 
 def _compute_held_out_losses(
-    evaluator: ModelEvaluator, held_out: EvalData, target: DecisionTarget
+    evaluator: ModelEvaluator, held_out: EvalData, target: DecisionTarget, *, decides: bool
 ) -> list[tuple[float, int]]:
-    """The rows are tokenized with the data's question, whose codes mean nothing to a model of another question."""
-    question = held_out.examples[0].question if held_out.sources else None
-    if question is None or target.trained is None:
-        return evaluator.compute_losses(held_out.rows)
-    prompt = target.make_prompt(evaluator.tokenizer, question)
-    if replace(prompt.question, calibration=None) == pose_question(evaluator.tokenizer, question):
+    """The summed loss and the number of supervised tokens of each example. `decides`: whether the task `decision`
+    follows, which can then use the same pass."""
+    question = held_out.examples[0].question if held_out.examples else None
+    if question is None or held_out.pooler is not None:
         return evaluator.compute_losses(held_out.rows)
 
+    # The rows are tokenized with the data's question, whose codes mean nothing to a model of another question.
+    posed = pose_question(evaluator.tokenizer, question)
+    if held_out.sources and target.trained is not None:
+        prompt = target.make_prompt(evaluator.tokenizer, question)
+        if replace(prompt.question, calibration=None) != posed:
+            return _compute_own_question_losses(evaluator, held_out, target, prompt)
+
+    if decides:
+        codes = DecisionPrompt(evaluator.tokenizer, posed).token_ids
+        examples = [example for row in held_out.rows for example in row]
+        if all(ends_with_code(example, codes) for example in examples):
+            return evaluator.compute_choice_losses(examples, codes, target.logprobs_fn or read_next_logprobs)
+    return evaluator.compute_losses(held_out.rows)
+
+
+def _compute_own_question_losses(
+    evaluator: ModelEvaluator, held_out: EvalData, target: DecisionTarget, prompt: DecisionPrompt
+) -> list[tuple[float, int]]:
+    """The losses of a decision model under `prompt`, which asks the question that the model was trained on."""
     examples = [held_out.examples[index] for index in held_out.sources]
     for example in examples:
         if not example.assistant_only_loss:

@@ -9,9 +9,12 @@ import torch
 
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.data.batching.batch import Batch, PackedDataset, PackedSequence, collate, flatten_sequences
+from lmray.data.batching.prefix_sharing import MIN_SAVING, PrefixSharing
+from lmray.models.kernels.attention import get_packed_attention
 from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import Inputs, Labels, supervised_losses
 from lmray.models.kernels.packing_support import is_padding_free
+from lmray.models.kernels.prefix_sharing import MASKED_ATTENTION, find_unsupported_reason, share_prefixes
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import uses_dynamic_rope
 
@@ -30,18 +33,22 @@ def example_losses(
     progress: Callable[[int], None] = lambda num_rows: None,
     on_last_losses: Callable[[list[float]], None] = lambda losses: None,
     token_losses_fn: TokenLossesFn | None = None,
+    shares_prefixes: bool = False,
 ) -> list[tuple[float, int]]:
     """Summed loss in nats and number of supervised tokens of each example in `rows`, in order. `progress` receives the
     number of finished rows, and `on_last_losses` the loss of each example's last supervised token. The model's training
-    mode is restored."""
+    mode is restored. See `held_out_batches` for `shares_prefixes`."""
     compute_losses = token_losses_fn or supervised_losses
     was_training = model.training
     model.eval()
     losses: list[tuple[float, int]] = []
     last_losses: list[float] = []
+    batches = held_out_batches(
+        model, rows, batch_size, pad_token_id=pad_token_id, device=device, shares_prefixes=shares_prefixes
+    )
     try:
-        for num_done, batch in held_out_batches(model, rows, batch_size, pad_token_id=pad_token_id, device=device):
-            with mixed_precision(model):
+        for num_done, batch in batches:
+            with mixed_precision(model), share_prefixes(model, batch.prefix_tree):
                 losses_N = compute_losses(model, batch.inputs, batch.labels_BT)
             parts = losses_N.cpu().split(batch.completion_lengths)
             sums = [float(part.sum(dtype=torch.float64)) for part in parts]
@@ -55,9 +62,17 @@ def example_losses(
 
 
 def held_out_batches(
-    model: Any, rows: Sequence[PackedSequence], batch_size: int, *, pad_token_id: int, device: str
+    model: Any,
+    rows: Sequence[PackedSequence],
+    batch_size: int,
+    *,
+    pad_token_id: int,
+    device: str,
+    shares_prefixes: bool = False,
 ) -> Iterator[tuple[int, Batch]]:
-    """Batches of `rows` in order, each with the number of rows finished after it."""
+    """Batches of `rows` in order, each with the number of rows finished after it. With `shares_prefixes`, a batch has a
+    prefix tree for `share_prefixes`, if that is exact for `model` and saves work."""
+    sharing = _choose_prefix_sharing(model) if shares_prefixes else None
     one_row = is_padding_free(model)
     padded = make_length_bucketer(model, device)
     by_length = uses_dynamic_rope(model.config)
@@ -66,7 +81,33 @@ def held_out_batches(
         batch = collate(
             inputs, pad_token_id=pad_token_id, pad_length=padded, isolate_padding=by_length, return_cu_seqlens=one_row
         )
+        if sharing is not None and not batch.images:  # different images have the same token ids
+            batch = sharing.attach_tree(batch, padded)
         yield num_done, batch.to(device)
+
+
+def _choose_prefix_sharing(model: Any) -> PrefixSharing | None:
+    """How `model` shares prefixes in evaluation mode; None if that would change its outputs. The model decides and not
+    a plan, because a result may be another model than the one in training, and an evaluation has no plan."""
+    if find_unsupported_reason(model, is_training=False):
+        return None
+
+    # Activated LoRA looks for its invocation tokens in the batch, whose layout is not that of the tree.
+    adapter = getattr(model, "active_peft_config", None)
+    if getattr(adapter, "num_virtual_tokens", 0) or getattr(adapter, "alora_invocation_tokens", None):
+        return None
+
+    config = model.config.get_text_config()
+    max_length = config.max_position_embeddings if uses_dynamic_rope(model.config) else None
+    if get_packed_attention(model) is not None:
+        return PrefixSharing(MIN_SAVING, max_length=max_length)
+    if config._attn_implementation not in MASKED_ATTENTION:
+        return None
+
+    # With D the hidden size, a pair of tokens costs a layer about 4 D FLOPs, and a token's linear layers about 24 D^2.
+    attention_cost = 1 / (6 * config.hidden_size)
+    is_eager = config._attn_implementation == "eager"
+    return PrefixSharing(MIN_SAVING, attention_cost, is_eager=is_eager, max_length=max_length)
 
 
 def _group_rows(

@@ -374,8 +374,14 @@ def _select_on_model(
     for adapter, handle in zip(adapters, handles, strict=True):
         if handle is not None:
             model.set_adapter(handle)
-        decisions = _make_decision_target(resolved, adapter)
-        yield partial(evaluate_model, model, adapter=handle, decisions=decisions, episodes=make_episode_target(job))
+        yield partial(
+            evaluate_model,
+            model,
+            adapter=handle,
+            decisions=_make_decision_target(resolved, adapter),
+            episodes=make_episode_target(job),
+            shares_prefixes=True,
+        )
 
 
 def _select_on_engine(

@@ -475,6 +475,7 @@ def _evaluate(
                 job.evaluate.engine and job.evaluate.engine.max_batch_size,
             ),
             decisions=decisions,
+            shares_prefixes=trainer.plan.prefix_sharing is not None,
         )
 
 

@@ -41,7 +41,12 @@ def evaluate_objective(
         first = 0
         num_before = 0 if is_real else len(local_rows)
         batches = held_out_batches(
-            policy.model, part, batch_size, pad_token_id=collator.pad_token_id, device=ctx.device
+            policy.model,
+            part,
+            batch_size,
+            pad_token_id=collator.pad_token_id,
+            device=ctx.device,
+            shares_prefixes=policy.prefix_sharing is not None,
         )
         for num_done, batch in batches:
             for name, values in policy.evaluate_items(batch).items():

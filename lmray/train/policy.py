@@ -353,7 +353,12 @@ class Policy:
         was_training = self.model.training
         self.model.eval()
         try:
-            with mixed_precision(self.model), self.use_training_kernels(), self._micro_batch_abort_points():
+            with (
+                mixed_precision(self.model),
+                self.use_training_kernels(),
+                share_prefixes(self.model, batch.prefix_tree),
+                self._micro_batch_abort_points(),
+            ):
                 metrics = self.objective.eval_metrics(self, batch)
         finally:
             self.model.train(was_training)

@@ -151,7 +151,9 @@ def validate_model(
             metrics = source.evaluate()
             return metrics, source.example_values
         if not job.method.has_own_metrics:
-            return _validate_loss(collator, prepared.eval_sequences)
+            return _validate_loss(
+                collator, prepared.eval_sequences, shares_prefixes=trainer.plan.prefix_sharing is not None
+            )
         if job.method.rollout_config is None:
             return evaluate_objective(collator, prepared.eval_sequences)
 
@@ -187,7 +189,9 @@ def validate_initial_model(trainer: FinishedTrainer) -> dict[str, float]:
     return rename_scores(metrics, "base.")
 
 
-def _validate_loss(collator: MicroBatchCollator, rows: PackedDataset) -> tuple[dict[str, float], ExampleValues]:
+def _validate_loss(
+    collator: MicroBatchCollator, rows: PackedDataset, *, shares_prefixes: bool
+) -> tuple[dict[str, float], ExampleValues]:
     losses = list[tuple[float, int]]()
     with collator.policy.abort_points():
         loss = held_out_loss(
@@ -197,6 +201,7 @@ def _validate_loss(collator: MicroBatchCollator, rows: PackedDataset) -> tuple[d
             pad_token_id=collator.pad_token_id,
             device=collator.ctx.device,
             on_losses=losses.extend,
+            shares_prefixes=shares_prefixes,
         )
     return {"eval.loss": loss}, {"eval.loss": losses}
 

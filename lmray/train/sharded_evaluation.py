@@ -87,6 +87,7 @@ def _evaluate(
         cache=cache,
         losses_fn=partial(distributed_example_losses, shard=shard, all_reduce=parallel.all_reduce_tensor),
         decisions=make_decision_target(trainer, label, logprobs_fn),
+        shares_prefixes=trainer.plan.prefix_sharing is not None,
     )
 
 

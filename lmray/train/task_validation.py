@@ -138,6 +138,7 @@ class TaskValidator:
             cache=cache,
             losses_fn=partial(distributed_example_losses, shard=shard, all_reduce=all_reduce),
             decisions=decisions,
+            shares_prefixes=self._policy.prefix_sharing is not None,
         )
         return {name: float(value) for name, value in result.metrics.items()}
 

@@ -479,6 +479,7 @@ class Trainer:
                 on_losses=keep_example_losses,
                 on_last_losses=keep_last_losses,
                 token_losses_fn=token_losses_fn,
+                shares_prefixes=self.policy.prefix_sharing is not None,
             )
 
     def _is_save_due(self, step: int) -> bool:

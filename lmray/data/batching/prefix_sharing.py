@@ -19,6 +19,8 @@ from lmray.data.batching.batch import Batch
 from lmray.models.ops.prefix_tree import PrefixTree, TokenPath
 
 PadLength = Callable[[int], int]
+MIN_SAVING = 0.1
+"""By default, a micro-batch gets its tree if that saves this fraction of the tokens and of the estimated cost."""
 
 
 @dataclass(frozen=True)

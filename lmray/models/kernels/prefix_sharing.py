@@ -32,7 +32,7 @@ _NOISE_FIELD = re.compile(r"(attention_dropout|jitter_noise)$")
 """Config fields of noise that has no `Dropout` module."""
 
 
-def find_unsupported_reason(model: HFModel) -> str | None:
+def find_unsupported_reason(model: HFModel, *, is_training: bool = True) -> str | None:
     """The reason `model` with its adapter would give other results on a prefix tree, or None. Needs no weights."""
     base = unwrap_peft(model)
     text = model.config.get_text_config()
@@ -43,6 +43,8 @@ def find_unsupported_reason(model: HFModel) -> str | None:
         architecture = get_architecture(text.model_type)
     if not architecture.prefix_sharing or not type(base).__module__.startswith("transformers."):
         return f"it is not verified for the code of `{architecture.model_type}`"
+    if not is_training:  # nothing is drawn in evaluation mode
+        return None
     if fields := [name for name, value in vars(text).items() if value and _NOISE_FIELD.search(name)]:
         return f"the model's `{fields[0]}` is drawn for each example"
     if any(isinstance(module, torch.nn.Dropout) and module.p for module in get_language_model(model).modules()):

@@ -41,19 +41,25 @@ def estimate_flops(
     tokens = rows_per_step * row_tokens
     step = count_step_flops(shape, tokens=tokens, supervised=supervised, seq_length=row_tokens)
     validation = count_forward_flops(shape, tokens=data.eval_tokens)
-    passes = count_validations(job, steps)
-    if any(task.needs == "loss" for task in job.evaluate.tasks):
-        passes += job.evaluate.base
-        # The tuned model's loss is that of the last validation, unless the result has other weights.
-        passes += bool(job.train.load_best_model_at_end or job.method.prunes or job.quantize)
-    if any(task.needs in ("choices", "decisions", "pooling") for task in job.evaluate.tasks):
-        passes += 1 + job.evaluate.base
-    total = job.method.estimate_step_cost(steps) * step + passes * validation
+    total = job.method.estimate_step_cost(steps) * step + count_held_out_passes(job, steps) * validation
     if teacher is not None and (config := job.method.teacher_config):
         teacher_step = _count_teacher_flops(teacher, tokens=tokens, supervised=supervised, seq_length=row_tokens)
         step += teacher_step
         total += teacher_step * (min(steps, data.rows / rows_per_step) if config.is_cached else steps)
     return {"step": step, "eval": validation, "total": total, **count_token_flops(job, shape, data)}
+
+
+def count_held_out_passes(job: TrainJob, steps: int) -> int:
+    """The forward passes over the validation set, during training and in the final evaluation."""
+    needs = {task.needs for task in job.evaluate.tasks}
+    passes = count_validations(job, steps)
+    if "loss" in needs and "decisions" not in needs:  # decisions give the loss from their own pass
+        passes += job.evaluate.base
+        # The tuned model's loss is that of the last validation, unless the result has other weights.
+        passes += bool(job.train.load_best_model_at_end or job.method.prunes or job.quantize)
+    if needs & {"choices", "decisions", "pooling"}:
+        passes += 1 + job.evaluate.base
+    return passes
 
 
 def count_validations(job: TrainJob, steps: int) -> int:

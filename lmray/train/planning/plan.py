@@ -37,7 +37,13 @@ from lmray.train.planning.data_facts import (
     summarize_data,
 )
 from lmray.train.planning.disk import describe_disk, estimate_disk
-from lmray.train.planning.duration import count_step_flops, count_validations, estimate_flops
+from lmray.train.planning.duration import (
+    count_forward_flops,
+    count_held_out_passes,
+    count_step_flops,
+    count_validations,
+    estimate_flops,
+)
 from lmray.train.planning.episodes import check_episodes
 from lmray.train.planning.evaluation import check_decisions, check_evaluation_engine, plan_generation
 from lmray.train.planning.facts import DataFacts, Flops, ModelFacts
@@ -608,11 +614,16 @@ def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraini
     step_flops = plan.flops.step - saved_flops
     total_flops = plan.flops.total - job.method.estimate_step_cost(plan.steps) * saved_flops
 
+    # The validation rows are assumed to have as much in common as the training rows.
+    saved_eval_flops = count_forward_flops(shape, tokens=choice.saved_fraction * plan.data.eval_tokens)
+    eval_flops = plan.flops.eval - saved_eval_flops
+    total_flops -= count_held_out_passes(job, plan.steps) * saved_eval_flops
+
     return replace(
         plan,
         data=data,
         reasons={**plan.reasons, "prefix_sharing": reason},
-        flops=Flops(plan.flops, step=step_flops, total=total_flops),
+        flops=Flops(plan.flops, step=step_flops, eval=eval_flops, total=total_flops),
     )
 
 

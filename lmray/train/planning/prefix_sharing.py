@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from lmray.data.batching.batch import collate, flatten_sequences
-from lmray.data.batching.prefix_sharing import PrefixSharing
+from lmray.data.batching.prefix_sharing import MIN_SAVING, PrefixSharing
 from lmray.data.batching.sampler import ShuffleSampler
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -14,8 +14,6 @@ from lmray.models.kernels.prefix_sharing import MASKED_ATTENTION
 from lmray.models.shape import ModelShape
 from lmray.train.planning.prepare import PreparedTraining
 
-MIN_SAVING = 0.1
-"""`auto` uses the tree of a micro-batch if it saves this fraction of the tokens and of the estimated cost."""
 NUM_SAMPLED = 16
 """Micro-batches that the plan tries."""
 
