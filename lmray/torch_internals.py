@@ -121,6 +121,11 @@ cpu_flash_attention = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
 cpu_flash_attention_backward = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
 
 
+def compute_softmax_gradient(gradient: torch.Tensor, probabilities: torch.Tensor) -> torch.Tensor:
+    """The gradient of the scores of a softmax over the last dimension, from that of its `probabilities`."""
+    return torch._softmax_backward_data(gradient, probabilities, -1, probabilities.dtype)
+
+
 def pack_linear_weight(weight_OI: torch.Tensor) -> torch.Tensor:
     """The weight in oneDNN's blocked layout, for `apply_packed_linear`."""
     return torch.ops.mkldnn._reorder_linear_weight(weight_OI)

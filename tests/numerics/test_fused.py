@@ -91,7 +91,7 @@ def test_lora_linear(dtype):
 
 
 @both_types
-@pytest.mark.parametrize("lengths", [[7], [1, 1], [5, 9, 2, 9], [300, 4]], ids=str)
+@pytest.mark.parametrize("lengths", [[7], [1, 1], [5, 9, 2, 9], [128, 129], [300, 4]], ids=str)
 @pytest.mark.parametrize("heads", [(4, 4), (6, 2)], ids=["one to one", "grouped"])
 def test_packed_attention(dtype, lengths, heads):
     num_heads, num_kv_heads = heads
@@ -123,6 +123,19 @@ def test_packed_attention(dtype, lengths, heads):
         )
 
     check(ours, naive, [torch.randn(tokens, (num_heads + 2 * num_kv_heads) * width)], dtype)
+
+
+def test_short_attention_keeps_scores_that_bfloat16_would_round():
+    """Keys with a large common part, as a bias gives Qwen2's, have scores of thousands that differ by about one."""
+    qkv = torch.randn(12, 3, 8)
+    qkv[:, :2, 0] = 64.0
+    qkv = qkv.bfloat16()
+    angles = torch.ones(12, 8).bfloat16(), torch.zeros(12, 8).bfloat16()
+
+    found = packed_attention(qkv.flatten(1), angles, make_length_groups([12]), HeadLayout(1, 1, 0.5))
+    q, k, v = qkv.double().transpose(0, 1)[:, None]
+    expected = torch.nn.functional.scaled_dot_product_attention(q, k, v, is_causal=True, scale=0.5)[0]
+    assert (found - expected).abs().max() <= TOLERANCE[torch.bfloat16] * expected.abs().max()
 
 
 SHAPE = {

@@ -22,6 +22,7 @@ from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.kernels.prefix_sharing import find_unsupported_reason
 from lmray.models.kinds import get_model_kind
 from lmray.models.layers import enable_gradient_checkpointing
+from lmray.models.ops import packed_attention
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.testing.families import CONFIGS, PROCESSORS, WINDOW
@@ -107,14 +108,16 @@ def test_listed_architecture_is_exact(model_type):
     check_same_step(model, PrefixSharing(attention_cost=0.0), packs=packs)
 
 
-@pytest.mark.parametrize("kernels", ["fused", "sdpa", "eager"])
+@pytest.mark.parametrize("kernels", ["fused", "fused for long examples", "sdpa", "eager"])
 @pytest.mark.parametrize("rope", ["default", "dynamic"])
-def test_kernels_are_exact_with_gradient_checkpointing(kernels, rope):
+def test_kernels_are_exact_with_gradient_checkpointing(kernels, rope, monkeypatch):
+    if kernels == "fused for long examples":
+        monkeypatch.setattr(packed_attention, "MAX_SHORT_TOKENS", 0)
     config = AutoConfig.for_model("llama", **SMALL, max_position_embeddings=40)  # two examples are longer
     if rope == "dynamic":
         RopeScaling(rope_type="dynamic", factor=4.0).apply(config)
     model = make_model(config, attn_implementation="eager" if kernels == "eager" else "sdpa")
-    fused = FusedKernels(model) if kernels == "fused" else None
+    fused = FusedKernels(model) if kernels.startswith("fused") else None
     enable_gradient_checkpointing(model, fused and fused.reactivate)
     sharing = PrefixSharing(attention_cost=None if fused else 0.01, max_length=40 if rope == "dynamic" else None)
     check_same_step(model, sharing, fused=fused)

@@ -7,22 +7,25 @@ the half-split layout of `transformers`.
 In a prefix tree an example has queries for its own tokens only, and gathers the keys and values of its prefix. If the
 prefix is most of it, these queries run under a small mask.
 
+Short examples are attended with plain matmuls under such a mask, and keep their probabilities for the backward pass. For
+them, the fused kernel takes almost three times as long in bfloat16.
+
 Shapes: N tokens of all examples, H query heads, K key-value heads, D head size, T padded length of a group,
-B its examples, M their tokens.
+B its examples, M their tokens, Q = T H / K queries of a key-value head.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from typing import Any
 
 import numpy as np
 import torch
 
 from lmray.models.ops.prefix_tree import TokenPath
-from lmray.torch_internals import cpu_flash_attention, cpu_flash_attention_backward
+from lmray.torch_internals import compute_softmax_gradient, cpu_flash_attention, cpu_flash_attention_backward
 
 MIN_LENGTH_RATIO = 0.7
 """An example shorter than this fraction of its group's longest starts a new group."""
@@ -31,8 +34,10 @@ MIN_QUERY_RATIO = 0.5
 at least this fraction of the larger. Such queries are few."""
 LENGTH_MULTIPLE = 16
 """Group lengths are rounded up to a multiple of this, so that the kernel sees few shapes."""
+MAX_SHORT_TOKENS = 128
+"""Up to this length, the probabilities of a token take about as much memory as the output that the fused kernel keeps."""
 MAX_FLOAT32_BACKWARD_TOKENS = 384
-"""Up to this length the backward kernel is faster in float32: six times at 74 tokens, break-even at about 400."""
+"""Up to this length the backward kernel is faster in float32: break-even at about 400."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +73,11 @@ class LengthGroup:
     """All their tokens, shared prefixes included."""
     mask_B1TT: torch.Tensor | None
     """Added to the scores. None: attention is causal, and each query is in the place of its key."""
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the group is attended with plain matmuls."""
+        return self.mask_B1TT is not None and self.keys.length <= MAX_SHORT_TOKENS
 
 
 def make_length_groups(lengths: Sequence[int]) -> tuple[LengthGroup, ...]:
@@ -106,7 +116,7 @@ def _make_group(paths: Sequence[TokenPath]) -> LengthGroup:
     own = [path.indices[path.num_shared :] for path in paths]
     offsets = [path.num_shared for path in paths]
     keys = _make_padding([path.indices for path in paths], [0] * len(paths))
-    if not _needs_mask(paths[0]):
+    if not _needs_mask(paths[0]) and keys.length > MAX_SHORT_TOKENS:
         return LengthGroup(_make_padding(own, offsets) if any(offsets) else keys, keys, None)
     queries = _make_padding(own, [0] * len(paths))
     positions_B1T1 = torch.tensor(offsets).view(-1, 1, 1, 1) + torch.arange(queries.length)[:, None]
@@ -169,6 +179,37 @@ def _compute_gradients(
     return dq.reshape(q.shape), dk, dv
 
 
+def _attend_short(
+    q_BHTD: torch.Tensor, k_BKTD: torch.Tensor, v_BKTD: torch.Tensor, mask_B1TT: torch.Tensor, scale: float
+) -> tuple[torch.Tensor, list[torch.Tensor]]:
+    """The output, and what `_compute_short_gradients` needs. The heads that share a KV head act as further queries."""
+    q_BKQD = q_BHTD.reshape(len(q_BHTD), k_BKTD.shape[1], -1, q_BHTD.shape[-1])
+    k_BKTD = k_BKTD.contiguous()
+    v_BKTD = v_BKTD.contiguous()
+
+    # The scores are in float32, as in the fused kernel. Those of Qwen2 are so large that 16 bits would lose them.
+    scores_BKQT = q_BKQD.float() @ k_BKTD.float().mT
+    scores_BHTT = scores_BKQT.view(*q_BHTD.shape[:-1], -1)
+    torch.add(mask_B1TT, scores_BHTT, alpha=scale, out=scores_BHTT)
+    p_BKQT = scores_BKQT.softmax(-1).to(v_BKTD.dtype)
+
+    out_BHTD = (p_BKQT @ v_BKTD).view(q_BHTD.shape)
+    return out_BHTD, [q_BKQD, k_BKTD, v_BKTD, p_BKQT]
+
+
+def _compute_short_gradients(
+    dout_BHTD: torch.Tensor, saved: Sequence[torch.Tensor], scale: float
+) -> tuple[torch.Tensor, ...]:
+    """Gradients of q, k and v, from what `_attend_short` has saved."""
+    q_BKQD, k_BKTD, v_BKTD, p_BKQT = saved
+    dout_BKQD = dout_BHTD.reshape(q_BKQD.shape)
+    dv_BKTD = p_BKQT.mT @ dout_BKQD
+    dscores_BKQT = compute_softmax_gradient(dout_BKQD @ v_BKTD.mT, p_BKQT).mul_(scale)
+    dq_BKQD = dscores_BKQT @ k_BKTD
+    dk_BKTD = dscores_BKQT.mT @ q_BKQD
+    return dq_BKQD.view(dout_BHTD.shape), dk_BKTD, dv_BKTD
+
+
 class _PackedAttention(torch.autograd.Function):
     @staticmethod
     def forward(
@@ -185,16 +226,21 @@ class _PackedAttention(torch.autograd.Function):
         values = heads_NHD[:, num_rotated:]
         queries, keys = rotated.split([heads.num_heads, heads.num_kv_heads], dim=1)
         out_NHD = queries.new_zeros(queries.shape)  # a tree's padding is in no group
-        saved = []
+        saved_by_block = []
         for block in blocks:
             q = block.queries.pad(queries)
             k = block.keys.pad(keys)
             v = block.keys.pad(values)
             mask = block.mask_B1TT
-            out, lse = cpu_flash_attention(q, k, v, 0.0, mask is None, attn_mask=mask, scale=heads.scale)
+            if mask is not None and block.is_short:
+                out, saved = _attend_short(q, k, v, mask, heads.scale)
+            else:
+                out, lse = cpu_flash_attention(q, k, v, 0.0, mask is None, attn_mask=mask, scale=heads.scale)
+                saved = [q, k, v, out, lse]
             out_NHD.index_copy_(0, block.queries.tokens_M, block.queries.unpad(out))
-            saved += [q, k, v, out, lse]
-        ctx.save_for_backward(cos, sin, *saved)
+            saved_by_block.append(saved)
+        ctx.save_for_backward(cos, sin, *chain.from_iterable(saved_by_block))
+        ctx.bounds = list(pairwise(accumulate(map(len, saved_by_block), initial=0)))
         ctx.blocks = blocks
         ctx.heads = heads
         return out_NHD.flatten(1)
@@ -207,12 +253,16 @@ class _PackedAttention(torch.autograd.Function):
         dq_NHD = dout_NHD.new_zeros(dout_NHD.shape)
         shape = len(dout_NHD), heads.num_kv_heads, dout_NHD.shape[-1]
         dk_NKD, dv_NKD = (dout_NHD.new_zeros(shape, dtype=torch.float32) for _ in range(2))  # summed over examples
-        for index, block in enumerate(ctx.blocks):
-            *inputs, lse = saved[5 * index : 5 * index + 5]
-            inputs.insert(0, block.queries.pad(dout_NHD))
-            if block.queries.length <= MAX_FLOAT32_BACKWARD_TOKENS:
-                inputs = [tensor.float() for tensor in inputs]
-            dq, dk, dv = _compute_gradients(inputs, lse, block.mask_B1TT, heads)
+        for block, (start, stop) in zip(ctx.blocks, ctx.bounds, strict=True):
+            dout = block.queries.pad(dout_NHD)
+            if block.is_short:
+                dq, dk, dv = _compute_short_gradients(dout, saved[start:stop], heads.scale)
+            else:
+                *inputs, lse = saved[start:stop]
+                inputs.insert(0, dout)
+                if block.queries.length <= MAX_FLOAT32_BACKWARD_TOKENS:
+                    inputs = [tensor.float() for tensor in inputs]
+                dq, dk, dv = _compute_gradients(inputs, lse, block.mask_B1TT, heads)
             dq_NHD.index_copy_(0, block.queries.tokens_M, block.queries.unpad(dq).to(dq_NHD.dtype))
             dk_NKD.index_add_(0, block.keys.tokens_M, block.keys.unpad(dk).float())
             dv_NKD.index_add_(0, block.keys.tokens_M, block.keys.unpad(dv).float())
