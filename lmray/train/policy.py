@@ -56,7 +56,7 @@ from lmray.train.interrupts import fixed_abort_points, layer_abort_points
 from lmray.train.teacher import Teacher
 
 LossContext = Callable[[Batch], AbstractContextManager[object]]
-FUSED_MULTIPLE = 64
+FUSED_MULTIPLE = 16
 """The kernels of `lmray.models.kernels.fused` take one long row, which is padded to a multiple of this many tokens.
 That keeps the matmul shapes few, each of which is compiled, and pads less than `length_buckets.py` would."""
 MIN_LOSS_SCALE = 1.0
