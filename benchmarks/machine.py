@@ -10,6 +10,8 @@ from pathlib import Path
 
 import torch
 
+from lmray.torch_internals import multiply
+
 TYPES = ("float32", "bfloat16")
 SMALL_SIZE = 256
 
@@ -38,6 +40,6 @@ def gemm_flops(dtype: str, threads: int, *, size: int = 2048, seconds: float = 1
     end = time.perf_counter() + seconds
     while time.perf_counter() < end:
         start = time.perf_counter()
-        torch.mm(one, one)
+        multiply(one, one)
         best = min(best, time.perf_counter() - start)
     return 2 * size**3 / best

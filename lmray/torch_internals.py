@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import cache
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -28,6 +30,8 @@ ATTENTION_OPERATORS = (
     "aten::_scaled_dot_product_flash_attention_for_cpu",
 )
 """The names of the fused attention kernels."""
+MIN_ONEDNN_BYTES = 2**20
+"""For a smaller weight and few rows, a call of oneDNN costs more than its faster kernel saves."""
 
 
 # Modules
@@ -135,6 +139,21 @@ def apply_packed_linear(x_NI: torch.Tensor, packed: torch.Tensor, bias_O: torch.
     return torch.ops.mkldnn._linear_pointwise(x_NI, packed, bias_O, "none", [], "")
 
 
+def multiply(x_NI: torch.Tensor, weight_IO: torch.Tensor) -> torch.Tensor:
+    """`torch.mm`, for callers that need neither autograd nor autocast.
+
+    PyTorch multiplies float32 with MKL, which on an AMD processor with AVX-512 reaches half of oneDNN's speed."""
+    is_cpu_float32 = x_NI.is_cpu and x_NI.dtype == weight_IO.dtype == torch.float32
+    if is_cpu_float32 and len(x_NI) and weight_IO.nbytes >= MIN_ONEDNN_BYTES and _is_onednn_faster():
+        return apply_packed_linear(x_NI, weight_IO.T, None)  # it takes an ordinary weight too
+    return torch.mm(x_NI, weight_IO)
+
+
+@cache
+def _is_onednn_faster() -> bool:
+    return torch.backends.mkldnn.is_available() and has_mkl_and_avx512("AuthenticAMD")
+
+
 def raise_recompile_limit(limit: int) -> None:
     """Lets `torch.compile` make at least `limit` variants of a function."""
     config: Any = import_module("torch._dynamo.config")  # which takes a second
@@ -142,6 +161,14 @@ def raise_recompile_limit(limit: int) -> None:
 
 
 # Devices
+
+
+def has_mkl_and_avx512(vendor: str) -> bool:
+    """Whether MKL runs on a processor of `vendor` with AVX-512. MKL chooses its kernels by both."""
+    if not torch.backends.mkl.is_available() or torch.backends.cpu.get_cpu_capability() != "AVX512":
+        return False
+    cpuinfo = Path("/proc/cpuinfo")
+    return cpuinfo.is_file() and vendor in cpuinfo.read_text(encoding="utf-8")
 
 
 def has_onednn_bfloat16() -> bool:

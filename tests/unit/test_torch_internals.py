@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from importlib import import_module
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -165,3 +166,19 @@ def test_fsdp2_lists_the_parameters_that_a_module_shards(world):
     assert parameter.sharded_param is layer.weight
     assert callable(parameter.init_dtype_attrs)
     assert internals.list_fsdp_parameters(model) == []
+
+
+@pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="this PyTorch has no oneDNN")
+@pytest.mark.parametrize("num_rows", [0, 1, 40])
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_onednn_multiplies_as_torch_does(monkeypatch, num_rows, is_transposed):
+    monkeypatch.setattr(internals, "_is_onednn_faster", lambda: True)
+    # Sums of small integers are exact in any order. Both operands are parts of larger matrices, as in a LoRA group.
+    weight = torch.randint(-8, 8, (530, 520)).float()[:512]
+    weight = weight.T if is_transposed else weight
+    x = torch.randint(-8, 8, (num_rows, 600)).float()[:, : len(weight)]
+
+    with patch("torch.mm", wraps=torch.mm) as mm:
+        product = internals.multiply(x, weight)
+    assert mm.called == (num_rows == 0)
+    assert torch.equal(product, x @ weight)

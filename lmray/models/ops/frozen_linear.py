@@ -9,12 +9,11 @@ Shapes: N rows, I inputs, O outputs, T tiles, S outputs of a tile.
 from __future__ import annotations
 
 from functools import cache
-from pathlib import Path
 
 import torch
 import torch.nn.functional as F
 
-from lmray.torch_internals import apply_packed_linear, has_onednn_bfloat16, pack_linear_weight
+from lmray.torch_internals import apply_packed_linear, has_mkl_and_avx512, has_onednn_bfloat16, pack_linear_weight
 
 TILED_ROWS = range(4, 16)
 """For these numbers of rows, MKL's float32 matmul takes as long as if it read the whole weight once for every three
@@ -74,8 +73,5 @@ def _gains_from_tiles(weight_OI: torch.Tensor) -> bool:
 
 @cache
 def _has_intel_avx512_kernels() -> bool:
-    """Whether MKL runs the kernels on which tiles were measured. It chooses kernels by the processor's vendor too."""
-    if not torch.backends.mkl.is_available() or torch.backends.cpu.get_cpu_capability() != "AVX512":
-        return False
-    cpuinfo = Path("/proc/cpuinfo")
-    return cpuinfo.is_file() and "GenuineIntel" in cpuinfo.read_text(encoding="utf-8")
+    """Whether MKL runs the kernels on which tiles were measured."""
+    return has_mkl_and_avx512("GenuineIntel")

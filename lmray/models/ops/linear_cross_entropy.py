@@ -18,6 +18,8 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
+from lmray.torch_internals import multiply
+
 IGNORE_INDEX = -100
 """Target of a row that is excluded from the loss."""
 CHUNK_BYTES = {"cpu": 32 * 2**20, "cuda": 512 * 2**20}
@@ -104,7 +106,7 @@ def _iterate_chunks(
 
 def _shift_logits(hidden_MD: Tensor, weight_VD: Tensor, bias_V: Tensor | None) -> Tensor:
     """l - m in float32."""
-    logits_MV = torch.mm(hidden_MD, weight_VD.T) if bias_V is None else torch.addmm(bias_V, hidden_MD, weight_VD.T)
+    logits_MV = multiply(hidden_MD, weight_VD.T) if bias_V is None else torch.addmm(bias_V, hidden_MD, weight_VD.T)
     max_M1 = logits_MV.amax(-1, keepdim=True)
     return logits_MV.float().sub_(max_M1)
 
@@ -125,7 +127,7 @@ class _ChunkedLoss(torch.autograd.Function):
                 dbias_V += torch.mv(dlogits_MV.T, inv_sum_M1[:, 0])
             dlogits_cast_MV = dlogits_MV.to(weight_VD.dtype)
             if dhidden_ND is not None:
-                dhidden_ND[rows] = torch.mm(dlogits_cast_MV, weight_VD) * inv_sum_M1
+                dhidden_ND[rows] = multiply(dlogits_cast_MV, weight_VD) * inv_sum_M1
             if dweight_VD is not None:
                 dweight_VD += torch.mm(dlogits_cast_MV.T, (hidden_ND[rows] * inv_sum_M1).to(dlogits_cast_MV.dtype))
             del dlogits_MV, dlogits_cast_MV
@@ -156,7 +158,7 @@ class _UnreducedCrossEntropy(torch.autograd.Function):
         for rows, losses_M, dlogits_MV, inv_sum_M1 in _iterate_chunks(hidden_ND, weight_VD, bias_V, targets):
             losses.append(losses_M)
             if jacobian_ND is not None:
-                jacobian_ND[rows] = torch.mm(dlogits_MV.to(weight_VD.dtype), weight_VD) * inv_sum_M1
+                jacobian_ND[rows] = multiply(dlogits_MV.to(weight_VD.dtype), weight_VD) * inv_sum_M1
             del dlogits_MV
         ctx.save_for_backward(jacobian_ND)
         ctx.dtype = hidden_ND.dtype

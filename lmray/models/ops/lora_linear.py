@@ -15,6 +15,8 @@ from typing import Any
 
 import torch
 
+from lmray.torch_internals import multiply
+
 
 @dataclass(frozen=True)
 class LoraGroup:
@@ -36,7 +38,7 @@ class LoraGroup:
     def forward_base(self, x_NI: torch.Tensor) -> torch.Tensor:
         """Concatenated outputs of the frozen layers without LoRA, [N, O]."""
         weight_OI = self.stacked_MI[: self.num_outputs]
-        return torch.mm(x_NI, weight_OI.T) if self.bias_O is None else torch.addmm(self.bias_O, x_NI, weight_OI.T)
+        return multiply(x_NI, weight_OI.T) if self.bias_O is None else torch.addmm(self.bias_O, x_NI, weight_OI.T)
 
     def load_factors(self, factors: Sequence[torch.Tensor]) -> None:
         """Copies A_1, B_1, A_2, B_2, ... into the stacked matrices."""
@@ -80,7 +82,7 @@ class _LoraLinear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x_NI: torch.Tensor, group: LoraGroup, *factors: torch.Tensor) -> torch.Tensor:
         group.load_factors(factors)
-        both_NM = torch.mm(x_NI, group.stacked_MI.T)
+        both_NM = multiply(x_NI, group.stacked_MI.T)
         y_NO = both_NM[:, : group.num_outputs]
         u_NR = both_NM[:, group.num_outputs :]
         y_NO.addmm_(u_NR, group.block_diag_OR.T)
@@ -99,7 +101,7 @@ class _LoraLinear(torch.autograd.Function):
         du_NR = torch.mm(dy_NO, group.block_diag_OR)
         dx_NI = None
         if ctx.needs_input_grad[0]:
-            dx_NI = torch.mm(dy_NO, group.stacked_MI[: group.num_outputs])
+            dx_NI = multiply(dy_NO, group.stacked_MI[: group.num_outputs])
             dx_NI.addmm_(du_NR, group.stacked_MI[group.num_outputs :])
         da_RI = torch.mm(du_NR.T, x_NI)
         dblock_diag_OR = torch.mm(dy_NO.T, u_NR)

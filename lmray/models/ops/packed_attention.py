@@ -7,8 +7,8 @@ the half-split layout of `transformers`.
 In a prefix tree an example has queries for its own tokens only, and gathers the keys and values of its prefix. If the
 prefix is most of it, these queries run under a small mask.
 
-Short examples are attended with plain matmuls under such a mask, and keep their probabilities for the backward pass. For
-them, the fused kernel takes almost three times as long in bfloat16.
+Short examples are attended with plain matmuls under such a mask, and keep their probabilities for the backward pass.
+For them, the fused kernel takes almost three times as long in bfloat16.
 
 Shapes: N tokens of all examples, H query heads, K key-value heads, D head size, T padded length of a group,
 B its examples, M their tokens, Q = T H / K queries of a key-value head.
@@ -35,7 +35,7 @@ at least this fraction of the larger. Such queries are few."""
 LENGTH_MULTIPLE = 16
 """Group lengths are rounded up to a multiple of this, so that the kernel sees few shapes."""
 MAX_SHORT_TOKENS = 128
-"""Up to this length, the probabilities of a token take about as much memory as the output that the fused kernel keeps."""
+"""Up to this length, a token's probabilities take about the memory of the output that the fused kernel keeps."""
 MAX_FLOAT32_BACKWARD_TOKENS = 384
 """Up to this length the backward kernel is faster in float32: break-even at about 400."""
 

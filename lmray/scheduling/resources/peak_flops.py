@@ -69,13 +69,15 @@ def _measure_peak_flops(device: str, dtype: str, settings: object) -> float:
     """
     import torch
 
+    from lmray.torch_internals import multiply
+
     peak = 0.0
     for size in MATMUL_SIZES:
         matrix = torch.full((size, size), 0.01, dtype=getattr(torch, dtype), device=device)
         fastest_s = math.inf
         for _ in range(4):  # the first loads kernels
             started = time.perf_counter()
-            float((matrix @ matrix)[0, 0])  # reading a value synchronizes the device
+            float(multiply(matrix, matrix)[0, 0])  # reading a value synchronizes the device
             fastest_s = min(fastest_s, time.perf_counter() - started)
         peak = max(peak, 2 * size**3 / fastest_s)
         if fastest_s > MIN_MATMUL_S:
