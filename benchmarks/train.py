@@ -1,10 +1,11 @@
 """Training steps against the peers: real tokens/s and peak memory, LoRA r=8 on all linear layers, on the CPU.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench train [--data e2e] [--steps 14] [--rounds 3] [--contenders "lmray,TRL default"]
+                                              [--baseline CHECKOUT]
 
 All contenders take the same rows in the same order and supervise the same completions (TRL also the newline after each,
 which is why its first loss is lower). Real tokens are counted, padding is not. A step's time includes batching; the
-first two steps are warmup.
+first two steps are warmup. As in a run, lmray computes the rows' common system prompt once, except in `unshared`.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from environments import peer_python  # noqa: E402
 from machine import describe, gemm_speeds  # noqa: E402
 
 WARM_UP = 2
+BASELINE = " (baseline)"
 SYSTEM = "You are a helpful assistant."
 """Given in every row, so that no contender's template adds one of its own."""
 CONTENDERS: dict[str, tuple[str, dict[str, Any]]] = {
@@ -43,6 +45,7 @@ CONTENDERS: dict[str, tuple[str, dict[str, Any]]] = {
     "lmray run": ("lmray_run", {}),
     "lmray plain kernels": ("lmray", {"kernels": "plain"}),
     "lmray fp32": ("lmray", {"dtype": "float32"}),
+    "lmray fp32 unshared": ("lmray", {"dtype": "float32", "prefix_sharing": "off"}),
     "TRL default": ("trl", {}),
     "TRL fp32": ("trl", {"dtype": "float32", "bf16": False, "gradient_checkpointing": False}),
     "TRL bf16": ("trl", {"dtype": "bfloat16", "bf16": True, "gradient_checkpointing": False}),
@@ -53,8 +56,8 @@ CONTENDERS: dict[str, tuple[str, dict[str, Any]]] = {
     "LLaMA-Factory default": ("llamafactory", {}),
     "LLaMA-Factory bf16": ("llamafactory", {"bf16": True, "disable_gradient_checkpointing": True}),
 }
-"""Shown name -> framework and its options; options of lmray are the model's. `lmray run` is the whole command with its
-own Ray, the other contenders are their steps alone in one process."""
+"""Shown name -> framework and its options; lmray's are the model's, and `prefix_sharing`.
+`lmray run` is the whole command with its own Ray, the other contenders are their steps alone in one process."""
 
 
 @dataclass(frozen=True)
@@ -96,9 +99,11 @@ def _conversation(question: str, answer: str) -> list[dict[str, str]]:
 DATA = {"e2e": read_e2e, "pubmedqa": read_pubmedqa}
 
 
-def measure(name: str, settings: dict[str, Any], tokens: list[int]) -> Measured:
-    """One round of contender `name`; `tokens` are the real tokens of each step."""
-    framework, options = CONTENDERS[name]
+def measure(name: str, settings: dict[str, Any], tokens: list[int], baseline: Path | None = None) -> Measured:
+    """One round of contender `name`; `tokens` are the real tokens of each step. A name that ends with BASELINE runs the
+    code of that checkout."""
+    framework, options = CONTENDERS[name.removesuffix(BASELINE)]
+    checkout = baseline if name.endswith(BASELINE) else HERE.parent
     is_own = framework.startswith("lmray")
     python = Path(sys.executable) if is_own else peer_python(framework)
     threads = str(settings["threads"])
@@ -108,7 +113,7 @@ def measure(name: str, settings: dict[str, Any], tokens: list[int]) -> Measured:
     else:
         env.pop("OMP_WAIT_POLICY", None)  # `lmray bench` has set lmray's, which is slower on an idle machine
     env |= {"OMP_NUM_THREADS": threads, "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
-    env |= {"TOKENIZERS_PARALLELISM": "false", "PYTHONPATH": str(HERE.parent) if is_own else ""}
+    env |= {"TOKENIZERS_PARALLELISM": "false", "PYTHONPATH": str(checkout) if is_own else ""}
     script = HERE / "contenders" / f"{framework}_steps.py"
     with tempfile.NamedTemporaryFile("w", suffix=".json", encoding="utf-8") as file:
         json.dump(settings | {"options": options}, file)
@@ -165,6 +170,9 @@ def main() -> None:
     tokens = [sum(map(len, lengths[first : first + size])) for first in range(0, count, size)]
     supervised = sum(one.num_supervised for one in lengths) / sum(tokens)
     names = arguments.contenders.split(",") if arguments.contenders else list(CONTENDERS)
+    baseline = arguments.baseline and arguments.baseline.resolve()
+    if baseline:
+        names += [name + BASELINE for name in names if name.startswith("lmray")]
     with tempfile.TemporaryDirectory() as place:
         data = Path(place) / "bench.jsonl"
         data.write_text("".join(json.dumps({"messages": one}) + "\n" for one in conversations), encoding="utf-8")
@@ -173,7 +181,7 @@ def main() -> None:
         turns = Turns(arguments.rows, [arguments.data, arguments.steps, size, arguments.threads])
         for turn in range(arguments.rounds):
             for name in names:
-                one = turns.once(turn, name, lambda name=name: measure(name, settings, tokens))
+                one = turns.once(turn, name, lambda name=name: measure(name, settings, tokens, baseline))
                 print(f"round {turn + 1}  {name}: {one.tokens_per_s:.0f} tokens/s", file=sys.stderr, flush=True)
     found = {name: [turns.made[turn, name] for turn in range(arguments.rounds)] for name in names}
     flops = _flops_per_token(supervised)
@@ -229,7 +237,11 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--contenders", help=f"comma-separated, of: {', '.join(CONTENDERS)}")
     parser.add_argument("--rows", type=Path, help="JSON lines to append each measurement to, and to resume from")
     parser.add_argument("--out", type=Path, help="Markdown file to append the table to")
-    return parser.parse_args()
+    parser.add_argument("--baseline", type=Path, help="another checkout, which also runs each contender of lmray")
+    arguments = parser.parse_args()
+    if arguments.baseline and not (arguments.baseline / "lmray").is_dir():
+        parser.error(f"--baseline: {arguments.baseline} has no folder lmray/")
+    return arguments
 
 
 if __name__ == "__main__":

@@ -119,7 +119,7 @@ def bench(
             help="train, align, federate, serve, speculation, endpoint, autoscaling, soak, prune, prune-speed, "
             "prune-accuracy, sweep, sweep-grids, preparing, memory, rope, vision, little-data, convert, "
             "convert-parity, contention, console, calibration, embed, decide, defaults, defaults-grids, "
-            "submit, sharing",
+            "submit, sharing, job",
         ),
     ],
 ) -> None:
