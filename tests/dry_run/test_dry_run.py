@@ -19,6 +19,8 @@ import torch
 import yaml
 
 from lmray.config import dump
+from lmray.testing.jobs import write_jsonl
+from tests.dry_run.checks import EVALUATING_PHASES
 from tests.support.generated_jobs import LARGE_MODEL, LENGTHS, Generator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -239,6 +241,29 @@ def test_generated_job_stays_within_its_plan(gpu, num_rows, length, tmp_path, mo
     assert ("gradient_checkpointing=true" in plan["reasons"].get("settings", "")) == (gpu == "L4")
     assert "result and evaluation" in report["phases"]
     assert max(counts["peak_bytes"] for counts in report["phases"].values()) <= plan["memory_bytes"]["total"]
+
+
+def test_decisions_are_validated_and_scored_in_one_pass_with_shared_prefixes(tmp_path, record_property, pytestconfig):
+    """Each row has the same question and a short text, as a router's rows have."""
+    rows = [{"text": f"{number:03d} " + "ticket" * 4, "label": "ab"[number % 2]} for number in range(160)]
+    mapping = {"name": "decision", "instructions": "Which team handles this? " * 2, "choices": ["a", "b"]}
+    source = {"source": str(write_jsonl(tmp_path / "rows.jsonl", rows)), "mapping": mapping | {"list_choices": False}}
+    settings = [
+        f"data.train={json.dumps([source])}",
+        "data.eval.split=0.4",
+        "data.packing=false",
+        "data.max_length=256",
+    ]
+    settings += ["train.per_device_train_batch_size=8", 'evaluate.tasks=["loss", "decision"]']
+    settings += [] if pytestconfig.getoption("--full-size") else [f"--layers={NUM_LAYERS}"]
+
+    shared = run_module("tests.dry_run", "configs/train/sft-8b.yaml", *settings)
+    unshared = run_module("tests.dry_run", "configs/train/sft-8b.yaml", *settings, 'train.prefix_sharing="off"')
+    record_property("reports", json.dumps([shared, unshared]))
+    for phase in EVALUATING_PHASES:
+        counts = shared["phases"][phase]
+        assert counts["matmul_flops"] < 0.7 * unshared["phases"][phase]["matmul_flops"]
+        assert counts["num_syncs"] <= unshared["phases"][phase]["num_syncs"] and not counts["quadratic"]
 
 
 def test_every_gpu_training_config_has_a_case():
