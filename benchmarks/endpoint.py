@@ -1,14 +1,15 @@
 """An endpoint on Ray Serve: start-up, scale-up latency, CPU overhead outside the engine, and the cost of many adapters.
 
     lmray bench endpoint [--parts start,stream,lag,zero,cost,names,memory,store] [--model MODEL]
-        [--intervals 0,0.1] [--rounds 3] [--seconds 3] [--baseline FOLDER] [--storage URL]
+        [--intervals 0,0.1] [--rounds 3] [--seconds 3] [--loads chat,decision] [--baseline FOLDER] [--storage URL]
 
 start: from `lmray run` until `/ready` responds, for `--model` with one adapter on a local Ray, with the processes then
 running, their CPU time and the sum of their resident memory; medians. `--baseline`: another checkout, run in turns.
 stream: the CPU time of each process per token and per request, with `engine: vllm` on a stand-in that paces tokens like
 a GPU, 40 a second for each sequence, and with `--model`'s tokenizer. The loads are 4, 16 and 64 streams, short chats,
-long prompts with tools, and one-text embeddings, each for `--seconds`; for this checkout, `--baseline`, and a bare
-Ray Serve deployment that only forwards. It fails on an incomplete response, and counts 429s.
+decisions, long prompts with tools, and one-text embeddings, or those of `--loads`, each for `--seconds`; for this
+checkout, `--baseline`, and a bare Ray Serve deployment that only forwards. It fails on an incomplete response, and
+counts 429s.
 memory: of an in-process gateway over 100,000 requests. store: one sync of a key's rate limits, in a folder or in
 `--storage`.
 lag: from the start of a load of 8 clients until a second replica of the tiny model responds, minus that replica's own
@@ -40,6 +41,7 @@ import httpx
 import psutil
 import yaml
 from gateway.in_process import make_job, measure_memory, measure_store
+from gateway.loads import LOADS
 from gateway.startup import Startup, run_endpoint
 from gateway.stream import compare_streaming
 from machine import describe
@@ -228,12 +230,14 @@ def _measure_in_folder(label: str, measure: Callable[[Path], dict[str, float]]) 
 
 def main() -> None:
     available = (*SHIPPED_PARTS, *REPLICA_PARTS)
+    kinds = list(dict.fromkeys(load.kind for load in LOADS))
     parser = argparse.ArgumentParser(prog="lmray bench endpoint")
     parser.add_argument("--parts", default=",".join(available), help="default: %(default)s")
     parser.add_argument("--model", default=DEFAULT_MODEL)
     parser.add_argument("--intervals", default="0,0.1", help="of `http.stream_interval_s`, for the part `cost`")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3.0, help="of each load in a round, for the part `stream`")
+    parser.add_argument("--loads", default=",".join(kinds), help="for the part `stream`; default: %(default)s")
     parser.add_argument("--baseline", type=Path, help="a checkout to compare with, for the parts `start` and `stream`")
     parser.add_argument("--storage", help="a folder or bucket, for the part `store`")
     asked = parser.parse_args()
@@ -241,10 +245,13 @@ def main() -> None:
     if unknown := [part for part in parts if part not in available]:
         hint = "" if REPLICA_PARTS else "; lag, zero and cost need a clone of the repository"
         parser.error(f"--parts: found `{unknown[0]}`; allowed: {', '.join(available)}{hint}")
+    if unknown := [kind for kind in asked.loads.split(",") if kind not in kinds]:
+        parser.error(f"--loads: found `{unknown[0]}`; allowed: {', '.join(kinds)}")
     if asked.rounds < 1 or not 0 < asked.seconds <= MAX_SECONDS:
         parser.error(f"allowed: --rounds from 1 on, and --seconds above 0 and up to {MAX_SECONDS}")
     print(f"`{shlex.join(['lmray', 'bench', 'endpoint', *sys.argv[1:]])}`\n{describe(1)}\n")
-    comparisons = {"start": start, "stream": partial(compare_streaming, seconds=asked.seconds)}
+    loads = [load for load in LOADS if load.kind in asked.loads.split(",")]
+    comparisons = {"start": start, "stream": partial(compare_streaming, seconds=asked.seconds, loads=loads)}
     for part, compare in comparisons.items():
         if part in parts:
             checkouts = _prepare_checkouts(asked.baseline)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import math
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
@@ -19,8 +20,10 @@ EMBEDDER = "embedder"
 TEXT = " the boat and a net in his hand on our way to sea"
 """13 tokens. Prompts and completions repeat it."""
 SHORT_REPEATS = 14
+DECISION_REPEATS = 4
 LONG_REPEATS = 400
 NUM_TOOLS = 8
+CHOICES = ("billing", "network", "hardware", "software", "account", "shipping", "refund", "other")
 NUM_REPLY_TOKENS = 8
 """Of a completion that is not streamed."""
 ARRIVAL_SHARE = 0.2
@@ -32,7 +35,7 @@ MAX_REFUSALS = 30
 @dataclass(frozen=True)
 class Load:
     name: str
-    kind: Literal["stream", "chat", "agent", "embedding"]
+    kind: Literal["stream", "chat", "decision", "agent", "embedding"]
     num_clients: int
     """Each sends one stream, or other requests one after another."""
 
@@ -40,12 +43,17 @@ class Load:
     def unit(self) -> str:
         return "token" if self.kind == "stream" else "request"
 
+    @property
+    def path(self) -> str:
+        return {"embedding": "/v1/embeddings", "decision": "/v1/decisions"}.get(self.kind, "/v1/chat/completions")
+
 
 LOADS = (
     Load("4 streams", "stream", 4),
     Load("16 streams", "stream", 16),
     Load("64 streams", "stream", 64),
     Load("short chats", "chat", 16),
+    Load("decisions", "decision", 4),
     Load("long prompts with tools", "agent", 4),
     Load("one-text embeddings", "embedding", 16),
 )
@@ -74,6 +82,9 @@ def make_body(load: Load, number: int, *, num_stream_tokens: int) -> dict[str, A
     """The body of a request. `number` makes it a conversation of its own."""
     if load.kind == "embedding":
         return {"model": EMBEDDER, "input": [f"{number}{TEXT}"], "encoding_format": "base64"}
+    if load.kind == "decision":
+        question = {"type": "choice", "instructions": "Which team?", "choices": [{"value": one} for one in CHOICES]}
+        return {"model": CHAT_MODEL, "input": f"{number}{TEXT * DECISION_REPEATS}", "questions": [question]}
 
     messages = [{"role": "user", "content": f"{number}{TEXT * SHORT_REPEATS}"}]
     body = {"model": CHAT_MODEL, "messages": messages, "max_tokens": NUM_REPLY_TOKENS}
@@ -116,7 +127,7 @@ class Client:
 
         async def ask() -> None:
             self._num_sent += 1
-            await self._ask(make_body(load, self._num_sent, num_stream_tokens=num_stream_tokens), tally)
+            await self._ask(load, make_body(load, self._num_sent, num_stream_tokens=num_stream_tokens), tally)
 
         async def run_client(index: int) -> None:
             if load.kind == "stream":
@@ -128,9 +139,9 @@ class Client:
         await asyncio.gather(*(run_client(index) for index in range(load.num_clients)))
         return tally
 
-    async def _ask(self, body: dict[str, Any], tally: Tally) -> None:
+    async def _ask(self, load: Load, body: dict[str, Any], tally: Tally) -> None:
         """Repeats a refused request when the endpoint says so, as OpenAI's clients do."""
-        path = "/v1/embeddings" if "input" in body else "/v1/chat/completions"
+        path = load.path
         sent_s = time.monotonic()
         for _ in range(MAX_REFUSALS):
             async with self._session.post(path, json=body) as response:
@@ -154,12 +165,14 @@ class Client:
             if first_s is None and _get_text(part):
                 first_s = time.monotonic()
 
-        if "input" in body:
+        if "questions" in body:
+            check_decision(parts[0])
+        elif "input" in body:
             check_embedding(parts[0], self._pace)
         else:
             check_completion(parts, body["max_tokens"], self._pace)
         usage = parts[-1]["usage"]
-        tally.num_prompt_tokens += usage["prompt_tokens"]
+        tally.num_prompt_tokens += usage.get("prompt_tokens") or usage["input_tokens"]
         tally.num_tokens += usage.get("completion_tokens", 0)
         return first_s or time.monotonic()
 
@@ -189,6 +202,13 @@ def check_completion(parts: list[dict[str, Any]], num_tokens: int, pace: Pace) -
     expected = "".join(pace.tokens[position % len(pace.tokens)][1] for position in range(num_tokens))
     if text.replace(" ", "") != expected.replace(" ", ""):  # some tokenizers decode a lone token without its space
         raise IncompleteResponseError(f"a completion is {text!r}, not {expected!r}")
+
+
+def check_decision(response: dict[str, Any]) -> None:
+    """The stand-in finds all choices equally likely."""
+    found = [one["probability"] for answer in response["answers"] for one in answer["probabilities"]]
+    if len(found) != len(CHOICES) or not all(math.isclose(one, 1 / len(CHOICES), abs_tol=1e-3) for one in found):
+        raise IncompleteResponseError(f"a decision among {len(CHOICES)} choices has the probabilities {found}")
 
 
 def check_embedding(response: dict[str, Any], pace: Pace) -> None:

@@ -14,11 +14,13 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import aiohttp
+import httpx
 import uvloop
 import yaml
 from gateway.cpu import ENDPOINT_ROLES, ROLES, check_processes, read_cpu_s
 from gateway.loads import CHAT_MODEL, EMBEDDER, LOADS, TEXT, Client, Load, Tally
 from gateway.startup import run_endpoint
+from prometheus_client.parser import text_string_to_metric_families
 
 import lmray
 from lmray.cli.new import DEFAULT_EMBEDDER
@@ -56,7 +58,9 @@ the stand-in and the client. `per gateway core`: tokens or requests per second o
 streaming, TTFT is the time to the response."""
 
 
-def compare_streaming(root: Path, *, model: str, checkouts: Mapping[str, Path], rounds: int, seconds: float) -> None:
+def compare_streaming(
+    root: Path, *, model: str, checkouts: Mapping[str, Path], rounds: int, seconds: float, loads: Sequence[Load]
+) -> None:
     """Prints a table for each load, with a row for an endpoint from each checkout and for the bare deployment."""
     folder = _prepare_model(root / "model", model)
     pace = _make_pace(folder)
@@ -68,20 +72,39 @@ def compare_streaming(root: Path, *, model: str, checkouts: Mapping[str, Path], 
             job_file = _write_job(root / f"endpoint-{number}", folder, python)
             with run_endpoint(job_file, checkout) as startup:
                 print(f"{name}: behind {check_processes(ROLES)}, ready after {startup.seconds:.0f} s", flush=True)
-                results[name] = uvloop.run(_measure(startup.url, pace, rounds=rounds, seconds=seconds))
+                results[name] = uvloop.run(_measure(startup.url, pace, loads, rounds=rounds, seconds=seconds))
+                check_keys_and_metrics(startup.url, loads)
 
         with _run_bare(_write_job(root / "bare", folder, python), python) as url:
             print(f"{BARE}: behind {check_processes(('proxy', 'gateway'))}", flush=True)
-            results[BARE] = uvloop.run(_measure(url, pace, rounds=rounds, seconds=seconds))
+            results[BARE] = uvloop.run(_measure(url, pace, loads, rounds=rounds, seconds=seconds))
     finally:
         if results:  # minutes of measurements outlast a failure of a later endpoint
-            _print_tables(results)
+            _print_tables(results, loads)
 
 
-def _print_tables(results: Mapping[str, Rounds]) -> None:
+def _print_tables(results: Mapping[str, Rounds], loads: Sequence[Load]) -> None:
     print(f"\n{LEGEND}\n\n{format_table(IDLE, 'second', results)}")
-    for load in LOADS:
+    for load in loads:
         print(f"\n{format_table(load.name, load.unit, results)}", flush=True)
+
+
+def check_keys_and_metrics(url: str, loads: Sequence[Load]) -> None:
+    """Exits unless the routes of `loads` require a key, and the metrics have counted their requests under it."""
+    with httpx.Client(base_url=url, timeout=START_TIMEOUT_S, trust_env=False) as client:
+        page = client.get("/metrics", headers={"authorization": f"Bearer {KEY}"}).raise_for_status().text
+        counted = {
+            sample.labels["path"]
+            for family in text_string_to_metric_families(page)
+            for sample in family.samples
+            if sample.name == "lmray_serve_requests_total" and sample.labels["key"] == KEY
+        }
+        for load in loads:
+            status = client.post(load.path, json={}).status_code
+            if status != 401:
+                raise SystemExit(f"{load.path}: a request without a key got HTTP {status}, not 401")
+            if load.path not in counted:
+                raise SystemExit(f"{load.path}: the metrics have no request of the key `{KEY}`")
 
 
 def _prepare_model(folder: Path, source: str) -> Path:
@@ -107,7 +130,7 @@ def _make_pace(model: Path) -> Pace:
 def _write_job(folder: Path, model: Path, python: Path) -> Path:
     """One endpoint for all loads, with one gateway, one replica of each model, and a key with rate limits."""
     folder.mkdir()
-    keys = [{"name": KEY, "sha256": hashlib.sha256(KEY.encode()).hexdigest(), **LIMITS}]
+    keys = [{"name": KEY, "sha256": hashlib.sha256(KEY.encode()).hexdigest(), "metrics": True, **LIMITS}]
     (folder / "keys.yaml").write_text(yaml.safe_dump({"keys": keys}), encoding="utf-8")
 
     engine = {"name": "vllm", "python": str(python), "max_batch_size": MAX_BATCH_SIZE, "max_adapters": 0}
@@ -142,28 +165,28 @@ def _run_bare(job_file: Path, python: Path) -> Iterator[str]:
         yield startup.url
 
 
-async def _measure(url: str, pace: Pace, *, rounds: int, seconds: float) -> Rounds:
+async def _measure(url: str, pace: Pace, loads: Sequence[Load], *, rounds: int, seconds: float) -> Rounds:
     headers = {"authorization": f"Bearer {KEY}"}
     async with aiohttp.ClientSession(url, headers=headers, connector=aiohttp.TCPConnector(limit=0)) as session:
         client = Client(session, pace)
-        for load in LOADS:
+        for load in LOADS:  # all, since an endpoint is ready while its other model still starts
             await client.send(load, WARM_UP_S)
 
         results = []
         for number in range(rounds):
-            results.append(await _measure_round(client, seconds))
+            results.append(await _measure_round(client, loads, seconds))
             print(f"round {number + 1} of {rounds}", file=sys.stderr, flush=True)
         return results
 
 
-async def _measure_round(client: Client, seconds: float) -> dict[str, Figures]:
+async def _measure_round(client: Client, loads: Sequence[Load], seconds: float) -> dict[str, Figures]:
     stopwatch = Stopwatch()
     await asyncio.sleep(IDLE_S)
     wall_s, cpu_s = stopwatch.read()
     found = {IDLE: divide_cpu(cpu_s, wall_s)}
     idle_cores = found[IDLE]["sum"] / 1000
 
-    for load in LOADS:
+    for load in loads:
         stopwatch = Stopwatch()
         tally = await client.send(load, seconds)
         wall_s, cpu_s = stopwatch.read()
@@ -207,7 +230,8 @@ def compute_figures(load: Load, tally: Tally, cpu_s: Figures, *, wall_s: float, 
 
 
 def format_table(load: str, unit: str, results: Mapping[str, Rounds]) -> str:
-    """A Markdown table of the medians of `load` for each endpoint, and their ratios to the baseline's."""
+    """A Markdown table of the medians of `load` for each endpoint, and their ratios to the baseline's and to the bare
+    deployment's."""
     medians = {}
     rows = []
     for name, rounds in results.items():
@@ -217,10 +241,10 @@ def format_table(load: str, unit: str, results: Mapping[str, Rounds]) -> str:
         cells["sum"] += f" ({_format_number(min(sums))} to {_format_number(max(sums))})"
         rows.append([name, *cells.values()])
 
-    if BASELINE in medians:
+    for reference in (BASELINE, BARE):
         for name in results:
-            if name != BASELINE:
-                rows.append([f"{name} / {BASELINE}", *_format_ratios(medians[name], medians[BASELINE])])
+            if reference in medians and name not in (reference, BARE):
+                rows.append([f"{name} / {reference}", *_format_ratios(medians[name], medians[reference])])
 
     columns = list(next(iter(medians.values())))
     header = [f"{load}: CPU ms per {unit}", *columns]

@@ -174,7 +174,7 @@ class Scheduler:
 
 
 class Server:
-    """vLLM's routes. lmray's engine sends token ids; the chat route is for clients that have no lmray before it."""
+    """vLLM's routes. lmray's engine sends token ids; chats and decisions are for clients without lmray before it."""
 
     def __init__(self, pace: Pace, *, name: str, max_num_seqs: int, max_model_len: int):
         self._pace = pace
@@ -191,6 +191,7 @@ class Server:
         app.router.add_get("/v1/models", self._list_models)
         app.router.add_post("/v1/completions", self._complete)
         app.router.add_post("/v1/chat/completions", self._complete)
+        app.router.add_post("/v1/decisions", self._decide)
         app.router.add_post("/v1/embeddings", self._embed)
         app.router.add_post("/v1/load_lora_adapter", self._load_adapter)
         app.router.add_post("/v1/unload_lora_adapter", self._unload_adapter)
@@ -250,6 +251,23 @@ class Server:
         data = [{"index": index, "object": "embedding", "embedding": embedding} for index in range(len(inputs))]
         usage = _make_usage(sum(sequence.num_prompt_tokens for sequence in sequences), 0)
         return web.json_response({"object": "list", "model": body["model"], "data": data, "usage": usage})
+
+    async def _decide(self, http: web.Request) -> web.Response:
+        """Takes questions of the type `choice`."""
+        body = await http.json()
+        questions = body["questions"]
+        sequences = [Sequence(_count_tokens(json.dumps([one, body["input"]])), max_tokens=1) for one in questions]
+        with self._scheduler.submit(*sequences):
+            for sequence in sequences:
+                await sequence.outputs.get()
+
+        answers = []
+        for question in questions:
+            choices = question["choices"]
+            probabilities = [{"value": choice["value"], "probability": 1 / len(choices)} for choice in choices]
+            answers.append({"type": "choice", "choice": choices[0]["value"], "probabilities": probabilities})
+        usage = {"input_tokens": sum(one.num_prompt_tokens for one in sequences), "output_tokens": len(sequences)}
+        return web.json_response({"model": body["model"], "answers": answers, "usage": usage})
 
     async def _complete(self, http: web.Request) -> web.StreamResponse:
         body = await http.json()

@@ -41,7 +41,9 @@ def send(load: loads.Load, *, pace: Pace = PACE, statuses: tuple[int, ...] = ())
     return asyncio.run(main())
 
 
-@pytest.mark.parametrize(("kind", "num_tokens"), [("stream", 5), ("chat", 8), ("agent", 8), ("embedding", 0)])
+@pytest.mark.parametrize(
+    ("kind", "num_tokens"), [("stream", 5), ("chat", 8), ("decision", 0), ("agent", 8), ("embedding", 0)]
+)
 def test_client_counts_tokens_and_repeats_refused_requests(kind, num_tokens):
     tally = send(loads.Load(kind, kind, 3), statuses=(429, 429))
     assert (tally.num_requests, tally.num_tokens, tally.num_refused) == (3, 3 * num_tokens, 2)
@@ -54,6 +56,13 @@ def test_client_fails_on_an_error_or_another_response():
         send(replace(STREAMS, num_clients=1), pace=replace(PACE, tokens=((1, "x"),)))
     with pytest.raises(loads.IncompleteResponseError, match="384"):
         send(loads.Load("", "embedding", 1), pace=replace(PACE, embedding_size=3))
+
+
+@pytest.mark.parametrize("probabilities", [[], [0.5, 0.5], [1.0] + [0.0] * 7])
+def test_client_fails_on_another_decision(probabilities):
+    answer = {"probabilities": [{"probability": one} for one in probabilities]}
+    with pytest.raises(loads.IncompleteResponseError, match="8 choices"):
+        loads.check_decision({"answers": [answer]})
 
 
 def test_chunk_may_hold_several_tokens_but_none_may_be_missing():
@@ -104,3 +113,8 @@ def test_table_has_times_per_token_and_ratios_to_the_baseline():
     assert (new["per gateway core"], new["TTFT p50 ms"], new["429s"]) == ("2,000", "200", "1")
     ratios = dict(zip(header, ratios, strict=True))
     assert (ratios["sum"], ratios["per gateway core"], ratios["replica"]) == ("0.25", "7.00", "")
+
+    results[stream.BARE] = [measure(1.5)]
+    rows = [line.split(" | ") for line in stream.format_table("streams", "token", results).splitlines()[5:]]
+    expected = {"new / baseline": "0.25", "new / bare Ray Serve": "0.50", "baseline / bare Ray Serve": "2.00"}
+    assert {row[0].removeprefix("| "): row[header.index("sum") - 1] for row in rows} == expected
