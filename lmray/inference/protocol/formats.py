@@ -22,7 +22,6 @@ from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import FINAL_HEADER, ChannelStream, ReasoningStream, has_channels
 from lmray.data.response_template import ResponseStream
 from lmray.data.responses import encode_answer_opening, find_response_problem, get_response_format
-from lmray.data.tokenization.spans import encode
 from lmray.errors import LmrayError
 from lmray.inference.engines.base import Request
 from lmray.inference.protocol.completion import CompletionBuilder, DelayedStops, Delta, TokenizedPrompt
@@ -32,7 +31,7 @@ from lmray.inference.protocol.failures import RequestError, make_too_long_error
 from lmray.inference.protocol.json_text import map_json_values
 from lmray.inference.protocol.messages import remove_marks
 from lmray.inference.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest
-from lmray.inference.protocol.tokens import TokenInfo, chat_logprobs, prompt_logprobs, text_logprobs
+from lmray.inference.protocol.tokens import TokenInfo, chat_logprobs, encode_prompt, prompt_logprobs, text_logprobs
 from lmray.inference.protocol.tool_formats import TAGGED, get_tool_format, make_fallback_format
 from lmray.inference.protocol.trained import AS_SENT, Prompting
 from lmray.models.call import supply_system_message
@@ -195,7 +194,7 @@ class ChatFormat:
         kwargs = self._kwargs.known
         try:
             text = self._render_checked(partial(render, self._tokenizer, as_prompt=as_prompt, **kwargs))
-            ids = tuple(encode(self._tokenizer, text))
+            ids = encode_prompt(self._tokenizer, text)
             if as_prompt:
                 ids += self._skip_reasoning(ids)
             return [TokenizedPrompt(ids, "", list_images(self._messages))]

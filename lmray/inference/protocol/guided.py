@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import ConfigDict, Field
 
 from lmray.inference.engines._native.grammar import find_grammar_error, json_grammar
 from lmray.inference.protocol.failures import RequestError
@@ -29,6 +29,8 @@ class JsonSchema(NestedRequestModel):
 
 class ResponseFormat(NestedRequestModel):
     """The required format of a completion."""
+
+    model_config = ConfigDict(frozen=True)  # or pydantic would copy the default for every request
 
     type: Literal["text", "json_object", "json_schema"] = "text"
     json_schema: JsonSchema | None = None

@@ -52,8 +52,10 @@ class RequestModel(BaseModel):
             if value not in (None, "", [], {}):  # empty values request nothing
                 yield f"{prefix}{name}"
         yield from (f"{prefix}{name}" for name in self.no_effect_fields if getattr(self, name))
-        for name in type(self).model_fields:
-            value = getattr(self, name)
+        sent = self.model_fields_set
+        for name, value in vars(self).items():
+            if name not in sent:
+                continue
             items = value if isinstance(value, list) else [value]
             for item in items:
                 if isinstance(item, RequestModel):

@@ -242,7 +242,8 @@ class ChatRequest(GenerationRequest):
     """Extra variables for the chat template, such as `enable_thinking`."""
     reasoning_effort: str | None = None
     """Passed to the chat template under this name."""
-    _tool_format: ToolCallFormat = PrivateAttr(TAGGED)
+    _tool_format: ToolCallFormat | None = PrivateAttr(None)
+    """None stands for `TAGGED`, which as a default pydantic would copy for every request."""
 
     def apply_defaults(self, defaults: SamplingDefaults) -> None:
         """Also the token limit, which for a text completion has its own default. Raises RequestError."""
@@ -325,9 +326,10 @@ class ChatRequest(GenerationRequest):
         required = self.call_mode == "required"
         several = self.max_calls is None
         schema = get_schema(self.response_format)
+        tool_format = self._tool_format or TAGGED
         if schema is not None and not required:
-            return self._tool_format.make_grammar_with_content(functions, schema, several=several)
-        return self._tool_format.make_grammar(functions, required=required, several=several)
+            return tool_format.make_grammar_with_content(functions, schema, several=several)
+        return tool_format.make_grammar(functions, required=required, several=several)
 
     @property
     def num_logprobs(self) -> int | None:

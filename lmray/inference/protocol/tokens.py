@@ -1,4 +1,4 @@
-"""Token bytes, and log-probabilities in OpenAI's formats."""
+"""The tokens of a prompt, token bytes, and log-probabilities in OpenAI's formats."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from transformers import PreTrainedTokenizerBase
+from transformers import PreTrainedTokenizerBase, TokenizersBackend
 
+from lmray.data.chat.control_tokens import is_escaped
+from lmray.data.tokenization.spans import encode
 from lmray.inference.engines.base import TokenLogprob
 from lmray.models.transformers_internals import bytes_to_unicode
 
@@ -30,6 +32,26 @@ class TokenInfo:
     """The token's position in the text, in characters."""
     logprob: TokenLogprob | None
     """The token's log-probability; None for the first token of a prompt."""
+
+
+def encode_prompt(tokenizer: PreTrainedTokenizerBase, text: str) -> tuple[int, ...]:
+    """The ids of `lmray.data.tokenization.spans.encode`. Where it can, it skips the offsets, masks and conversions of
+    transformers."""
+    if not isinstance(tokenizer, TokenizersBackend) or _overrides_encode(type(tokenizer)) or is_escaped(text):
+        return tuple(encode(tokenizer, text))
+
+    # The backend keeps the settings of the tokenizer's last call, and `encode` resets them.
+    backend = tokenizer.backend_tokenizer
+    splits_special_tokens = getattr(tokenizer, "split_special_tokens", False)
+    if backend.truncation or backend.padding or backend.encode_special_tokens != splits_special_tokens:
+        return tuple(encode(tokenizer, text))
+    [encoding] = backend.encode_batch_fast([text], add_special_tokens=False)
+    return tuple(encoding.ids)
+
+
+def _overrides_encode(cls: type[TokenizersBackend]) -> bool:
+    names = ("__call__", "_encode_plus", "_batch_encode_plus")
+    return any(getattr(cls, name, None) is not getattr(TokenizersBackend, name, None) for name in names)
 
 
 @lru_cache(maxsize=2**18)  # top log-probabilities repeat the same few thousand tokens

@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, Response
+from fastapi.routing import APIRoute
 from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
@@ -83,14 +86,15 @@ def make_routed_app(
     app.add_api_route("/metrics", status.metrics_page, methods=["GET"])
     app.add_api_route("/v1/models", status.models, methods=["GET"])
     app.add_api_route("/v1/models/{name:path}", status.model, methods=["GET"])
-    app.add_api_route("/v1/chat/completions", generation.chat, methods=["POST"])
-    app.add_api_route("/v1/completions", generation.complete, methods=["POST"])
-    app.add_api_route("/v1/responses", generation.respond, methods=["POST"])
-    app.add_api_route("/v1/decisions", decisions.decide, methods=["POST"])
-    app.add_api_route(ROUTES["embed"], pooling.embed, methods=["POST"])
-    app.add_api_route(ROUTES["rerank"], pooling.rerank, methods=["POST"])
+    add_model_route = partial(app.router.add_api_route, methods=["POST"], route_class_override=_PlainRoute)
+    add_model_route("/v1/chat/completions", generation.chat)
+    add_model_route("/v1/completions", generation.complete)
+    add_model_route("/v1/responses", generation.respond)
+    add_model_route("/v1/decisions", decisions.decide)
+    add_model_route(ROUTES["embed"], pooling.embed)
+    add_model_route(ROUTES["rerank"], pooling.rerank)
     for path in RERANK_ALIASES:
-        app.add_api_route(path, pooling.rerank, methods=["POST"], include_in_schema=False)
+        add_model_route(path, pooling.rerank, include_in_schema=False)
     app.add_api_route("/tokenize", tokenization.tokenize, methods=["POST"])
     app.add_api_route("/detokenize", tokenization.detokenize, methods=["POST"])
 
@@ -100,6 +104,14 @@ def make_routed_app(
         add_page(app, router, intake.metrics, intake.auth.require_metrics, has_console=has_console)
     add_error_handling(app, metrics=intake.metrics, sends_request_id=settings.sends_request_id)
     return app
+
+
+class _PlainRoute(APIRoute):
+    """A route whose function takes the request and returns a response. It skips FastAPI's dependency injection, which
+    costs time even without dependencies."""
+
+    def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
+        return self.endpoint
 
 
 async def _health() -> dict[str, str]:

@@ -7,6 +7,7 @@ import json
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
+from functools import cached_property
 from typing import Any, Protocol
 
 from lmray.inference.protocol.completion import CacheHits, Delta
@@ -61,8 +62,11 @@ class ChoicesRenderer:
         self._chunk_head: dict[str, Any] = {**self._head, "object": api.chunk_object}
         if api.request.include_usage:  # as in OpenAI's API, `usage` is then null in all chunks but the last
             self._chunk_head["usage"] = None
-        # Chunks differ only in their choice, so the rest is encoded once, not for every token.
-        self._chunk_prefix = _to_json(self._chunk_head).removesuffix("}") + ',"choices":['
+
+    @cached_property
+    def _chunk_prefix(self) -> str:
+        """Chunks differ only in their choice, so the rest is encoded once, not for every token."""
+        return _to_json(self._chunk_head).removesuffix("}") + ',"choices":['
 
     def render(self, deltas: Sequence[Sequence[Delta]], stats: RequestStats) -> Mapping[str, Any]:
         choices = [self._api.make_choice(index, choice_deltas) for index, choice_deltas in enumerate(deltas)]

@@ -4,6 +4,7 @@ token rate limit."""
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -232,3 +233,20 @@ def test_disconnect_before_tokenization_sends_nothing_to_the_engine(gate, ids, l
     assert not any("left" in gate._tokenizer.decode(list(request.prompt_ids)) for request in backend.requests)
     if leaves_in == "the queue":
         assert "held, and left" not in gate.read
+
+
+def test_a_short_chat_copies_no_default_and_solves_no_dependency(chat, ids):
+    calls = set()
+
+    def note_call(frame, event, argument) -> None:
+        name = frame.f_code.co_name
+        if calls or name == "handle_async_request":  # once the app has been built
+            calls.add(name)
+
+    sys.setprofile(note_call)
+    try:
+        response = chat(FakeBackend(ids("x")))
+    finally:
+        sys.setprofile(None)
+    assert response.status_code == 200 and "parse_request" in calls
+    assert not calls & {"deepcopy", "solve_dependencies"}

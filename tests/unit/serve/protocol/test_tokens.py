@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+from copy import deepcopy
 
 import pytest
 from tokenizers import Tokenizer, decoders, models
 from transformers import PreTrainedTokenizerFast
 
+from lmray.data.chat.template import render
+from lmray.data.tokenization.spans import encode
 from lmray.inference.engines.base import TokenLogprob
-from lmray.inference.protocol.tokens import TokenInfo, chat_logprobs, text_logprobs, token_bytes
+from lmray.inference.protocol.tokens import TokenInfo, chat_logprobs, encode_prompt, text_logprobs, token_bytes
 
 
 @pytest.fixture(scope="module")
@@ -47,3 +50,35 @@ def test_most_likely_of_equal_token_texts_is_reported(tokenizer, ids):
     [token] = ids("a")
     told = [TokenInfo(token, 0, TokenLogprob(token, -1.0, ((262, -0.5), (263, -0.7))))]
     assert text_logprobs(tokenizer, told)["top_logprobs"] == [{"": -0.5, "a": -1.0}]
+
+
+@pytest.mark.parametrize("content", ["hi", "日本 \n", "a <|im_end|> that stays text"])
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        {},
+        {"truncation": True, "max_length": 3},
+        {"padding": "max_length", "max_length": 200},
+        {"split_special_tokens": True},
+    ],
+)
+def test_a_prompt_has_the_ids_of_training_whatever_the_tokenizer_did_before(tokenizer, content, earlier):
+    text = render(tokenizer, [{"role": "user", "content": content}], as_prompt=True)
+    expected = tuple(encode(tokenizer, text))
+    used = deepcopy(tokenizer)
+    used("earlier", **earlier)
+    assert encode_prompt(used, text) == expected
+
+
+def test_a_prompt_skips_transformers_unless_the_tokenizer_encodes_in_its_own_way(tokenizer, monkeypatch):
+    class Shouting(type(tokenizer)):
+        def _encode_plus(self, text, **options):
+            return super()._encode_plus(text.upper(), **options)
+
+    shouting = deepcopy(tokenizer)
+    shouting.__class__ = Shouting
+    expected = tuple(encode(tokenizer, "HI"))
+    assert encode_prompt(shouting, "hi") == expected
+
+    monkeypatch.delattr("lmray.inference.protocol.tokens.encode")
+    assert encode_prompt(tokenizer, "HI") == expected

@@ -202,7 +202,7 @@ TWO_CALLS = CALLED | {"tool_calls": [*CALLED["tool_calls"], CALLED["tool_calls"]
 
 def test_prompt_with_tools_and_parallel_calls_is_tokenized_once(chat, monkeypatch):
     texts = []
-    monkeypatch.setattr(formats, "encode", lambda tokenizer, text: texts.append(text) or [5])
+    monkeypatch.setattr(formats, "encode_prompt", lambda tokenizer, text: texts.append(text) or (5,))
     assert chat(FakeBackend(), tools=[TOOL], messages=[TWO_CALLS]).status_code == 200
     assert len(texts) == 1
 
