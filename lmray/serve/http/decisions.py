@@ -17,7 +17,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from fastapi import Request
 from fastapi.responses import Response
@@ -48,6 +48,26 @@ from lmray.serve.models.questions import is_artifact_version
 
 MAX_ROUNDS = 3
 """How often the replicas are asked while the version that answers has another prompt than it was given."""
+MAX_CACHED_QUESTIONS = 256
+MAX_CACHED_BYTES = 16_384
+"""The questions of a longer body are posed anew for each request."""
+
+
+@dataclass(frozen=True)
+class _Posed:
+    """The questions of a request as one version gets them, whatever the input. The fields are those of `_Prompts`."""
+
+    trained: PosedQuestion | None
+    prompts: list[DecisionPrompt]
+    readings: list[tuple[int, Sequence[int]]]
+
+
+class _PosedKey(NamedTuple):
+    model: str
+    version: str | None
+    key: str
+    """The API key's name. As with the prefix cache, timing must not show what another key has asked."""
+    questions: tuple[Question, ...]
 
 
 @dataclass(frozen=True)
@@ -72,6 +92,8 @@ class DecisionRoutes:
     def __init__(self, intake: Intake, settings: GatewaySettings):
         self._intake = intake
         self._settings = settings
+        self._posed: dict[_PosedKey, _Posed] = {}
+        """An app repeats its questions, and posing them takes longer than encoding a short input."""
 
     async def decide(self, http: Request) -> Response:
         key, charge_prompt = await self._intake.admit(http)
@@ -95,7 +117,11 @@ class DecisionRoutes:
         else:
             _check_language_model(route)
             decision = _Decision(http, self._intake, request, route, tokenizers)
-            prompts = await self._intake.run_in_thread(http, decision.prepare)
+            # Filters have to see every request, since they count their matches.
+            if len(content) <= MAX_CACHED_BYTES and not route.model.settings.filters:
+                prompts = await decision.prepare_cached(self._posed)
+            else:
+                prompts = await self._intake.run_in_thread(http, decision.prepare)
             await charge_prompt(sum(map(len, prompts.ids)))
             body = await decision.answer(prompts)
             version = decision.version
@@ -187,7 +213,25 @@ class _Decision:
     def prepare(self) -> _Prompts:
         """Filters the input, and builds the prompts for the expected version. Blocks."""
         self._text = self._filters.filter_text(self._request.get_input_text(), self._stats, "input")
-        return self._make_prompts(_find_trained_question(self._route, self._tokenizers, self.version), self.version)
+        return self._add_input(self._pose_for_expected_version())
+
+    async def prepare_cached(self, cache: dict[_PosedKey, _Posed]) -> _Prompts:
+        """`prepare` for a short body and no filters. It reuses the questions in `cache`, or adds its own."""
+        questions = tuple(asked.to_question() for asked in self._request.questions)
+        key = _PosedKey(self._route.name, self.version, self._stats.key, questions)
+        posed = cache.get(key)
+        if posed is None:
+            posed = await self._intake.run_in_thread(self._http, self._pose_for_expected_version)
+            if len(cache) >= MAX_CACHED_QUESTIONS:
+                cache.clear()
+            cache[key] = posed
+
+        self._text = self._request.get_input_text()
+        size = sum(len(prompt.question.preamble) + len(self._text) for prompt in posed.prompts)
+        return await self._intake.run_by_size(self._http, size, partial(self._add_input, posed))
+
+    def _pose_for_expected_version(self) -> _Posed:
+        return self._pose(_find_trained_question(self._route, self._tokenizers, self.version), self.version)
 
     async def answer(self, first: _Prompts) -> dict[str, Any]:
         """The response's body. `first` are the prompts of `prepare`."""
@@ -256,6 +300,9 @@ class _Decision:
         return trained
 
     def _make_prompts(self, trained: PosedQuestion | None, version: str | None) -> _Prompts:
+        return self._add_input(self._pose(trained, version))
+
+    def _pose(self, trained: PosedQuestion | None, version: str | None) -> _Posed:
         """Raises DataError for a question that the version cannot answer, and HttpError if a filter rejects it."""
         ref = None if self._route.adapter_ref is None else version  # a full model has its gateway's tokenizer
         tokenizer = self._tokenizers.open_version(self._route.name, ref).tokenizer
@@ -270,9 +317,11 @@ class _Decision:
                 posed.append(pose_question(tokenizer, self._filter_question(question, param)))
                 readings.append((index, range(len(question.choices))))
 
-        prompts = [DecisionPrompt(tokenizer, question) for question in posed]
-        ids = [self._encode(prompt) for prompt in prompts]
-        return _Prompts(trained, ids, [prompt.token_ids for prompt in prompts], readings)
+        return _Posed(trained, [DecisionPrompt(tokenizer, question) for question in posed], readings)
+
+    def _add_input(self, posed: _Posed) -> _Prompts:
+        ids = [self._encode(prompt) for prompt in posed.prompts]
+        return _Prompts(posed.trained, ids, [prompt.token_ids for prompt in posed.prompts], posed.readings)
 
     def _filter_question(self, question: Question, param: str) -> Question:
         if not self._route.model.settings.filters:

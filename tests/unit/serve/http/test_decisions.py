@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterator
 from dataclasses import replace
+from unittest.mock import Mock, patch
 
 import httpx
 import pytest
@@ -15,7 +17,9 @@ from lmray.errors import ArtifactError
 from lmray.inference.engines.base import Request, TokenEvent, TokenLogprob
 from lmray.inference.protocol.decisions import DecisionReply
 from lmray.serve.fleet.fleet import Fleet
+from lmray.serve.http import decisions
 from lmray.serve.http.gateway import GatewaySettings, make_routed_app
+from lmray.serve.http.intake import MAX_INLINE_SIZE, Intake
 from lmray.serve.http.routed_model import ModelTokenizers, RoutedModel
 from lmray.serve.http.routing import ModelRouter
 from lmray.serve.models.canaries import Canaries
@@ -49,6 +53,10 @@ class Endpoint:
         self.version = None
         self.rejected = ""
         self.has_logprobs = True
+        self.keeps_app = False
+        """Whether later requests meet the gateway of the first, with its settings."""
+        self.app = None
+        self.runner = asyncio.Runner()
 
     def register(self, question: PosedQuestion, stage: str = "production") -> str:
         (self.small.root / "folder").mkdir(exist_ok=True)
@@ -64,27 +72,31 @@ class Endpoint:
         logprob = TokenLogprob(ids[0], 0.0, top) if self.has_logprobs else None
         yield TokenEvent(request.id, ids[0], "length", logprob, version=self.version, num_cached_tokens=4)
 
-    def ask(self, *questions, model="router", input="hi", path=None, key="", fields=None, **settings) -> httpx.Response:
+    def start(self, **settings) -> None:
         store = self.small.store
         served = [ServedAdapter(artifact="*", stage="production", canary=Canary(share=1.0))]
-        catalog = AdapterCatalog(store, served, FIT)
+        catalog = self.catalog = AdapterCatalog(store, served, FIT)
         catalog.refresh()
         tokenizers = ModelTokenizers(self.tokenizer, {}, TrainedQuestions(store))
         settings = GatewaySettings("tiny", 256, aliases=lambda: catalog.aliases, page=False, **settings)
         self.canaries = Canaries(store, "e")
-        app = make_routed_app(
+        self.app = make_routed_app(
             ModelRouter([RoutedModel(Fleet(self, catalog, self.canaries), settings, lambda: tokenizers)])
         )
 
+    def ask(self, *questions, model="router", input="hi", path=None, key="", fields=None, **settings) -> httpx.Response:
+        if self.app is None or not self.keeps_app:
+            self.start(**settings)
+
         async def send() -> httpx.Response:
             headers = {"Authorization": f"Bearer {key}"} if key else {}
-            async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://gateway") as client:
+            async with httpx.AsyncClient(transport=httpx.ASGITransport(self.app), base_url="http://gateway") as client:
                 if path:
                     return await client.get(path)
                 body = {"model": model, "input": input, "questions": questions, **(fields or {})}
                 return await client.post("/v1/decisions", json=body, headers=headers)
 
-        return asyncio.run(send())
+        return self.runner.run(send())
 
     def count_requests(self) -> tuple[int, int]:
         """Those of the current version and of the canary, in their comparison."""
@@ -96,8 +108,10 @@ class Endpoint:
 
 
 @pytest.fixture
-def endpoint(tmp_path, tokenizer) -> Endpoint:
-    return Endpoint(tmp_path, tokenizer)
+def endpoint(tmp_path, tokenizer) -> Iterator[Endpoint]:
+    endpoint = Endpoint(tmp_path, tokenizer)
+    with endpoint.runner:
+        yield endpoint
 
 
 def read_probabilities(response: httpx.Response) -> dict:
@@ -227,3 +241,55 @@ def test_an_engine_without_log_probabilities_is_named(endpoint):
     endpoint.has_logprobs = False
     response = endpoint.ask(PREDICATE, model="tiny")
     assert response.status_code == 400 and "log-probabilities" in response.text
+
+
+@pytest.fixture
+def posing(endpoint, monkeypatch) -> Mock:
+    """Counts the prompts that are posed, while `endpoint` keeps its gateway."""
+    endpoint.keeps_app = True
+    monkeypatch.setattr(decisions, "DecisionPrompt", counted := Mock(wraps=decisions.DecisionPrompt))
+    return counted
+
+
+def test_a_repeated_question_is_posed_once_and_only_a_long_input_takes_a_thread(endpoint, posing):
+    first = endpoint.ask(choose("it", "hr"), model="tiny", input="one")
+    with patch.object(Intake, "run_in_thread", autospec=True, side_effect=Intake.run_in_thread) as threads:
+        second = endpoint.ask(choose("it", "hr"), model="tiny", input="two")
+        assert threads.call_count == 0
+        assert "context_length" in endpoint.ask(choose("it", "hr"), model="tiny", input="x" * 256).text
+        assert threads.call_count == 0
+        endpoint.ask(choose("it", "hr"), model="tiny", input="x" * (MAX_INLINE_SIZE - 1))
+        assert threads.call_count == 2, "one parses, and one encodes"
+
+    assert posing.call_count == 1 and first.json()["answers"] == second.json()["answers"]
+    one, two = endpoint.list_prompts()
+    assert two == one.replace("\n\none", "\n\ntwo") != one
+
+
+def test_a_posed_question_is_reused_for_no_other_question_key_or_version(endpoint, posing):
+    endpoint.register(with_temperature(1.0))
+    keys = (api_key("app"), api_key("other"))
+    assert read_probabilities(endpoint.ask(choose("it", "hr"), keys=keys, key="app"))["it"] == pytest.approx(0.75)
+    assert read_probabilities(endpoint.ask(choose("hr", "it"), key="app"))["it"] == pytest.approx(0.75)
+    assert not endpoint.ask(choose("it", "hr"), model="tiny", key="app").json()["calibrated"]
+    assert endpoint.ask(choose("it", "hr"), key="other").status_code == 200
+    assert posing.call_count == 4
+
+    endpoint.register(with_temperature(0.5, preamble="New?\n\n"))
+    endpoint.catalog.refresh()
+    assert read_probabilities(endpoint.ask(choose("it", "hr"), key="app"))["it"] == pytest.approx(0.9)
+    assert len(endpoint.requests) == 5 and "New?" in endpoint.list_prompts()[-1]
+
+
+def test_filters_see_the_input_of_a_repeated_question(endpoint, posing):
+    for _ in range(2):
+        endpoint.ask(PREDICATE, model="tiny", input="my secret", filters=(Regex(pattern="secret", replacement="*"),))
+    assert ["my *" in prompt for prompt in endpoint.list_prompts()] == [True, True]
+
+
+@pytest.mark.parametrize("limit", ["MAX_CACHED_QUESTIONS", "MAX_CACHED_BYTES"])
+def test_posed_questions_are_limited_in_number_and_size(endpoint, posing, monkeypatch, limit):
+    monkeypatch.setattr(decisions, limit, 1)
+    for question in (PREDICATE, choose("it", "hr"), PREDICATE):
+        assert endpoint.ask(question, model="tiny").status_code == 200
+    assert posing.call_count == 3
