@@ -233,22 +233,26 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
                 body.pop("stream_options", None)
                 body.pop("stream_interval", None)
 
+        # A whole response does not show its first token's time, unless that token is the only one.
+        times_prefill = body["stream"] or _is_one_streamed_token(request)
         joiner = _UsageJoiner(emit, is_usage_later="stream_options" in body)
         choices = self._server.stream_choices(
             body, codec.path, traceparent=request.traceparent, on_usage=joiner.record_usage
         )
         try:
-            await self._read_choices(choices, codec, joiner.emit, is_stream=body["stream"])
+            await self._read_choices(choices, codec, joiner.emit, times_prefill=times_prefill)
         finally:
             joiner.flush()
 
     def _can_fetch_whole(self, request: Request) -> bool:
         """The server is silent until the last token, which must come within the read timeout."""
+        if _is_one_streamed_token(request):  # such as a decision: a stream would cost more, and be no sooner
+            return True
         max_duration_s = request.sampling.max_tokens * MAX_TOKEN_S
         return not request.is_streamed and max_duration_s <= self._server.address.read_timeout_s
 
     async def _read_choices(
-        self, choices: AsyncGenerator[dict[str, Any], None], codec: CompletionCodec, emit: Emit, *, is_stream: bool
+        self, choices: AsyncGenerator[dict[str, Any], None], codec: CompletionCodec, emit: Emit, *, times_prefill: bool
     ) -> None:
         sent_s = time.monotonic()
         previous_s = None
@@ -260,7 +264,7 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
                     self._pace.record(now_s - previous_s, len(token_ids))
 
                 for event in codec.parse(choice):
-                    if previous_s is None and is_stream:  # a whole response does not show its first token's time
+                    if previous_s is None and times_prefill:
                         emit(replace(event, prefill_s=self._prefills.record_first_token(sent_s, now_s)))
                     else:
                         emit(event)
@@ -350,6 +354,10 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
     async def _fetch_metrics(self) -> None:
         self._metrics_fetched_s = time.monotonic()
         self._metrics = parse_metrics(await self._server.get_text("/metrics") or "")
+
+
+def _is_one_streamed_token(request: Request) -> bool:
+    return request.is_streamed and request.sampling.max_tokens == 1 and request.sampling.prompt_logprobs is None
 
 
 def parse_metrics(page: str) -> dict[str, float]:

@@ -222,7 +222,7 @@ class ServerClient:
     ) -> aiohttp.ClientResponse:
         """Send a request and wait for the response's headers. Leaving the response's block before the end of its body
         disconnects."""
-        data = None if body is None else json.dumps(body, separators=(",", ":"), allow_nan=False).encode()
+        data = None if body is None else _format_json(body)
         headers = self._headers | {"traceparent": traceparent} if traceparent else self._headers
         attempt = _Attempt()
         try:
@@ -376,6 +376,15 @@ def _get_choice(response: dict[str, Any]) -> dict[str, Any]:
         if name in response:
             choice.setdefault(name, response[name])
     return choice
+
+
+def _format_json(body: dict[str, Any]) -> bytes:
+    """Raises ValueError for a number that is not finite."""
+    with suppress(ValueError):  # for half of a surrogate pair, which JSON allows
+        data = pydantic_core.to_json(body)  # several times as fast as `json` for a prompt's ids
+        if b"NaN" not in data and b"Infinity" not in data:
+            return data
+    return json.dumps(body, separators=(",", ":"), allow_nan=False).encode()
 
 
 def _parse_json(data: bytes) -> Any:

@@ -23,6 +23,8 @@ from lmray.inference.engines.base import (
 DRAIN_TIMEOUT_S = 1.0
 """Time allowed for the bytes that a server sends after the end of a completion."""
 Emit = Callable[[TokenEvent], None]
+_Outputs = asyncio.Queue[TokenEvent | LmrayError | None]
+"""A request's events, and then its error or None."""
 A = TypeVar("A")
 """How a subclass refers to an adapter on its server."""
 
@@ -40,7 +42,7 @@ class StreamingEngine(ABC, Generic[A]):
     def __init__(self, name: str, capabilities: Capabilities):
         self.capabilities = capabilities
         self._where = f"engine `{name}`"
-        self._streams: dict[str, asyncio.Queue[TokenEvent | LmrayError]] = {}
+        self._streams: dict[str, _Outputs] = {}
         self._running = 0
         """Requests that are on the server, as counted by `_generate`."""
         self._num_generated = 0
@@ -84,6 +86,8 @@ class StreamingEngine(ABC, Generic[A]):
         try:
             while not finished:
                 output = await stream.get()
+                if output is None:
+                    raise RemoteError(self._url, "the response ended prematurely")
                 if isinstance(output, LmrayError):
                     raise output
                 finished = output.finish_reason is not None
@@ -91,7 +95,7 @@ class StreamingEngine(ABC, Generic[A]):
                 yield output
         finally:
             try:
-                if finished:  # drain the response, so that the connection can be reused
+                if finished and not task.done():  # drain the response, so that the connection can be reused
                     await asyncio.wait({task}, timeout=DRAIN_TIMEOUT_S)
             finally:  # clean up now, even if the caller is canceled meanwhile
                 del self._streams[request.id]
@@ -100,15 +104,14 @@ class StreamingEngine(ABC, Generic[A]):
                     adapter.num_requests -= 1
                     if not adapter.num_requests:
                         adapter.idle.set()
-            await asyncio.gather(task, return_exceptions=True)
+            if not task.done():
+                await asyncio.gather(task, return_exceptions=True)
 
-    async def _run_request(
-        self, request: Request, adapter: _LoadedAdapter[A] | None, stream: asyncio.Queue[TokenEvent | LmrayError]
-    ) -> None:
-        """Put the server's tokens into `stream`, followed by an error that only an unfinished request reads."""
+    async def _run_request(self, request: Request, adapter: _LoadedAdapter[A] | None, stream: _Outputs) -> None:
+        """Put the server's tokens into `stream`, then an error or None, which only an unfinished request reads."""
         try:
             await self._generate(request, None if adapter is None else adapter.on_server, stream.put_nowait)
-            stream.put_nowait(RemoteError(self._url, "the response ended prematurely"))
+            stream.put_nowait(None)
         except Exception as error:
             stream.put_nowait(await self._add_context(translate_error(error, self._url)))
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import math
 import os
 from contextlib import asynccontextmanager, suppress
 
@@ -180,3 +182,12 @@ def test_proxies_are_chosen_as_httpx_does(monkeypatch):
     with pytest.raises(ConfigError, match="socks5") as caught:
         find_proxy("http://b.invalid")
     assert "word" not in str(caught.value)
+
+
+@pytest.mark.parametrize("text", ["日本", "\ud83d", "NaN or Infinity"])
+def test_a_body_is_strict_json_whatever_its_text(text):
+    body = {"prompt": text, "ids": (1, 2), "logit_bias": {3: 0.5}}
+    assert json.loads(server_module._format_json(body).decode()) == json.loads(json.dumps(body))
+    for number in (math.nan, -math.inf):
+        with pytest.raises(ValueError, match="JSON"):
+            server_module._format_json(body | {"temperature": number})

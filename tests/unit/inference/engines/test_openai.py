@@ -87,6 +87,19 @@ def test_all_sampling_parameters_are_sent_explicitly(vllm, empty):
     }  # fmt: skip
 
 
+def test_one_token_comes_whole_and_still_has_the_time_of_its_prefill(vllm, empty):
+    server, url = vllm
+
+    async def ask(engine):
+        return [await events(engine, request(max_tokens=num, logprob_token_ids=(70, 71))) for num in (2, 1)]
+
+    (streamed, _), [whole] = run(url, empty, ask)
+    assert [body["stream"] for body in server.bodies[-2:]] == [True, False]
+    assert (whole.token_id, whole.finish_reason) == (streamed.token_id, "length")
+    assert dict(whole.logprob.top) == pytest.approx(dict(streamed.logprob.top), abs=1e-5)
+    assert whole.prefill_s > 0
+
+
 def test_a_rollout_comes_whole_if_it_fits_the_read_timeout(vllm, empty):
     server, url = vllm
 

@@ -7,6 +7,7 @@ import json
 import math
 from contextlib import aclosing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from fastapi.responses import Response
@@ -274,3 +275,13 @@ def test_only_vllm_is_asked_to_hold_tokens_back_once_its_pace_is_known(empty, to
         (first, *_), *_ = run(url, empty, ask, tiny_tokenizer(), tokens=tokens)
     assert ["stream_interval" in body for body in server.bodies] == [False, is_sent, False]
     assert first.prefill_s > 0
+
+
+def test_a_complete_response_builds_no_error(empty, monkeypatch):
+    """An error redacts its URLs when it is built, which is slow."""
+    monkeypatch.delattr("lmray.inference.engines._remote.streaming.RemoteError")
+    monkeypatch.setattr("lmray.inference.engines._remote.streaming.translate_error", translate := Mock())
+    server = Scripted(chunk(token_ids=[70], finish_reason="length"), "data: [DONE]\n\n")
+    with listening(server.app()) as url:
+        [event] = run(url, empty, lambda engine: events(engine, request()))
+    assert event.token_id == 70 and not translate.called
