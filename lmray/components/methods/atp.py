@@ -1,7 +1,7 @@
 """ATP: fine-tuning and structured pruning in one run, with masks from a generator that is trained with the weights.
 
 Lu et al., "All-in-One Tuning and Structural Pruning for Domain-Specific LLMs", arXiv 2412.14426. In each step the
-generator is updated with the loss on separate search rows. With `search: joint`, as in the paper, the LoRA weights are
+generator is updated with the loss on the search rows. With `search: joint`, as in the paper, the LoRA weights are
 then trained under the masks that it samples, and the proximal step of a group lasso shrinks the LoRA slices of masked
 units; by default the search comes first, on frozen weights. Then the masks are frozen. Runs on every rank.
 Differs from the paper in: whole key-value groups and MLP channels are removed, not head dimensions, so that stock
@@ -37,8 +37,9 @@ class Atp(PruningMethod):
     is trained, as in the paper; `recovery: masked` implies it."""
     search_loss: Annotated[Literal["completion", "all_tokens"], OmitDefaultFromRunKey()] = "completion"
     """The tokens whose loss the search minimizes: those that are trained on, or the prompt's too."""
-    search_fraction: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.1
-    """Fraction of the training examples that is reserved for the mask search, and not used to train weights."""
+    search_fraction: Annotated[float, Field(gt=0.0, le=1.0)] = 0.1
+    """Fraction of the training examples that is reserved for the mask search, and not used to train weights. 1 reserves
+    none: masks are searched, and weights are trained, on all examples."""
     freeze_after: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.5
     """Length of the search, as a fraction of the run's steps. With `search: first`, its steps come on top of those."""
     schedule: Literal["at once", "progressive", "warm_start"] = "at once"
@@ -57,13 +58,22 @@ class Atp(PruningMethod):
 
     @model_validator(mode="after")
     def _check_search_loss(self):
-        if self.search_loss == "all_tokens" and self.trains_under_masks and self.distills:
+        if self.search_loss == "all_tokens" and not self.can_search_all_tokens:
             raise ValueError("a joint search distills on the completions only; hint: `search_loss: completion`")
         return self
 
     @property
     def trains_under_masks(self) -> bool:
         return self.search == "joint" or not self.slices
+
+    @property
+    def can_search_all_tokens(self) -> bool:
+        return not (self.trains_under_masks and self.distills)
+
+    @property
+    def searches_training_rows(self) -> bool:
+        """Whether the search reads the rows that also train the weights."""
+        return self.search_fraction == 1
 
     def with_masks(self) -> PruningMethod:
         """Frozen weights have nothing to adapt to a budget that falls slowly, so their search begins at the target."""
@@ -72,7 +82,7 @@ class Atp(PruningMethod):
 
     @property
     def reserved_fraction(self) -> float:
-        return self.search_fraction
+        return 0.0 if self.searches_training_rows else self.search_fraction
 
     @property
     def is_progressive(self) -> bool:

@@ -55,7 +55,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         **({"replay": _summarize_replay(prepared, prepared.replay)} if prepared.replay else {}),
         "train_examples": len(examples),
         "eval_examples": len(prepared.eval.examples),
-        **({"search_examples": len(prepared.search.examples)} if prepared.search_sequences else {}),
+        **({"search_examples": len(prepared.search.examples)} if len(prepared.search.examples) else {}),
         **({"held_out_too": prepared.num_duplicates} if prepared.num_duplicates else {}),
         **({"names_left_out": True} if drops_speaker_names(prepared.tokenizer, prepared.examples.features) else {}),
         "dropped": prepared.train.num_dropped + prepared.eval.num_dropped,

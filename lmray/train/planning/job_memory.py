@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from lmray.components.methods.atp import Atp
 from lmray.components.tasks.base import Task
 from lmray.data.batching import batch
 from lmray.data.batching.concat_chunk import ChunkedDataset
@@ -83,6 +84,8 @@ def find_largest_batch(
 
     if prepared.search_sequences:
         search = replace(find_worst(prepared.search_sequences, count=1), searched=True)
+        if isinstance(job.method, Atp) and job.method.search_loss == "all_tokens":
+            search = replace(search, supervised=search.tokens)
         return replace(largest, search=search)
     return largest
 

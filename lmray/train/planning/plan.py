@@ -52,6 +52,7 @@ from lmray.train.planning.job_memory import add_evaluation_memory, plan_ending
 from lmray.train.planning.judges import plan_judges, read_judges
 from lmray.train.planning.kernels import choose_attention, describe_gpu_attention
 from lmray.train.planning.label_facts import describe_labels, summarize_labels
+from lmray.train.planning.mask_search import count_search_data, describe_search_data, find_search_warnings
 from lmray.train.planning.memory import estimate_sequence_bytes
 from lmray.train.planning.parts import add_tower_flops, describe_parts, resume_targets
 from lmray.train.planning.placement import Placement, Planner, describe_settings
@@ -258,6 +259,7 @@ class TrainPlan:
             *self._describe_reason("episodes   ", "episodes"),
             *self._describe_reason("pruning    ", "pruning"),
             *self._describe_reason("calibrated on ", "calibration"),
+            *self._describe_reason("searched on ", "search"),
             *self._describe_reason("result     ", "result"),
             *self._describe_reason(f"loading    {self.loading}: ", "loading"),
         ]
@@ -481,6 +483,8 @@ def _assemble_plan(
         job, planner, placement.sharding, data, dtype_reason=reasons["dtype"], rows_per_step=rows_per_step
     )
     warnings += tuple(find_schedule_warnings(job, schedule, partial(planner.fits_on, job)))
+    search = count_search_data(job, prepared, shape, schedule)
+    warnings += tuple(find_search_warnings(job, search))
 
     generation, limit_warning = plan_generation(job, prepared, shape, dtype)
     if generation:
@@ -503,6 +507,7 @@ def _assemble_plan(
     reasons |= describe_settings(placement)
     reasons |= describe_steps(job, shape, steps)
     reasons |= describe_calibration(job, prepared)
+    reasons |= describe_search_data(search)
     reasons |= describe_quantization(job, prepared)
     memory = add_evaluation_memory(
         placement.memory, job, prepared, shape, micro_batch, dtype, loading=placement.loading

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lmray.components.methods.atp import Atp
 from lmray.components.methods.base import DataKind, get_data_kind
 from lmray.components.rewards._episodes import check_environment_rewards
 from lmray.config import dump
@@ -85,6 +86,7 @@ class PreparedTraining:
     search: TokenizedData
     """Training data reserved for a pruning method's mask search and never used for weights; empty for most methods."""
     search_sequences: PackedDataset | ChunkedDataset | None
+    """What a mask search reads: the sequences of `search`, or else `sequences`. None without a search."""
     num_duplicates: int = 0
     """Rows excluded from training and search because they are also in the validation set."""
     chosen_sequences: PackedDataset | None = None
@@ -273,7 +275,6 @@ def _prepare_examples(
     validation = tokenize_cached(tokenizer, examples.eval, options)
 
     train, search, duplicates = _reserve_search_data(job, train, examples)
-    search_sequences = _make_sequences(job, search) if len(search.examples) else None
     eval_sequences = _make_eval_sequences(job, validation, support)
 
     # The counts are of the job's own rows, so they are taken before the replayed ones are added.
@@ -284,13 +285,20 @@ def _prepare_examples(
         replay = sample_replay(job.data, replay_rows, tokenizer, train_options, train=train.examples, examples=examples)
         train = replace(train, examples=append_replay(train.examples, replay))
 
+    sequences = _make_sequences(job, train)
+    search_sequences = None
+    if _searches_training_rows(job):
+        search_sequences = sequences
+    elif len(search.examples):
+        search_sequences = _make_sequences(job, search)
+
     return PreparedTraining(
         model=model,
         tokenizer=tokenizer,
         examples=examples,
         train=train,
         eval=validation,
-        sequences=_make_sequences(job, train),
+        sequences=sequences,
         eval_sequences=eval_sequences,
         search=search,
         search_sequences=search_sequences,
@@ -395,12 +403,16 @@ def _encode_pairs(
     return drop_incomplete_pairs(sides.attach_labels(tokenize_cached(tokenizer, sides, options)))
 
 
+def _searches_training_rows(job: TrainJob) -> bool:
+    return isinstance(job.method, Atp) and job.method.searches_training_rows
+
+
 def _reserve_search_data(
     job: TrainJob, train: TokenizedData, examples: DatasetSplits
 ) -> tuple[TokenizedData, TokenizedData, np.ndarray]:
     """Splits `train` into disjoint training and mask search data, and returns the rows dropped from both because they
-    are in the validation set."""
-    if not job.method.reserved_fraction:
+    are in the validation set. The search data is empty if the method reserves none."""
+    if not job.method.reserved_fraction and not _searches_training_rows(job):
         return train, TokenizedData(TokenTable([])), NO_INDICES
 
     rows, _ = deduplicate(examples.train)
@@ -408,6 +420,8 @@ def _reserve_search_data(
     if is_duplicate.all():
         raise DataError("data.eval", "every training row is also a validation row", hint="use separate validation data")
     train = replace(train, examples=train.examples.filter(~is_duplicate[train.examples.sources]))
+    if not job.method.reserved_fraction:
+        return train, TokenizedData(TokenTable([])), np.flatnonzero(is_duplicate)
 
     # Whole groups of rows are reserved, so that none is on both sides. A group is the rows with one prompt or, if the
     # validation split goes by a column, with one value of it.

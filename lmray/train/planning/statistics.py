@@ -22,11 +22,11 @@ MAX_FILES = 12
 
 def compute_statistics(prepared: PreparedTraining) -> dict[str, Any]:
     """JSON statistics of `train` and `eval`: `examples`, `tokens`, `supervised_tokens`, a `lengths` histogram, and the
-    same counts per file in `sources`. With a mask search there is also `search`, and each split has `rows`,
-    `rows_digest` and `rows_in`, which show that the splits are disjoint."""
+    same counts per file in `sources`. If a mask search has reserved rows, there is also `search`, and each split has
+    `rows`, `rows_digest` and `rows_in`, which show that the splits are disjoint."""
     parts = {"train": prepared.train.examples, "search": prepared.search.examples, "eval": prepared.eval.examples}
     stats = {name: _describe_split(examples) for name, examples in parts.items() if examples}
-    if prepared.search_sequences:
+    if "search" in stats:
         for name in stats:
             stats[name] |= _describe_rows(parts[name])
     return stats
