@@ -9,6 +9,7 @@ from lmray.store.artifacts.artifact import UNQUANTIZED
 from lmray.store.metrics.names import get_metric
 from lmray.sweep.baseline import describe_baseline, describe_gain, find_baseline
 from lmray.sweep.failures import describe_failures, list_failed_regions, list_scored
+from lmray.sweep.forgetting import describe_forgetting
 from lmray.sweep.formatting import format_value
 from lmray.sweep.pareto import get_price, list_contenders, pick_best, sort_by_score
 from lmray.sweep.phases import describe_phases
@@ -56,8 +57,9 @@ def list_findings(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
         return [*phases, *failures]
 
     undecided = _describe_undecided(job, trials, best) if job.pick.tied else []
+    forgetting = describe_forgetting(job, trials, best)
     # Check the edges of the best-scoring trial, since the cheapest trial is at the lower end by design.
-    return [*phases, *undecided, *failures, _describe_edges(job, trials, _find_leader(job, trials, best))]
+    return [*phases, *forgetting, *undecided, *failures, _describe_edges(job, trials, _find_leader(job, trials, best))]
 
 
 def describe_recorded_answer(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> list[str]:

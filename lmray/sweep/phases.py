@@ -11,17 +11,19 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from lmray.job import SweepJob
-from lmray.job.space import list_combinations, value_of
-from lmray.job.sweep import SOURCE_KEY, STEPS_KEY
+from lmray.job.space import MODEL_KEY, list_combinations, value_of
+from lmray.job.sweep import QUANTIZE_KEY, SOURCE_KEY, STEPS_KEY
 from lmray.sweep.formatting import format_value
 from lmray.sweep.jobs import get_timed_metrics
 from lmray.sweep.pareto import find_pareto_front, get_score, pick_best, sort_by_score
 from lmray.sweep.record import Trial
 from lmray.sweep.staged import SIZE
+from lmray.sweep.trial_jobs import apply_values
 
 Values = dict[str, Any]
 MAX_LISTED = 8
 """Maximum number of sizes that a sentence names."""
+RETENTION_METRIC = "eval.retention_loss"
 
 
 def select_phase(job: SweepJob, trials: Sequence[Trial], phase: str) -> list[Trial]:
@@ -31,6 +33,31 @@ def select_phase(job: SweepJob, trials: Sequence[Trial], phase: str) -> list[Tri
 def find_dense_winner(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
     """The best tuning trial so far; None in a sweep without phases."""
     return pick_best(job.tuning_sweep, select_phase(job, trials, "tune"))
+
+
+def is_pruned(job: SweepJob, trial: Trial) -> bool:
+    """Whether the trial's model has lost weights, in a sweep with or without phases."""
+    return getattr(apply_values(job, trial.values).method, "remaining", 1.0) < 1
+
+
+def find_unpruned_trial(job: SweepJob, trials: Sequence[Trial], pruned: Trial) -> Trial | None:
+    """The trial that shows what `pruned` would be without pruning: the trial that it was pruned from, or else the best
+    dense trial with the same base model and quantization."""
+    if job.prune_after_tuning:
+        # An extended sweep may have found a better dense model since.
+        tuned = [trial for trial in select_phase(job, trials, "tune") if trial.state == "finished"]
+        parents = [trial for trial in tuned if _is_parent(trial, pruned)]
+        return pick_best(job.tuning_sweep, parents)
+
+    shared_keys = (MODEL_KEY, SOURCE_KEY, QUANTIZE_KEY)
+    scored = [trial for trial in trials if trial.state == "finished" and get_score(job, trial) is not None]
+    dense = [trial for trial in scored if not is_pruned(job, trial)]
+    alike = [trial for trial in dense if all(trial.values.get(key) == pruned.values.get(key) for key in shared_keys)]
+    return next(iter(sort_by_score(job, alike)), None)
+
+
+def _is_parent(tuned: Trial, pruned: Trial) -> bool:
+    return all(pruned.values.get(key) == value for key, value in tuned.values.items() if key != STEPS_KEY)
 
 
 def list_pruned_values(job: SweepJob, winner: Trial, source: str) -> list[Values]:

@@ -69,7 +69,7 @@ class Trial:
     num_examples: int = 0
     score_intervals: Mapping[str, tuple[float, float]] = field(default_factory=dict)
     """Like `interval`, but for the task's score, by the score's name. Only the baseline has this interval, and only if
-    the score is not the quality metric."""
+    the score is not the quality metric. The dense counterpart of a pruned winner has that of `eval.retention_loss`."""
     cause: FailureCause | None = None
     """Why the trial failed: `oom`, `diverged`, or `failed` for any other error. None if the trial has not failed."""
     own_interval: tuple[float, float] | None = None

@@ -39,8 +39,10 @@ from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_prob
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
 from lmray.sweep.objective import Objective, choose_objective
+from lmray.sweep.phases import RETENTION_METRIC
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.sweep.trial_jobs import produces_any
+from lmray.train.planning.mask_search import choose_search_settings
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.pruning import find_reason_to_keep_heads
 from lmray.train.planning.quantization import check_scheme
@@ -61,6 +63,7 @@ RANKS = (4, 8, 16, 32, 64, 128)
 SIZES = (0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
 DEFAULT_SIZE = 0.8
 CRITERION = "method.criterion"
+FEW_SEARCH_TOKENS = "the job's own mask search has few tokens"
 SCHEMES = (None, "w8a8", "w4a16")
 STEP_FRACTION = 0.7
 """The fraction of all steps that a sweep with early stopping is expected to take."""
@@ -99,6 +102,7 @@ def scaffold_sweep(
         own_size = getattr(job.method, "remaining", DEFAULT_SIZE)
         sizes = _select_feasible(_apply_changes(job, changes), SIZE, sorted({*SIZES, own_size}))
         changes = _list_changes(job, prune=True, remaining=min(sizes, key=lambda size: abs(size - own_size)))
+        changes += _add_retention_task(job)
     job = _apply_changes(job, changes)
     objective = choose_objective(job)
     if objective.needs_validation_task:
@@ -185,9 +189,22 @@ def _list_objectives(objective: Objective, *, prune: bool) -> list[Line]:
     if prune:
         objectives["model.parameters"] = "min"
     lines: list[Line] = [("objectives", objectives, objective.reason)]
-    if objective.score not in (None, objective.metric):
-        lines.append(("extra_metrics", [objective.score], "the task's score, shown for each finished trial"))
+
+    extras = dict[str, str]()
+    if objective.score is not None and objective.score != objective.metric:
+        extras[objective.score] = "the task's score"
+    if prune:
+        extras[RETENTION_METRIC] = "what pruning forgets"
+    if extras:
+        lines.append(("extra_metrics", list(extras), f"{' and '.join(extras.values())}, shown for each finished trial"))
     return lines
+
+
+def _add_retention_task(job: TrainJob) -> list[Line]:
+    if any(task.name == "retention" for task in job.evaluate.tasks):
+        return []
+    tasks = [*map(dump, job.evaluate.tasks), "retention"]
+    return [("  evaluate", {"tasks": tasks}, "`retention` is the loss on general text")]
 
 
 def _choose_scheduler(job: TrainJob, objective: Objective) -> Line:
@@ -221,6 +238,7 @@ def scaffold_base_models(
     changes = _JobChanges(job)
     if job.data.eval is None:
         changes.add("data", {"eval": {"split": 0.1}}, "trials are compared on a validation set")
+    changes.add("method", choose_search_settings(changes.job), FEW_SEARCH_TOKENS)
     sections = [choose_section(changes.job, base) for base in others]
     changes.add("data", choose_shared_data(changes.job, sections), "so that all models train on the same rows")
     sections = [{"source": job.model.source}, *(_drop_needless_quantization(changes.job, one) for one in sections)]
@@ -558,18 +576,19 @@ def _list_changes(
     changes: list[Line] = []
     if job.data.eval is None:
         changes.append(("  data", {"eval": {"split": 0.1}}, "trials are compared on a validation set"))
-    if not prune:
-        return changes
 
     method: dict[str, Any] = {"name": job.method.name}
     reasons = []
-    if not job.method.prunes:
+    if search := choose_search_settings(_apply_changes(job, changes)):
+        method |= search
+        reasons.append(FEW_SEARCH_TOKENS)
+    if prune and not job.method.prunes:
         if not _can_prune(job):
             found = "needs `method: sft` with a mergeable adapter on an unquantized model, or a method that prunes"
             raise ConfigError("--prune", found, hint="leave it out, or change the job")
         method = {"name": "prune", "remaining": remaining}
         reasons.append("prunes, then fine-tunes")
-    if reason := _explain_keeping_heads(job, bases):
+    if prune and (reason := _explain_keeping_heads(job, bases)):
         method["keep_heads"] = True
         if isinstance(job.method, PruningMethod) and job.method.shape != "uniform":
             method["shape"] = "uniform"

@@ -31,6 +31,7 @@ from lmray.sweep.baseline import find_baseline
 from lmray.sweep.formatting import find_task_score
 from lmray.sweep.margin import DEFAULT_MARGIN, Margin, PairedScores, Verdict, judge_trials
 from lmray.sweep.pareto import filter_eligible, get_score, list_contenders, pick_best, sort_by_score
+from lmray.sweep.phases import RETENTION_METRIC, find_unpruned_trial, is_pruned
 from lmray.sweep.record import Trial, name_repeat, read_repeats
 from lmray.train.example_values import read_example_values
 from lmray.train.validation_digests import read_validation_digests
@@ -142,7 +143,8 @@ def compare_trials(
     compared = add_verdicts(job, compared, resampled)
     winner = next((trial for trial in compared if trial.id == winner_id), None)
     winner = winner or pick_best(job, compared)
-    return _add_score_interval(job, folder, _add_intervals(compared, resampled, winner, metric), winner)
+    compared = _add_score_interval(job, folder, _add_intervals(compared, resampled, winner, metric), winner)
+    return _add_retention_interval(job, folder, compared, winner)
 
 
 def _add_own_interval(trial: Trial, resampled: Resampled | None, metric: str) -> Trial:
@@ -212,6 +214,25 @@ def _add_score_interval(job: SweepJob, folder: Path, trials: list[Trial], winner
     if interval is None:
         return trials
     return [replace(trial, score_intervals={score: interval}) if trial is baseline else trial for trial in trials]
+
+
+def _add_retention_interval(job: SweepJob, folder: Path, trials: list[Trial], winner: Trial | None) -> list[Trial]:
+    """Gives the dense counterpart of a pruned winner the interval of its loss on general text minus the winner's."""
+    if winner is None or RETENTION_METRIC not in winner.metrics or not is_pruned(job, winner):
+        return trials
+    dense = find_unpruned_trial(job, trials, winner)
+    if dense is None or RETENTION_METRIC not in dense.metrics:
+        return trials
+
+    own = _resample(folder / "trials" / dense.id, RETENTION_METRIC, dense.metrics[RETENTION_METRIC])
+    other = _resample(folder / "trials" / winner.id, RETENTION_METRIC, winner.metrics[RETENTION_METRIC])
+    if own is None or other is None:
+        return trials
+    interval = compute_interval(own, other, num_trials=len(trials), metric=RETENTION_METRIC)
+    if interval is None:
+        return trials
+    intervals = {**dense.score_intervals, RETENTION_METRIC: interval}
+    return [replace(trial, score_intervals=intervals) if trial.id == dense.id else trial for trial in trials]
 
 
 def get_winner_interval(job: SweepJob, other: Trial, metric: str) -> tuple[float, float] | None:

@@ -10,11 +10,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from lmray.components.methods.atp import Atp
+from lmray.components.methods.sft import Sft
 from lmray.job import TrainJob
 from lmray.models.shape import ModelShape
 from lmray.train.planning.data_facts import count_sequences
-from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.planning.schedule import Schedule
+from lmray.train.planning.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.schedule import Schedule, compute_schedule
+from lmray.train.planning.shape import compute_shape
 
 CHANNELS_PER_TOKEN = 10
 """A search wants a token for every so many channels. This is a rule of thumb, and no measured optimum."""
@@ -78,7 +80,7 @@ def find_search_warnings(job: TrainJob, search: SearchData | None) -> Iterator[s
         return
 
     remedies = []
-    if settings := list_search_settings(job):
+    if settings := _list_search_settings(job):
         overrides = " ".join(f"method.{name}={value}" for name, value in settings.items())
         remedies.append(f"set `{overrides}`")
     if search.num_sequences < search.num_available_sequences:
@@ -91,7 +93,20 @@ def find_search_warnings(job: TrainJob, search: SearchData | None) -> Iterator[s
     yield f"mask search: {found}; {risk}: {', or '.join(remedies)}"
 
 
-def list_search_settings(job: TrainJob) -> dict[str, int | str]:
+def choose_search_settings(job: TrainJob) -> dict[str, int | str]:
+    """The changes to `method` for a generated job: none, unless its search has few tokens. Reads the job's data."""
+    settings = _list_search_settings(job)
+    if not settings:
+        return {}
+    prepared = prepare_training(job)
+    schedule = compute_schedule(job, count_sequences(prepared), previous=None)
+    dense = job.model_copy(update={"method": Sft()})  # the job's own size may not suit the model
+    shape = compute_shape(dense, prepared, schedule.steps, dtype="float32", attention=None)
+    search = count_search_data(job, prepared, shape, schedule)
+    return settings if search is not None and search.has_few_tokens else {}
+
+
+def _list_search_settings(job: TrainJob) -> dict[str, int | str]:
     """The changes to `method` with which a search takes all training rows and, where it can, all their tokens."""
     method = job.method
     settings: dict[str, int | str] = {}

@@ -202,3 +202,20 @@ def test_the_rates_of_a_dpo_sweep_reach_below_the_usual_rate(scaffold, tmp_path)
     sources = [{"source": str(write_jsonl(tmp_path / "pairs.jsonl", rows))}]
     sweep = scaffold({"method": "dpo", "data__train": sources, "data__eval": None, "train__learning_rate": 5e-4})
     assert tuple(sweep.space["train.learning_rate"].corners) == (1e-4 / 8, 1e-3)
+
+
+@pytest.mark.parametrize("tasks", [[], ["rouge"], [{"name": "retention", "max_sequences": 4}]])
+def test_the_trials_of_a_pruning_sweep_measure_what_they_forget(scaffold, tasks):
+    sweep = scaffold({"method": PRUNE, "evaluate__tasks": tasks}, prune=True)
+    names = [task.name for task in make_trial_job(sweep, {}, "001").evaluate.tasks]
+    assert names.count("retention") == 1
+    assert ("rouge" in names) == (tasks == ["rouge"])
+
+
+@pytest.mark.parametrize(("width", "prune", "is_few"), [(4096, True, True), (4096, False, True), (16, False, False)])
+def test_a_mask_search_with_few_tokens_gets_all_rows_and_tokens(scaffold, tmp_path, width, prune, is_few):
+    model = tiny_model_folder(tmp_path / "model", intermediate_size=width)
+    sweep = scaffold({"model__source": str(model), "method": PRUNE | {"name": "atp", "remaining": 0.9}}, prune=prune)
+    method = sweep.job.method
+    assert (method.search_fraction, method.search_loss) == ((1, "all_tokens") if is_few else (0.1, "completion"))
+    assert method.remaining == 0.9

@@ -55,7 +55,9 @@ def test_the_plan_counts_the_tokens_that_the_search_reads(make_job, tmp_path, mo
 
     (tokens_per_row,) = {length for lengths in seen.values() for length in lengths}
     num_rows = 20 if method else 2
-    assert f"searched on {num_rows * tokens_per_row:,} supervised tokens in {num_rows} sequences" in make_plan(job).lines()
+    assert (
+        f"searched on {num_rows * tokens_per_row:,} supervised tokens in {num_rows} sequences" in make_plan(job).lines()
+    )
 
 
 def test_the_hint_for_few_tokens_ends_the_warning(make_job):
