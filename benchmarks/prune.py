@@ -1,16 +1,16 @@
 """Structured pruning on tasks that the dense model learns, and quantized exports.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench prune [--data e2e,banking77] [--remaining 0.8,0.6] [--seeds 0,1]
-        [--methods dense,wanda_sp,prune,tune-prune,atp,depth] [--parts quality,speed,loss,quantize] [--steps 24]
+        [--methods dense,prune,tune-prune,atp,depth] [--parts quality,speed,loss,quantize] [--steps 24]
         [--seconds 180] [--rows FILE] [--out FILE] [--quick]
 
-`wanda_sp` is `prune` without reconstruction, and `depth` drops layers; METHODS has the others. Those named `tune-`
-first tune the dense model: that is done once, and charged to each. Intervals are paired over the validation rows, and
-include the spread between seeds.
+`depth` drops layers; METHODS has the others. Those named `tune-` first tune the dense model: that is done once, and
+charged to each. Intervals are paired over the validation rows, and include the spread between seeds.
 
 `quality`: the task score as a share of the tuned dense model's, after the same optimizer steps, as papers report it. As
 in a sweep, a `tune-` method starts from a model that has had all those steps, and recovers for a third as many. The
-default steps leave the dense model far from tuned, which flatters pruning; `prune-accuracy` is the fairer comparison.
+default steps leave the dense model far from tuned, which flatters pruning. `prune-accuracy` is the fairer comparison,
+and has the arms with a teacher and without reconstruction.
 `loss`: the validation loss after the same CPU seconds on one thread, from loading the model to its last step, so what a
 method spends on calibration, search and reconstruction it loses in steps. The learning rate falls linearly with that
 time, and a `tune-` method tunes for a third of it.
@@ -82,7 +82,6 @@ ATP = {"name": "atp"}
 JOINT = ATP | {"search": "joint"}
 METHODS: dict[str, dict[str, Any]] = {
     "dense": {"name": "sft"},
-    "wanda_sp": {"name": "prune", "reconstruct": False},
     "prune": {"name": "prune"},
     "tune-prune": {"name": "prune"},
     "atp": ATP,
@@ -90,13 +89,10 @@ METHODS: dict[str, dict[str, Any]] = {
     "tune-atp": ATP,
     "tune-taylor": {"name": "prune", "criterion": "taylor"},
     "tune-taylor-hetero": {"name": "prune", "criterion": "taylor", "shape": "hetero", "multiple_of": 16},
-    "atp-all-tokens": ATP | {"search_loss": "all_tokens"},
-    "atp-teacher": ATP | {"teacher": {}},
     "atp-joint": JOINT,
-    "atp-joint-sliced": JOINT | {"reconstruct": False},
     "atp-masked": JOINT | {"recovery": "masked"},
 }
-DEFAULT_METHODS = ["dense", "wanda_sp", "prune", "tune-prune", "atp", "depth"]
+DEFAULT_METHODS = ["dense", "prune", "tune-prune", "atp", "depth"]
 SCHEMES = (None, "w8a8", "fp8", "w4a16")
 SHAPE_FIELDS = ("model_type", "num_hidden_layers", "num_attention_heads", "num_key_value_heads", "intermediate_size")
 Row = dict[str, Any]
@@ -302,7 +298,7 @@ def tune_dense(store: Path, part: str, data: str, seed: int, budget: float) -> R
     return tuned
 
 
-def make_method(store: Path, arm: Run) -> dict[str, Any]:
+def make_method(arm: Run) -> dict[str, Any]:
     """The `method` of the job."""
     fields = dict(METHODS[arm.method])
     if arm.method == "dense":
@@ -313,14 +309,12 @@ def make_method(store: Path, arm: Run) -> dict[str, Any]:
     if fields["name"] == "atp" and arm.part == "loss":
         num_search_steps = max(1, round(arm.budget / SECONDS_PER_SEARCH_STEP))
         fields["freeze_after"] = (num_search_steps + 0.5) / MAX_STEPS  # the method rounds down
-    if "teacher" in fields:
-        fields["teacher"] = {"source": tune_dense(store, arm.part, arm.data, arm.seed, arm.budget)["source"]}
     return fields
 
 
 def measure_quality(store: Path, arm: Run) -> Row:
     data = DATA[arm.data]
-    changes: dict[str, Any] = {"method": make_method(store, arm), "train.seed": arm.seed}
+    changes: dict[str, Any] = {"method": make_method(arm), "train.seed": arm.seed}
     tuned = {"seconds": 0.0, "steps": 0}
     budget = arm.budget
     if arm.method.startswith(TUNE_FIRST):

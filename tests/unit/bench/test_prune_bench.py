@@ -21,7 +21,7 @@ def test_the_first_seed_of_everything_comes_before_the_second():
         data=list(bench.DATA), methods=bench.DEFAULT_METHODS, remaining=[0.8, 0.6], seeds=[0, 1], steps=3
     )
     runs = bench.list_runs("quality", arguments)
-    assert [run.seed for run in runs] == [0] * 22 + [1] * 22 and len(set(runs)) == 44
+    assert [run.seed for run in runs] == [0] * 18 + [1] * 18 and len(set(runs)) == 36
 
 
 @pytest.mark.slow
