@@ -41,8 +41,10 @@ def _find_change_by_plans(job: FederateJob, folder: Path) -> str | None:
         files = {site.name: get_partition_file(job, site.name) for site in job.sites}
         if not all(path.is_file() for path in files.values()):
             return None
-        if make_partitions(job) != {name: path.read_bytes().decode() for name, path in files.items()}:
-            return "data: the rows of `job.data.train` have changed"
+        for name, text in make_partitions(job).items():
+            # Earlier releases did not shuffle the partitions, so their order is not compared.
+            if sorted(text.split("\n")) != sorted(files[name].read_bytes().decode().split("\n")):
+                return "data: the rows of `job.data.train` have changed"
 
     for site in job.sites:
         path = max(folder.glob(f"sites/{site.name}/*/plan.json"), default=None)

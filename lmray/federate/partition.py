@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from collections.abc import Sequence
 from typing import Any
 
@@ -23,12 +24,18 @@ def partition_dataset(job: FederateJob) -> None:
     files = {site.name: get_partition_file(job, site.name) for site in job.sites}
     if all(path.is_file() for path in files.values()):
         return
-    for name, text in make_partitions(job).items():
-        write_atomic(files[name], text)
+
+    # All sites draw their batches with the job's seed. Without an order of their own, the sites of a dataset that is
+    # sorted by label would all see the same labels in each step. The first site keeps the order of plain training.
+    for index, (name, text) in enumerate(make_partitions(job).items()):
+        lines = text.removesuffix("\n").split("\n")
+        if index:
+            random.Random(index).shuffle(lines)
+        write_atomic(files[name], "\n".join(lines) + "\n")
 
 
 def make_partitions(job: FederateJob) -> dict[str, str]:
-    """The text of each site's partition file."""
+    """The text of each site's partition, in the order of the dataset."""
     names = [site.name for site in job.sites]
     lines: dict[str, list[str]] = {name: [] for name in names}
     trust_remote_code = job.job.model.trust_remote_code
