@@ -1,6 +1,7 @@
 """The model of the federation benchmark. The frozen layers below the adapter run only once for each row.
 
-Shapes: T tokens of a batch, whose rows are packed, S supervised tokens, D hidden size, V vocabulary, L labels.
+Shapes: T tokens of a batch, whose rows are packed, S supervised tokens, D hidden size, V vocabulary, L labels,
+I inputs and O outputs of a linear layer.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 from unittest.mock import patch
 
 import torch
@@ -26,8 +27,9 @@ from lmray.federate.messages import EvalRequest
 from lmray.models.loading.load import load_model
 from lmray.models.lora_delta import LoraDeltas, apply_deltas, parse_factors, scale_factors
 from lmray.store.storage.files import sha256_json, write_atomic
+from lmray.torch_internals import apply_packed_linear, pack_linear_weight
 
-SCORE_BATCH_SIZE = 16
+SCORE_BATCH_SIZE = 8
 
 
 @dataclass(frozen=True, order=True)
@@ -51,6 +53,43 @@ def allow_missing_eos() -> Iterator[None]:
         yield
 
 
+class _FrozenProduct(torch.autograd.Function):
+    """x W^T for a frozen W, given W and its transpose."""
+
+    @staticmethod
+    def forward(ctx: Any, x_TI: torch.Tensor, weight_OI: torch.Tensor, weight_IO: torch.Tensor) -> torch.Tensor:
+        ctx.weight_IO = weight_IO
+        return apply_packed_linear(x_TI, weight_OI, None)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+        (gradient_TO,) = gradients
+        return apply_packed_linear(gradient_TO.contiguous(), ctx.weight_IO, None), None, None
+
+
+class _PackedLinear(torch.nn.Module):
+    """A frozen linear layer without a bias. In float32 on an AMD CPU, oneDNN takes half the time of PyTorch's MKL."""
+
+    def __init__(self, weight_OI: torch.Tensor):
+        super().__init__()
+        self.packed = (pack_linear_weight(weight_OI), pack_linear_weight(weight_OI.T.contiguous()))
+
+    def __deepcopy__(self, memo: dict[int, object]) -> _PackedLinear:
+        return self  # it never changes, so all copies of the model share it
+
+    def forward(self, x_TI: torch.Tensor) -> torch.Tensor:
+        return cast(torch.Tensor, _FrozenProduct.apply(x_TI, *self.packed))
+
+
+def _use_onednn(model: LlamaForCausalLM) -> None:
+    """Replaces the linear layers that no adapter changes, if PyTorch has oneDNN."""
+    if not torch.backends.mkldnn.is_available():
+        return
+    for name, module in list(model.named_modules()):
+        if isinstance(module, torch.nn.Linear) and module.bias is None and "self_attn" not in name:
+            model.set_submodule(name, _PackedLinear(module.weight))
+
+
 class Classifier:
     """A language model that answers with a label, and whose attention is adapted from `first_layer` on."""
 
@@ -62,6 +101,7 @@ class Classifier:
         with allow_missing_eos():
             self.examples = {row: _tokenize(tokenizer, row) for row in sorted(set(rows))}
         self.label_ids = {row.completion: self._list_targets(row)[0] for row in self.examples}
+        self.label_head_LD = self.model.lm_head.weight[list(self.label_ids.values())]
 
         token_ids = [example.input_ids.tolist() for example in self.examples.values()]
         path = cache / f"{sha256_json([str(folder), token_ids, first_layer])}.safetensors"
@@ -74,6 +114,7 @@ class Classifier:
         # The layers that have run are replaced and not removed, so that the other layers keep their names.
         for index in range(first_layer):
             self.model.model.layers[index] = torch.nn.Identity()
+        _use_onednn(self.model)
 
     def make_model(self, deltas: LoraDeltas) -> LlamaForCausalLM:
         """Returns a copy of the model with `deltas` added. It shares the weights that no adapter changes."""
@@ -96,7 +137,7 @@ class Classifier:
         """Returns for each row whether its label is the likeliest label, judged by their first tokens."""
         labels = list(self.label_ids)
         hidden_SD = torch.cat([self._run_upper_layers(model, batch) for batch in _split(rows)])
-        logits_SL = hidden_SD @ model.lm_head.weight[list(self.label_ids.values())].T
+        logits_SL = hidden_SD @ self.label_head_LD.T
         choices = logits_SL.argmax(1).split([len(self._list_targets(row)) for row in rows])
         return [labels[int(choice[0])] == row.completion for row, choice in zip(rows, choices, strict=True)]
 

@@ -10,10 +10,12 @@ from __future__ import annotations
 import shutil
 import threading
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 from statistics import mean
 from typing import cast
 
 import torch
+from federate_importance import Sensitivity
 from federate_model import Classifier, Row, allow_missing_eos
 from torch.optim.optimizer import StateDict
 
@@ -29,10 +31,11 @@ from lmray.job import FederateJob, Site
 from lmray.store.runs.storage import open_run_storage
 
 BASE_DIGEST = "base"
+ACCEPTED_FOLDER = "accepted"
 
 
 class CountedSites:
-    """Implements `lmray.federate.program.Sites`, with counted times. Keeps the result at half time in `half/`."""
+    """Implements `lmray.federate.program.Sites`, with counted times. Keeps every accepted adapter in `accepted/`."""
 
     def __init__(
         self, job: FederateJob, classifier: Classifier, rows: Mapping[str, Sequence[Row]], validation: Sequence[Row]
@@ -45,16 +48,21 @@ class CountedSites:
         self.mode = make_aggregation_mode(job)
         self.optimizer_states: dict[str, StateDict] = {}
         self.history: dict[str, list[tuple[TrainRequest, TrainResult]]] = {name: [] for name in rows}
+        self.sensitivities = {name: Sensitivity() for name in rows}
         self.lock = threading.Lock()
 
     def train(self, site: Site, request: TrainRequest) -> TrainResult:
         with self.lock:
-            if request.round == self.job.rounds // 2 + 1 and (best := read_rounds(self.folder)[-1].good):
-                adapter = get_round_folder(self.folder, best) / ADAPTER_FOLDER
-                shutil.copytree(adapter, self.folder / "half", dirs_exist_ok=True)
+            self._keep_best_adapter(request.round - 1)
             result = self._train_round(site.name, request)
             self.history[site.name].append((request, result))
             return result
+
+    def _keep_best_adapter(self, number: int) -> None:
+        """Copies the adapter of round `number` if it was accepted, since the coordinator removes it after a better."""
+        kept = self.folder / ACCEPTED_FOLDER / str(number)
+        if number and not kept.is_dir() and read_rounds(self.folder)[-1].good == number:
+            shutil.copytree(get_round_folder(self.folder, number) / ADAPTER_FOLDER, kept)
 
     def _train_round(self, site: str, request: TrainRequest) -> TrainResult:
         job = self.job.job.changed(dict(request.changes))
@@ -84,6 +92,8 @@ class CountedSites:
             batch = [rows[index] for index in sampler.get_indices(step * size, (step + 1) * size)]
             loss = self.classifier.compute_loss(model, batch)
             loss.backward()
+            if not request.together:  # ranks are chosen after the first accepted round
+                self.sensitivities[site].update(adapted)
             torch.nn.utils.clip_grad_norm_(weights, job.train.max_grad_norm)
             optimizer.step()
             optimizer.zero_grad()
@@ -105,6 +115,14 @@ class CountedSites:
 
     def stop(self) -> None:
         """Does nothing: an unfinished federation starts again."""
+
+
+def find_accepted_adapter(run: Path, number: int) -> Path | None:
+    """Returns the adapter of the accepted round `number` of a finished run, or None for round 0, the base model."""
+    if not number:
+        return None
+    kept = run / ACCEPTED_FOLDER / str(number)
+    return kept if kept.is_dir() else get_round_folder(run, number) / ADAPTER_FOLDER
 
 
 def compare_with_worker(sites: CountedSites, site: Site) -> list[float]:

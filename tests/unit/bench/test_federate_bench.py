@@ -8,15 +8,19 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
+from lmray.data.batching.sampler import ShuffleSampler
 from lmray.federate.jobs import make_eval_job
 from lmray.federate.outcome import make_eval_request
+from lmray.federate.plan import get_plans
 from lmray.federate.record import ADAPTER_FOLDER, get_round_folder, read_rounds
 from lmray.federate.site_worker import SiteWorker
 from lmray.testing.tiny import tiny_model_folder
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 import federate as bench  # pyright: ignore[reportMissingImports]
+from federate_importance import Sensitivity  # pyright: ignore[reportMissingImports]
 from federate_model import allow_missing_eos  # pyright: ignore[reportMissingImports]
 
 RATE = 3e-3
@@ -72,6 +76,65 @@ def test_no_row_serves_two_purposes(intents, tmp_path):
     assert len(set(rows)) == len(rows)
 
 
+@pytest.mark.parametrize("is_aligned", [False, True])
+def test_only_aligned_sites_see_the_same_labels_in_each_step(intents, tmp_path, monkeypatch, is_aligned):
+    monkeypatch.setattr(bench, "TRAIN_ROWS", 4)
+    files = bench.write_data(tmp_path / "data", seed=0, own_share=1 / 4, is_aligned=is_aligned).files
+    indices = ShuffleSampler(len(bench.LABELS), seed=0).get_indices(0, len(bench.LABELS))
+    streams = {tuple(files[site][index].completion for index in indices) for site in bench.SPEEDS}
+    assert len(streams) == (1 if is_aligned else len(bench.SPEEDS))
+
+
+@pytest.mark.parametrize(
+    ("scores", "expected"),
+    [([70, 70, 70, 70], 1), ([10, 90, 60, 70], 4), ([10, 70, 80, 75], 2), ([10, 90, 90, 69], None)],
+)
+def test_a_score_counts_as_reached_only_if_it_lasts(monkeypatch, scores, expected):
+    monkeypatch.setattr(bench, "ROUNDS", len(scores))
+    assert bench.find_lasting_round(lambda number: scores[number - 1], target=70) == expected
+
+
+def test_sensitivity_is_the_smoothed_product_times_its_deviation():
+    model = torch.nn.ModuleDict({name: torch.nn.ModuleDict({"lora_B": torch.nn.Linear(1, 1, False)}) for name in "qv"})
+    gradients = {"q": [1.0, 1.0], "v": [-3.0, 0.0]}
+    sensitivity = Sensitivity()
+    for step in range(2):
+        for name, weight in zip("qv", model.parameters(), strict=True):
+            weight.data.fill_(2.0)
+            weight.grad = torch.tensor([[gradients[name][step]]])
+        sensitivity.update(model)
+
+    expected = {}
+    for name, values in gradients.items():
+        mean = deviation = 0.0
+        for gradient in values:
+            mean = 0.85 * mean + 0.15 * abs(2.0 * gradient)
+            deviation = 0.85 * deviation + 0.15 * abs(abs(2.0 * gradient) - mean)
+        expected[name] = mean * deviation
+    total = sum(expected.values())
+    assert sensitivity.compute_scores() == pytest.approx({name: score / total for name, score in expected.items()})
+
+
+@pytest.mark.slow
+def test_sensitivity_and_its_control_choose_different_ranks_within_the_budget(tiny_benchmark):
+    sizes = {name: sum(shape) for name, shape in tiny_benchmark.setup.layers.items()}
+    found = []
+    for arm in bench.IMPORTANCE_ARMS:
+        ranks = get_plans(read_rounds(run_rounds(tiny_benchmark, arm).folder)[-1].standing)["one"].ranks
+        assert len(set(ranks.values())) > 1
+        assert sum(rank * sizes[name] for name, rank in ranks.items()) <= bench.RANK * sum(sizes.values())
+        found.append(ranks)
+    assert found[0] != found[1]
+
+
+@pytest.mark.slow
+def test_an_earlier_round_is_scored_with_its_own_adapter(tiny_benchmark):
+    sites = run_rounds(tiny_benchmark, "central")
+    for record in read_rounds(sites.folder):
+        request = make_eval_request(bench.find_accepted_adapter(sites.folder, record.good), {})
+        assert sites.evaluate(request, ())[""]["eval.loss"] == pytest.approx(record.loss)
+
+
 @pytest.mark.slow
 def test_the_stand_in_gives_the_updates_of_a_real_site(tiny_benchmark):
     errors = tiny_benchmark.compare_stand_in(RATE)
@@ -107,8 +170,7 @@ def test_the_arms_separate_the_rank_of_a_slow_site_from_its_scale(tiny_benchmark
 @pytest.mark.slow
 def test_only_the_chosen_rate_sees_the_test_rows_and_only_an_unfinished_run_is_repeated(tiny_benchmark, capsys):
     line = tiny_benchmark.run_arm("uniform", RATE, "test")
-    (scored,) = tiny_benchmark.seeds[0].folder.rglob("test.json")
-    run = scored.parent
+    (run,) = {scored.parent for scored in tiny_benchmark.seeds[0].folder.rglob("test-*.json")}
     loss = read_rounds(run)[-1].loss
     shutil.rmtree(get_round_folder(run, 2))
     capsys.readouterr()
