@@ -23,6 +23,7 @@ from lmray.inference.engines.native import MAX_OFFLINE_PREFILL_TOKENS
 from lmray.models.loading.quantization import NF4_BLOCK_SIZE
 from lmray.models.ops.distillation import NUM_CHUNK_COPIES, get_distillation_chunk_rows
 from lmray.models.ops.linear_cross_entropy import get_chunk_rows
+from lmray.models.ops.packed_attention import MAX_SHORT_TOKENS
 from lmray.models.shape import DTYPE_BYTES, AdaptedLinear, ModelShape
 
 FLOAT32_BYTES = DTYPE_BYTES["float32"]
@@ -101,6 +102,8 @@ class PlannedBatch:
     """The trained weights are IA3's vectors."""
     pooled: bool = False
     """The model is an embedder or a reranker. It has no logits, in whose place its backward pass would find room."""
+    short_tokens: int = 0
+    """The longest of the examples whose attention probabilities the fused kernels keep; 0 if the batch has none."""
 
 
 def estimate_memory(
@@ -192,7 +195,19 @@ def find_worst_batch(
         supervised=math.ceil(int(largest_supervised.sum()) / len(largest_supervised)),
         packed=bool((sequences.sizes > 1).any()),
         fused=fused,
+        short_tokens=_find_longest_short_example(sequences),
     )
+
+
+def _find_longest_short_example(sequences: batch.PackedDataset | ChunkedDataset) -> int:
+    """The length of the longest example of up to MAX_SHORT_TOKENS that may fill the worst micro-batch; 0 if none."""
+    longest = int(sequences.lengths.max())
+    if (sequences.sizes == 1).all():
+        return longest if longest <= MAX_SHORT_TOKENS else 0
+    if isinstance(sequences, ChunkedDataset):  # a chunk may cut an example to any length
+        return min(longest, MAX_SHORT_TOKENS)
+    lengths = sequences.table.lengths
+    return int(lengths[lengths <= MAX_SHORT_TOKENS].max(initial=0))
 
 
 def get_search_batch_size(micro_batch: int) -> int:
@@ -215,7 +230,7 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
         return num_inputs * input_bytes + all_layers // shape.layers
 
     if micro_batch.fused:
-        return tokens * shape.layers * _count_fused_bytes(shape, element_bytes)
+        return tokens * shape.layers * _count_fused_bytes(shape, element_bytes, micro_batch.short_tokens)
 
     per_token = shape.layers * _count_layer_bytes(shape, micro_batch, element_bytes)
     per_token += FLOAT32_BYTES * shape.trained_norms  # their total width: each also saves its normalized input
@@ -307,10 +322,10 @@ def _count_teacher_bytes(teacher: ModelShape, micro_batch: PlannedBatch, dtype: 
     return count_saved_bytes(teacher, unpacked, dtype, device=device) // teacher.layers
 
 
-def _count_fused_bytes(shape: ModelShape, element_bytes: int) -> int:
+def _count_fused_bytes(shape: ModelShape, element_bytes: int, short_tokens: int) -> int:
     """Bytes saved per token in one layer of `lmray.models.kernels.fused`, with its adapters."""
     elements = 4 * shape.hidden  # the inputs and outputs of two norms
-    elements += 3 * shape.query_width  # queries, the attention output, and its copy as the output projection's input
+    elements += 2 * shape.query_width  # queries, and the output projection's input
     elements += 2 * shape.key_value_width  # keys and values
     elements += 3 * shape.intermediate  # gate, up and their product
 
@@ -321,8 +336,11 @@ def _count_fused_bytes(shape: ModelShape, element_bytes: int) -> int:
         low_rank += 2 * linear.r if is_gate_or_up else linear.r
     elements += low_rank // shape.layers
 
-    num_float32 = shape.heads + 2  # one for each head and each norm
-    return element_bytes * elements + FLOAT32_BYTES * num_float32
+    # Attention keeps its output and a float32 for each head, or else the probabilities of a short example.
+    long_bytes = element_bytes * shape.query_width + FLOAT32_BYTES * shape.heads
+    short_bytes = element_bytes * shape.heads * short_tokens
+    norm_bytes = 2 * FLOAT32_BYTES
+    return element_bytes * elements + max(long_bytes, short_bytes) + norm_bytes
 
 
 def _count_adapter_bytes(shape: ModelShape, element_bytes: int) -> int:

@@ -17,6 +17,7 @@ from lmray.components.pruning.structure import find_structure
 from lmray.components.sharding.deepspeed import Deepspeed
 from lmray.components.sharding.fsdp2 import Fsdp2
 from lmray.data.batching.batch import collate, make_unpacked, pack
+from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample
 from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.lm_loss import supervised_loss
@@ -103,8 +104,9 @@ def test_mask_search_estimate_matches_autograd(tmp_path, dtype):
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_fused_layer_estimate_matches_autograd(tmp_path, dtype):
-    rows = pack([example(32)] * 4, max_length=64)  # a round length, so no internal padding
+@pytest.mark.parametrize("length", [32, 144], ids=["short", "long"])
+def test_fused_layer_estimate_matches_autograd(tmp_path, dtype, length):
+    rows = pack([example(length)] * 4, max_length=2 * length)  # a round length, so no internal padding
     sizes, sums = [], []
     for layers in (2, 6):
         folder = tiny_model_folder(tmp_path / str(layers), num_hidden_layers=layers)
@@ -112,6 +114,14 @@ def test_fused_layer_estimate_matches_autograd(tmp_path, dtype):
         shape = read_shape(folder, lambda model: Lora(r=4).attach(model, seed=0))
         sums.append(count_saved_bytes(shape, find_worst_batch(rows, 2, fused=True), dtype))
     assert sums[1] - sums[0] == pytest.approx(sizes[1] - sizes[0], rel=0.03)
+
+
+def test_the_worst_batch_knows_its_longest_short_example():
+    examples = [example(20), example(50), example(200)]
+    assert find_worst_batch(pack(examples, max_length=300), 1).short_tokens == 50
+    assert find_worst_batch(make_unpacked(examples[:2]), 1).short_tokens == 50
+    assert find_worst_batch(make_unpacked(examples), 1).short_tokens == 0
+    assert find_worst_batch(ChunkedDataset(examples, max_length=64, isolate_examples=True), 1).short_tokens == 64
 
 
 @pytest.mark.parametrize(("dtype", "dropout"), [("float32", 0.0), ("bfloat16", 0.1)])
