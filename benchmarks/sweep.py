@@ -1,10 +1,11 @@
 """What a sweep finds and saves: by searcher, against a command per trial, and with ASHA against the full grid.
 
-    lmray bench sweep [--parts published,recorded,coverage,front,warm,halving] [--trials 16] [--steps 10] [--out FILE]
+    lmray bench sweep [--parts published,recorded,coverage,front,sample,warm,halving] [--trials 16] [--out FILE]
 
 `published`, `recorded` and `concurrency` replay the searchers on grids, and `coverage` simulates the intervals;
 see `sweep_replay`.
 `front`: the hypervolume over loss and size by worker-seconds, of a joint sweep and of `prune_after_tuning`.
+`sample`: a learning rate that is searched on a part of the rows, against the rule's rate; see `sweep_sample`.
 
 The others, too, train SmolLM2-135M, one example per step, two workers of one core each; on E2E rows if
 `LMRAY_BENCH_DATA` names a folder with them, else on the demo's data. `warm`: worker-seconds of one sweep without early
@@ -41,6 +42,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))
 import sweep_grids  # noqa: E402
 import sweep_replay  # noqa: E402
+import sweep_sample  # noqa: E402
 from machine import describe  # noqa: E402
 
 WORKERS = 2
@@ -190,14 +192,25 @@ def front(store: Path | None, steps: int = 24) -> str:
     return "\n".join(lines) + "\n"
 
 
+def sample(store: Path | None, num_rows: int, fraction: float) -> str:
+    with tempfile.TemporaryDirectory() as scratch:
+        return sweep_sample.measure_sample(store or Path(scratch), num_rows, fraction)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="lmray bench sweep", description=__doc__)
     parser.add_argument("--trials", type=int, default=16)
     parser.add_argument("--steps", type=int, default=10, help="of a trial in `warm`; in `halving` five times as many")
     parser.add_argument("--parts", default="published,recorded,coverage")
-    parser.add_argument("--store", type=Path, help="of `front`, which then resumes")
+    parser.add_argument("--store", type=Path, help="of `front` and `sample`, which then resume")
+    parser.add_argument("--rows", type=int, default=1600, help="training rows of `sample`")
+    parser.add_argument("--fraction", type=float, default=0.1, help="of these rows, on which `sample` searches")
     parser.add_argument("--out", type=Path, help="Markdown file to append the tables to")
     arguments = parser.parse_args()
+    if arguments.rows < 1:
+        parser.error(f"--rows is {arguments.rows}; it must be at least 1")
+    if not 0 < arguments.fraction < 1:
+        parser.error(f"--fraction is {arguments.fraction:g}; it must lie between 0 and 1, such as 0.1")
     parts = arguments.parts.split(",")
     known = {
         "published": sweep_replay.compare_on_published,
@@ -205,6 +218,7 @@ def main() -> None:
         "concurrency": sweep_replay.compare_concurrency,
         "coverage": sweep_replay.measure_coverage,
         "front": lambda: front(arguments.store),
+        "sample": lambda: sample(arguments.store, arguments.rows, arguments.fraction),
         "warm": lambda: warm(arguments.trials, arguments.steps),
         "halving": lambda: halving(5 * arguments.steps),
     }
