@@ -12,10 +12,13 @@ from lmray.data.examples import read_examples
 from lmray.data.group_ids import hash_prompt
 from lmray.data.images.files import to_rows
 from lmray.errors import DataError
-from lmray.federate.jobs import get_partition_file
-from lmray.job import FederateJob
+from lmray.federate.jobs import get_partition_file, make_site_job
+from lmray.job import FederateJob, Site
 from lmray.models.loading.source import find_job_model
-from lmray.store.storage.files import write_atomic
+from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import read_json, write_atomic
+from lmray.train.planning.prepare import prepare_training
 
 
 def partition_dataset(job: FederateJob) -> None:
@@ -27,11 +30,23 @@ def partition_dataset(job: FederateJob) -> None:
 
     # All sites draw their batches with the job's seed. Without an order of their own, the sites of a dataset that is
     # sorted by label would all see the same labels in each step. The first site keeps the order of plain training.
-    for index, (name, text) in enumerate(make_partitions(job).items()):
-        lines = text.removesuffix("\n").split("\n")
+    partitions = make_partitions(job)
+    for index, site in enumerate(job.sites):
+        lines = partitions[site.name].removesuffix("\n").split("\n")
         if index:
             random.Random(index).shuffle(lines)
-        write_atomic(files[name], "\n".join(lines) + "\n")
+        write_atomic(files[site.name], "\n".join(lines) + "\n")
+
+        # A site that began under an earlier release, which did not shuffle, gets a lost file back as it was.
+        if index and _has_trained_on_other_data(job, site):
+            write_atomic(files[site.name], partitions[site.name])
+
+
+def _has_trained_on_other_data(job: FederateJob, site: Site) -> bool:
+    path = max(open_run_storage(job).folder.glob(f"sites/{site.name}/*/plan.json"), default=None)
+    if path is None:
+        return False
+    return read_json(path, hint=RESTART_HINT)["data"]["digest"] != prepare_training(make_site_job(job, site)).digest
 
 
 def make_partitions(job: FederateJob) -> dict[str, str]:

@@ -87,3 +87,17 @@ def test_shuffled_partitions_are_no_change_of_data(make_shared):
     job = make_shared(2)
     partition_dataset(job)
     check_same_inputs(job, open_run_storage(job).folder)  # as after a user has removed `inputs.json`
+
+
+@pytest.mark.parametrize("is_earlier_release", [True, False])
+def test_a_lost_partition_comes_back_as_its_site_has_trained_on_it(make_shared, run, is_earlier_release):
+    job = make_shared(2).model_copy(update={"rounds": 1})
+    if is_earlier_release:
+        for name, text in make_partitions(job).items():
+            write_atomic(get_partition_file(job, name), text)
+    run(job)
+
+    before = read_lines(job, job.sites[1])
+    get_partition_file(job, "site1").unlink()
+    partition_dataset(job)
+    assert read_lines(job, job.sites[1]) == before
