@@ -78,6 +78,8 @@ def describe_search_data(search: SearchData | None) -> dict[str, str]:
 def find_search_warnings(job: TrainJob, search: SearchData | None) -> Iterator[str]:
     if search is None or not search.has_few_tokens:
         return
+    if isinstance(job.method, Atp) and job.method.remaining == 1:  # the dense trial of a sweep keeps every unit
+        return
 
     remedies = []
     if settings := _list_search_settings(job):

@@ -86,6 +86,10 @@ def test_the_hint_leaves_out_the_tokens_that_a_distilling_search_refuses(make_jo
     assert "search_fraction=1" in warning and "search_loss" not in warning
 
 
+def test_a_search_that_removes_nothing_is_not_warned_of(make_job):
+    assert not find_warnings(make_job({"remaining": 1.0}))
+
+
 def test_one_shot_pruning_has_no_search(make_job):
     assert "search" not in make_plan(make_job({"name": "prune"})).reasons
 
