@@ -1,7 +1,7 @@
 """Federated learning on four unequal sites: per-site planning against one plan for all, and other baselines.
 
     LMRAY_BENCH_DATA=FOLDER lmray bench federate [--seeds 0,1,2] [--arms planned,uniform,...] [--split skewed,even]
-                                                 [--learning-rate 3e-3] [--pilot] [--folder FOLDER] [--out FILE]
+                                                 [--learning-rate 3e-3] [--no-search] [--pilot] [--folder FOLDER]
 
 SmolLM2-135M learns one-word labels for twelve intents of BANKING77. The sites have speeds 1, 1/2, 1/4 and 1/4 and
 equally many rows. On the split `skewed` each has three intents, and on `even` a share of all. `aligned` has the rows of
@@ -12,8 +12,9 @@ of one plan for all with the same seed, so that arm always runs.
 
 Each arm gets its own learning rate: `--learning-rate` is doubled and halved until the rate with the best validation
 accuracy, as a mean of the seeds, has a neighbor on both sides. The arms `sensitivity` and `random` take the rate of
-`ranks` (`federate_importance.py`), and arms that lack half of the labels take `--learning-rate`. Only the chosen rate
-is scored on the test rows, and `--pilot` scores no test row. The same command skips the federations that have finished.
+`ranks` (`federate_importance.py`), and arms that lack half of the labels take `--learning-rate`. With `--no-search`
+all arms take it, which leaves time for more seeds. Only the chosen rate is scored on the test rows, and `--pilot`
+scores no test row. The same command skips the federations that have finished.
 """
 
 from __future__ import annotations
@@ -266,8 +267,9 @@ def log(line: str) -> None:
 class Benchmark:
     """Trains and scores the arms, which share the model and the data."""
 
-    def __init__(self, folder: Path, seeds: Sequence[int], split: str):
+    def __init__(self, folder: Path, seeds: Sequence[int], split: str, *, searches_rates: bool = True):
         self.split = split
+        self.searches_rates = searches_rates
         self.seeds = [
             write_data(folder / split / f"seed-{seed}", seed, OWN_SHARES[split], is_aligned=split == "aligned")
             for seed in seeds
@@ -369,7 +371,7 @@ class Benchmark:
         """Returns the arm's learning rate, and the validation accuracy by rate, which is empty without a search."""
         if arm in IMPORTANCE_ARMS:
             return self.choose_rate("ranks", start)[0], {}
-        if arm in PARTIAL_ARMS and self.split == "skewed":
+        if not self.searches_rates or (arm in PARTIAL_ARMS and self.split == "skewed"):
             return start, {}
         scores = search_rates(lambda rate: mean(self.measure_accuracy(arm, rate, "validation")), start)
         return next(iter(scores)), scores
@@ -444,9 +446,8 @@ def run_benchmark(arguments: argparse.Namespace) -> str:
     head += ["time", "MB sent", "validation by rate"]
 
     lines: list[str] = []
-    finals: dict[str, list[float]] = {arm: [] for arm in arms}
     for split in arguments.split.split(","):
-        benchmark = Benchmark(arguments.folder.absolute(), seeds, split)
+        benchmark = Benchmark(arguments.folder.absolute(), seeds, split, searches_rates=not arguments.no_search)
         if not lines:
             errors = ", ".join(f"{error:.1e}" for error in benchmark.compare_stand_in(start))
             lines.append(f"Relative difference between the stand-in's and a real site's updates, by round: {errors}.")
@@ -458,13 +459,14 @@ def run_benchmark(arguments: argparse.Namespace) -> str:
         for arm in arms:
             lines.append(benchmark.run_arm(arm, start, scored))
             log(lines[-1])
-            finals[arm] += benchmark.measure_final(arm, start, scored)
         lines += ["", *(benchmark.describe_ranks(arm, start) for arm in arms if arm in ("ranks", *IMPORTANCE_ARMS))]
 
-    lines += ["", "Differences in final accuracy, paired by split and seed:", ""]
-    for arm, control in COMPARISONS:
-        if arm in finals and control in finals:
-            lines.append(f"- {ARMS[arm]}, against {ARMS[control]}: {format_difference(finals[arm], finals[control])}")
+        finals = {arm: benchmark.measure_final(arm, start, scored) for arm in arms}
+        lines += ["", "Differences in final accuracy, paired by seed:", ""]
+        for arm, control in COMPARISONS:
+            if arm in finals and control in finals:
+                difference = format_difference(finals[arm], finals[control])
+                lines.append(f"- {ARMS[arm]}, against {ARMS[control]}: {difference}")
     return "\n".join(lines) + "\n"
 
 
@@ -474,6 +476,7 @@ def main() -> None:
     parser.add_argument("--arms", default=",".join(DEFAULT_ARMS), help=f"any of {', '.join(ARMS)}")
     parser.add_argument("--split", default="skewed,even", help=f"any of {', '.join(OWN_SHARES)}")
     parser.add_argument("--learning-rate", type=float, default=3e-3, help="the rate at which each search starts")
+    parser.add_argument("--no-search", action="store_true", help="give every arm that rate")
     parser.add_argument("--pilot", action="store_true", help="score the validation rows instead of the test rows")
     parser.add_argument(
         "--folder", type=Path, default=Path("federate-bench"), help="folder of the runs, which resume from it"
