@@ -63,6 +63,8 @@ class _Posed:
 
 
 class _PosedKey(NamedTuple):
+    base_model: str
+    """Several base models may serve one version of an adapter, each with its own tokenizer."""
     model: str
     version: str | None
     key: str
@@ -218,7 +220,7 @@ class _Decision:
     async def prepare_cached(self, cache: dict[_PosedKey, _Posed]) -> _Prompts:
         """`prepare` for a short body and no filters. It reuses the questions in `cache`, or adds its own."""
         questions = tuple(asked.to_question() for asked in self._request.questions)
-        key = _PosedKey(self._route.name, self.version, self._stats.key, questions)
+        key = _PosedKey(self._route.model.name, self._route.name, self.version, self._stats.key, questions)
         posed = cache.get(key)
         if posed is None:
             posed = await self._intake.run_in_thread(self._http, self._pose_for_expected_version)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterator
+from copy import copy
 from dataclasses import replace
 from unittest.mock import Mock, patch
 
@@ -279,6 +280,27 @@ def test_a_posed_question_is_reused_for_no_other_question_key_or_version(endpoin
     endpoint.catalog.refresh()
     assert read_probabilities(endpoint.ask(choose("it", "hr"), key="app"))["it"] == pytest.approx(0.9)
     assert len(endpoint.requests) == 5 and "New?" in endpoint.list_prompts()[-1]
+
+
+def test_an_adapter_on_two_base_models_is_asked_in_the_template_of_each(endpoint, posing):
+    endpoint.register(TRAINED)
+    other = copy(endpoint.tokenizer)
+    other.chat_template = "Other: " + other.chat_template
+
+    store = endpoint.small.store
+    models = []
+    for name, tokenizer in (("tiny", endpoint.tokenizer), ("other", other)):
+        catalog = AdapterCatalog(store, [ServedAdapter(artifact="*", stage="production")], FIT)
+        catalog.refresh()
+        tokenizers = ModelTokenizers(tokenizer, {}, TrainedQuestions(store))
+        fleet = Fleet(endpoint, catalog, Canaries(store, "e"))
+        models.append(RoutedModel(fleet, GatewaySettings(name, 256, page=False), lambda found=tokenizers: found))
+    endpoint.app = make_routed_app(ModelRouter(models))
+
+    for model in ("tiny:router", "other:router"):
+        assert endpoint.ask(choose("it", "hr"), model=model).status_code == 200
+    first, second = endpoint.list_prompts()
+    assert second == "Other: " + first
 
 
 def test_filters_see_the_input_of_a_repeated_question(endpoint, posing):
