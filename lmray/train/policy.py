@@ -356,7 +356,8 @@ class Policy:
             with (
                 mixed_precision(self.model),
                 self.use_training_kernels(),
-                share_prefixes(self.model, batch.prefix_tree),
+                # A plug-in's metric may also run the model on tokens of its own.
+                share_prefixes(self.model, batch.prefix_tree, only_for=batch.input_ids_BT),
                 self._micro_batch_abort_points(),
             ):
                 metrics = self.objective.eval_metrics(self, batch)

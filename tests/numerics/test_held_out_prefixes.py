@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
+import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.components.adapters.prompt_tuning import PromptTuning
+from lmray.components.methods.sft import Sft
+from lmray.components.sharding.single import Single
 from lmray.evaluate.decisions import read_next_logprobs
 from lmray.evaluate.loss import example_losses, held_out_batches
 from lmray.models.kernels.attention import VARLEN, has_varlen_attention, set_packed_attention
 from lmray.models.rope import RopeScaling
+from lmray.train.policy import Policy
 from tests.cpu_kernels import use_cpu_kernels
 from tests.numerics.test_prefix_sharing import MODEL_TYPES, SMALL, make_config, make_model, make_rows
 
@@ -83,3 +88,22 @@ def test_nothing_is_shared_where_it_would_not_be_exact(kind):
 
     ((_, batch),) = held_out_batches(model, make_unpacked_rows(), shares_prefixes=True, **OPTIONS)
     assert batch.prefix_tree is None
+
+
+@pytest.mark.parametrize("changes_tokens", [False, True])
+def test_an_objective_may_measure_the_model_on_other_tokens(changes_tokens):
+    def measure(policy, batch):
+        if changes_tokens:
+            batch = replace(batch, input_ids_BT=batch.input_ids_BT.flip(1))
+        return {"eval.own": policy.token_logprobs(batch)}
+
+    model = make_model(make_config("llama"))
+    parallel = Single().parallelize(model, lambda model: torch.optim.SGD(model.parameters()), "cpu")
+    policy = Policy(parallel, replace(Sft().objective(), eval_metrics=measure), max_grad_norm=1.0)
+    ((_, batch),) = held_out_batches(model, make_unpacked_rows(), shares_prefixes=True, **OPTIONS)
+
+    with count_tokens(model) as sizes:
+        expected = policy.evaluate_items(replace(batch, prefix_tree=None))
+        found = policy.evaluate_items(batch)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
+    assert (sizes[1] < sizes[0]) != changes_tokens

@@ -53,8 +53,10 @@ def find_unsupported_reason(model: HFModel, *, is_training: bool = True) -> str 
 
 
 @contextmanager
-def share_prefixes(model: Any, tree: PrefixTree | None) -> Iterator[None]:
-    """Within the block, `model` must be called on the micro-batch that `tree` belongs to. None changes nothing."""
+def share_prefixes(model: Any, tree: PrefixTree | None, *, only_for: torch.Tensor | None = None) -> Iterator[None]:
+    """Within the block, `model` must be called on the micro-batch that `tree` belongs to. None changes nothing.
+
+    With the micro-batch's input ids as `only_for`, a call on any other tensor is allowed, and shares nothing."""
     if tree is None:
         yield
         return
@@ -63,6 +65,9 @@ def share_prefixes(model: Any, tree: PrefixTree | None) -> Iterator[None]:
     patched = vars(body).get("forward")
 
     def forward(input_ids: torch.Tensor | None = None, **kwargs: object) -> Any:
+        if only_for is not None and input_ids is not only_for:  # comparing values would wait for the device
+            return stock(input_ids=input_ids, **kwargs)
+
         kwargs["position_ids"] = tree.position_ids_RS
         # With a padding mask, `transformers` does not take jumps in the positions for the ends of packed examples.
         kwargs["attention_mask"] = torch.ones_like(tree.input_ids_RS, dtype=torch.bool)
