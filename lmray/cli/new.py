@@ -163,6 +163,9 @@ def sweep(
         str | None,
         typer.Option(help="A number of trials, or a time on this machine or at --address, such as 90m or 2h."),
     ] = None,
+    sample: Annotated[
+        bool, typer.Option("--sample", help="For long jobs: search only the learning rate, on a sample of the rows.")
+    ] = False,
 ) -> None:
     """Generate a sweep over the learning rate, rank and alpha of a training job, or over base models.
 
@@ -173,7 +176,12 @@ def sweep(
         from lmray.job import TrainJob, load
         from lmray.on_ray.auto_gpus import resolve_auto_gpus
         from lmray.on_ray.preflight import find_cluster_nodes
-        from lmray.sweep.scaffold import scaffold_base_models, scaffold_compression, scaffold_sweep
+        from lmray.sweep.scaffold import (
+            scaffold_base_models,
+            scaffold_compression,
+            scaffold_sample_search,
+            scaffold_sweep,
+        )
 
         on_cluster = CLIENT.get() is not None
 
@@ -186,6 +194,9 @@ def sweep(
         if not isinstance(job := load(file), TrainJob):
             raise ConfigError(str(file), f"is of kind `{job.kind}`", allowed="a job of kind `train`")
         path = os.environ[JOB_PATH_VARIABLE] if on_cluster else find_path_from_stdout(file)
+        if sample and (prune or compress or base or budget):
+            found = "tries five learning rates, so it takes none of `--prune`, `--compress`, `--base` and `--budget`"
+            raise ConfigError("--sample", found, hint="leave out `--sample`, or the other option")
         if compress and budget:
             raise ConfigError("--budget", "does not apply to the grid of `--compress`", hint="leave it out")
         if base and prune and not compress:
@@ -196,6 +207,8 @@ def sweep(
         nodes = find_cluster_nodes() if on_cluster else ()
         if compress:
             scaffold = scaffold_compression(job, path, name=name, bases=base or ())
+        elif sample:
+            scaffold = scaffold_sample_search(job, path, name=name)
         elif base:
             scaffold = scaffold_base_models(
                 job, path, name=name, bases=base, budget=budget, time=estimate_seconds, nodes=nodes

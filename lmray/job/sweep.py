@@ -37,6 +37,7 @@ EARLY_STOPPING_METRIC = "eval.loss"
 SIZE_METRICS = ("model.parameters", "model.trainable_parameters", "model.bytes")
 """Objectives that follow from a trial's values."""
 FRACTION_KEY = "data.train_fraction"
+RATE_KEY = "train.learning_rate"
 SEED_KEY = "train.seed"
 QUANTIZE_KEY = "output.quantize"
 SOURCE_KEY = "model.source"
@@ -47,12 +48,14 @@ CURVE_FRACTIONS = (0.125, 0.25, 0.5, 1.0)
 """The sizes of a learning curve, as fractions of the job's own training set."""
 NUM_EXPECTED_RECOVERIES = 2
 """The size that `pick` selects, and the next smaller."""
+NUM_FULL_TRIALS = 2
+"""The trials on all rows after a search on a sample: the baseline and the sample's winner."""
 PRUNING_KEYS = (
     *("method.remaining", "method.criterion", "method.shape", "method.layers", "method.multiple_of"),
     *("method.tensor_parallel", "method.keep_heads", "method.calibration_rows", "method.reconstruct"),
 )
 """The keys that change a model which is pruned without any step."""
-Phase = Literal["tune", "prune", "recover"]
+Phase = Literal["tune", "prune", "recover", "sample", "full"]
 
 
 class RungMetric(NamedTuple):
@@ -95,6 +98,9 @@ class SweepJob(Job):
     time_budget_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitDefaultFromRunKey()] = None
     """Wall-clock seconds for each start of the sweep. Then running trials are checkpointed, and the best finished one
     is registered. Empty: no limit."""
+    search_fraction: Annotated[Annotated[float, Field(gt=0.0, lt=1.0)] | None, OmitDefaultFromRunKey()] = None
+    """Searches the learning rate on this fraction of the training rows, in complete short runs. The best rate is scaled
+    to all rows, and trained once beside the baseline. Empty: every trial trains on all rows."""
 
     @property
     def bounds(self) -> tuple[Gate, ...]:
@@ -115,6 +121,8 @@ class SweepJob(Job):
     @property
     def stops_early(self) -> bool:
         """Whether trials may be stopped early: only if all objectives are known before they end."""
+        if self.search_fraction is not None:  # a short schedule is judged at its end, and both full runs are needed
+            return False
         return self.scheduler.name != "none" and self.rung_metric is not None
 
     @property
@@ -158,6 +166,8 @@ class SweepJob(Job):
         """The number of trials; no combination is tried twice. That of recoveries is an estimate."""
         if self.prune_after_tuning:
             return self.tuning_sweep.num_trials + self.num_sizes + min(self.num_sizes, NUM_EXPECTED_RECOVERIES)
+        if self.search_fraction is not None:
+            return self.tuning_sweep.num_trials + NUM_FULL_TRIALS
         if not self.space:  # a `tuning_sweep` with nothing to vary trains the job's own values
             return 1
         grid = {key: one for key, one in self.space.items() if one.grid}
@@ -189,10 +199,11 @@ class SweepJob(Job):
 
     @property
     def tuning_sweep(self) -> SweepJob:
-        """The search that `search` runs: with `prune_after_tuning`, for the best dense model; otherwise all of it."""
-        if not self.prune_after_tuning:
+        """The search that `search` runs: with `prune_after_tuning`, for the best dense model; with
+        `search_fraction`, for the best rate on the sample; otherwise all of it."""
+        if not self.has_phases:
             return self
-        return self.model_copy(
+        search = self.model_copy(
             update={
                 "prune_after_tuning": False,
                 "space": {key: one for key, one in self.space.items() if key not in self.pruning_space},
@@ -201,9 +212,20 @@ class SweepJob(Job):
                 "pick": Pick(),
             }
         )
+        if self.search_fraction is None:
+            return search
+        sample = make_sample_job(self.job, self.search_fraction)
+        return search.model_copy(update={"job": sample, "search_fraction": None})
+
+    @property
+    def has_phases(self) -> bool:
+        """Whether other trials follow those that `search` proposes."""
+        return self.prune_after_tuning or self.search_fraction is not None
 
     def get_phase(self, values: Mapping[str, Any]) -> Phase | None:
-        """What the trial with `values` does; None without `prune_after_tuning`."""
+        """What the trial with `values` does; None in a sweep without phases."""
+        if self.search_fraction is not None:
+            return "sample" if FRACTION_KEY in values else "full"
         if not self.prune_after_tuning:
             return None
         if SOURCE_KEY not in values:
@@ -233,6 +255,8 @@ class SweepJob(Job):
         tree = self._omit_default_priority(handler)
         if not self.prune_after_tuning:
             tree.pop("prune_after_tuning", None)
+        if self.search_fraction is None:
+            tree.pop("search_fraction", None)
         if not self.extra_metrics:
             tree.pop("extra_metrics", None)
         if self.pick.margin is None:
@@ -259,7 +283,7 @@ class SweepJob(Job):
 
     @model_validator(mode="after")
     def _check(self):
-        for problem in (*self._check_metrics(), *self._check_space(), *self._check_phases()):
+        for problem in (*self._check_metrics(), *self._check_space(), *self._check_sample(), *self._check_phases()):
             raise ValueError(problem)
         return self
 
@@ -305,6 +329,22 @@ class SweepJob(Job):
                 if (problem := self._find_problem(conditions | {key: value})) is not None:
                     yield f"`space` sets `{key}` to {value!r}: {problem}"
 
+    def _check_sample(self) -> Iterator[str]:
+        if self.search_fraction is None:
+            return
+        where = "`search_fraction`"
+        all_rows = "`search_fraction=null` searches on all rows"
+        if others := [key for key in self.space if key != RATE_KEY]:
+            found = f"{where} cannot search `{others[0]}`, whose best value on a sample may not suit all rows"
+            yield f"{found}; allowed: {RATE_KEY}; hint: remove it from `space`; {all_rows}"
+        elif self.space[RATE_KEY].when:
+            yield f"{where} always varies `{RATE_KEY}`; hint: remove its `when`"
+        if self.job.method.prunes:
+            found = f"{where} does not work with `{self.job.method.name}`, since a sample gives other pruned models"
+            yield f"{found}; hint: {all_rows}"
+        if not self.quality_metric.startswith("eval.") or self.quality_metric == SPEED_METRIC:
+            yield f"{where} needs a score to search by; hint: begin `objectives` with `eval.loss: min`"
+
     def _check_phases(self) -> Iterator[str]:
         if not self.prune_after_tuning:
             return
@@ -345,6 +385,16 @@ class SweepJob(Job):
             allowed = f", allowed is {problem.allowed}" if problem.allowed else ""
             return problem.found + allowed + (f"; hint: {problem.hint}" if problem.hint else "")
         return None
+
+
+def make_sample_job(job: TrainJob, fraction: float) -> TrainJob:
+    """`job` on a `fraction` of its training rows, with a complete schedule that is as much shorter."""
+    steps = dict[str, int]()
+    for name in ("max_steps", "warmup_steps"):
+        if count := getattr(job.train, name):
+            steps[name] = max(1, round(fraction * count))
+    data = job.data.model_copy(update={"train_fraction": job.data.train_fraction * fraction})
+    return job.model_copy(update={"data": data, "train": job.train.model_copy(update=steps)})
 
 
 def is_known_at_rungs(job: TrainJob, metric: str) -> bool:

@@ -14,6 +14,7 @@ from lmray.sweep.formatting import format_value
 from lmray.sweep.pareto import get_price, list_contenders, pick_best, sort_by_score
 from lmray.sweep.phases import describe_phases
 from lmray.sweep.record import Trial
+from lmray.sweep.sample_search import describe_sample_search, list_sample_trials
 from lmray.sweep.staged import SIZE, is_numeric, shift
 from lmray.sweep.uncertainty import JudgedTrial, find_runner_up, get_margin, get_winner_interval
 
@@ -52,9 +53,15 @@ def _find_leader(job: SweepJob, trials: Sequence[Trial], best: Trial) -> Trial:
 def list_findings(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     """The part of `describe_answer` that follows the winner and its gain."""
     failures = describe_failures(job, trials)
-    phases = describe_phases(job, trials)
+    phases = [*describe_phases(job, trials), *describe_sample_search(job, trials, warning=WARNING)]
     if (best := pick_best(job, trials)) is None:
         return [*phases, *failures]
+
+    if job.search_fraction is not None:  # the space holds the sample's rates
+        sampled = list_sample_trials(job, trials)
+        winner = pick_best(job.tuning_sweep, sampled)
+        edges = [] if winner is None else [_describe_edges(job, sampled, winner)]
+        return [*phases, *failures, *edges]
 
     undecided = _describe_undecided(job, trials, best) if job.pick.tied else []
     forgetting = describe_forgetting(job, trials, best)

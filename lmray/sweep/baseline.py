@@ -37,6 +37,8 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
     baseline = find_baseline(job, trials)
     if best is None:
         return None
+    if baseline is None and job.search_fraction is not None:  # its baseline need not lie in the space
+        return None
     if baseline is None:
         varied = [key for key, space in job.tuning_sweep.space.items() if is_varied(job.job, space, {})]
         defaults = {key: find_own_value(job.job, key, job.space[key]) for key in varied}

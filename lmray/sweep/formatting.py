@@ -26,7 +26,7 @@ def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], 
     """Header and rows of the table of `trials`. An asterisk marks the Pareto front, and `=` the trials besides
     the winner that are shown to be within the margin of the best score."""
     keys = list(dict.fromkeys(key for trial in trials for key in trial.values))
-    if job.prune_after_tuning:  # the phase stands for the values that it adds
+    if job.has_phases:  # the phase stands for the values that it adds
         keys = ["phase", *(key for key in keys if key in job.space)]
     names = list_shown_metrics(job, trials)
     head = ["#", "trial", "state", "step", *names, *keys]

@@ -207,7 +207,7 @@ def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     tasks = tuple(task for task in sweep.job.evaluate.tasks if task.needs_idle_machine and produces_any(task, wanted))
     if not tasks or trial.details is None or value_of(sweep.job, QUANTIZE_KEY, trial.values) not in (None, "merged"):
         return None
-    if sweep.get_phase(trial.values) == "tune":  # a dense trial cannot win
+    if sweep.get_phase(trial.values) in ("tune", "sample"):  # such a trial cannot win
         return None
     kind = trial.details["kind"]
     job = get_train_job(sweep)

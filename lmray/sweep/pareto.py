@@ -46,8 +46,9 @@ def compute_violation(job: SweepJob, trial: Trial) -> float:
 
 
 def list_results(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """The finished trials, without the dense tuning trials of a sweep with `prune_after_tuning`."""
-    return [trial for trial in trials if trial.state == "finished" and job.get_phase(trial.values) != "tune"]
+    """The finished trials, without the dense trials of `prune_after_tuning` and the trials on a sample."""
+    finished = [trial for trial in trials if trial.state == "finished"]
+    return [trial for trial in finished if job.get_phase(trial.values) not in ("tune", "sample")]
 
 
 def filter_eligible(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:

@@ -52,6 +52,7 @@ from lmray.sweep.pareto import list_results, pick_best, rank_trials
 from lmray.sweep.phases import describe_sizes, list_untried_sizes
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials
 from lmray.sweep.rungs import explain_no_rungs
+from lmray.sweep.sample_search import SampleThenFull
 from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.trials import TrialStore
@@ -143,6 +144,8 @@ def run_sweep(
     propose = engine.make_proposer(log)
     if job.prune_after_tuning:
         propose = TuneThenPrune(job, propose, log, verify)
+    elif job.search_fraction is not None:
+        propose = SampleThenFull(job, propose)
 
     def on_trial_end(trials: Sequence[Trial]) -> None:
         remover.remove_unneeded(trials, running=search.running_ids)
@@ -209,7 +212,8 @@ def _find_budget_problem(job: SweepJob, trials: Sequence[Trial], stop_reason: St
     if untried := list_untried_sizes(job, trials):
         return f"{budget} was spent before {describe_sizes(untried)} had been tried, so nothing is registered"
     if not list_results(job, trials):
-        return f"no trial finished within {budget}"
+        which = "no trial" if job.search_fraction is None else "no trial on all rows"
+        return f"{which} finished within {budget}"
     return None
 
 

@@ -91,6 +91,8 @@ def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial], summary: 
     values = [[*(trial.values.get(key) for key in job.space), *_get_objectives(job, trial)] for trial in trials]
     yield draw_parallel_coordinates(axes, list(zip(marks, values, strict=True)))
     searched = select_phase(job, trials, "tune") or trials
+    if job.search_fraction is not None:  # it varies one key, and its phases' scores do not compare
+        searched = []
     for name, shares in compute_importances(job.tuning_sweep, searched).items():
         yield page.render_heading(f"Hyperparameter importance for {name}")
         yield draw_bars(shares)

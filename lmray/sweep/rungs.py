@@ -28,6 +28,8 @@ def explain_no_rungs(job: SweepJob) -> str | None:
     """Says why no trial can stop early. None if trials can stop early, or if the sweep has no scheduler."""
     if job.stops_early or job.scheduler.name == "none":
         return None
+    if job.search_fraction is not None:
+        return "with `search_fraction`, every trial runs its complete schedule"
     others = [name for name in job.objectives if name not in job.size_metrics]
     if len(others) != 1 or find_task(job.job, others[0]) is None:
         return "it needs one validation metric or one task's score as an objective, alone or beside sizes"

@@ -40,6 +40,7 @@ from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
 from lmray.sweep.objective import Objective, choose_objective
 from lmray.sweep.phases import RETENTION_METRIC
+from lmray.sweep.sample_search import FRACTIONS, MIN_SAMPLE_STEPS, choose_fraction, compare_costs, list_sample_rates
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
 from lmray.sweep.trial_jobs import produces_any
 from lmray.train.planning.mask_search import choose_search_settings
@@ -130,6 +131,8 @@ def scaffold_sweep(
             raise ConfigError("--budget", found, hint="raise it, or lower the job's `train.max_steps`")
         place = "on the cluster" if nodes else "here"
         findings.append(f"budget     {count} trials of about {human_seconds(per_trial)} {place}, {workers} at a time")
+    if not job.method.prunes and choose_fraction(count_steps(job)) == FRACTIONS[0]:
+        findings += compare_costs(FRACTIONS[0], _count_full_runs(count, objective))
     stages = "the rate, then the rank"
     baseline = "its own values are the first trial, the baseline"
     phases: list[Line] = []
@@ -211,6 +214,47 @@ def _choose_scheduler(job: TrainJob, objective: Objective) -> Line:
     if objective.obstacle is not None:
         return "scheduler", "none", f"{objective.metric} is known only at the end: {objective.obstacle}"
     return "scheduler", {"name": "asha", "grace_steps": max(2, count_steps(job) // 4)}, "at 1/4 and 1/2 of the steps"
+
+
+def _count_full_runs(num_trials: int, objective: Objective) -> float:
+    return num_trials * (STEP_FRACTION if objective.obstacle is None else 1.0)
+
+
+def scaffold_sample_search(job: TrainJob, path: str, *, name: str | None) -> Scaffold:
+    """Generates the file of a sweep that searches the learning rate of `job` on a sample of its rows.
+
+    The arguments are those of `scaffold_sweep`.
+
+    Raises:
+        ConfigError: If the job prunes, or is too short for a sample.
+    """
+    hint = "leave it out, to search on all rows"
+    if job.method.prunes:
+        raise ConfigError("--sample", f"does not apply to `{job.method.name}`, which prunes", hint=hint)
+    header = _list_header(job, name or f"{job.name[:57]}-sample")
+    changes = _list_changes(job, prune=False)
+    job = _apply_changes(job, changes)
+
+    num_steps = count_steps(job)
+    fraction = choose_fraction(num_steps)
+    if fraction is None:
+        allowed = f"a job of at least {MIN_SAMPLE_STEPS / FRACTIONS[-1]:.0f} steps"
+        raise ConfigError("--sample", f"the job has only {num_steps} steps", allowed=allowed, hint=hint)
+
+    objective = choose_objective(job)
+    lines: list[Line] = [
+        *header,
+        ("  extends", path, "its own values are the first trial, the baseline"),
+        *changes,
+        ("space", None, ""),
+        (f"  {RATE}", _grid(list_sample_rates(job, fraction)), "on the sample; the best is scaled to all rows"),
+        *_list_objectives(objective, prune=False),
+        ("search_fraction", fraction, f"complete runs of about {round(fraction * num_steps)} steps"),
+        ("scheduler", "none", "a short run is judged at its end"),
+        CONCURRENCY,
+    ]
+    findings = [*_warn_of_frozen_embedder(job), *compare_costs(fraction, _count_full_runs(NUM_TRIALS, objective))]
+    return Scaffold(_render(lines), tuple(findings))
 
 
 def scaffold_base_models(

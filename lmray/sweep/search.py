@@ -265,7 +265,7 @@ class SearchState:
 
         # A learning curve needs its whole grid, even beside trials of seeds that it no longer has. Phases count their
         # own trials.
-        is_counted = not self.job.is_learning_curve and not self.job.prune_after_tuning
+        is_counted = not self.job.is_learning_curve and not self.job.has_phases
         is_full = is_counted and len(trials) >= self.job.num_trials
         if is_full or (values := self._propose(trials)) is None:
             return None

@@ -25,7 +25,9 @@ def apply_values(sweep: SweepJob, values: Mapping[str, Any]) -> TrainJob:
     phase = sweep.get_phase(values)
     if phase == "tune":
         job = job.changed({"method": "sft", "output": None})
-    elif phase is not None:  # the artifact of the dense winner includes these settings
+    elif phase == "sample":
+        job = get_train_job(sweep.tuning_sweep)
+    elif phase in ("prune", "recover"):  # the artifact of the dense winner includes these settings
         job = job.changed({"model.revision": None, "model.rope_scaling": None})
     return with_values(job, values)
 

@@ -103,7 +103,10 @@ def _compute_rate_factor(
 
 
 def _rank_searched(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """The eligible trials that `search` proposed, best first. Later phases only repeat one trial's values."""
+    """The eligible trials that `search` proposed, best first. Later phases only repeat one trial's values.
+    After a search on a sample, these are the trials on all rows instead."""
+    if job.search_fraction is not None:
+        return filter_eligible(job, rank_trials(job, trials))
     if job.prune_after_tuning:
         trials = select_phase(job, trials, "tune")
     return filter_eligible(job.tuning_sweep, rank_trials(job.tuning_sweep, trials))
