@@ -23,7 +23,7 @@ from lmray.inference.engines.native import MAX_OFFLINE_PREFILL_TOKENS
 from lmray.models.loading.quantization import NF4_BLOCK_SIZE
 from lmray.models.ops.distillation import NUM_CHUNK_COPIES, get_distillation_chunk_rows
 from lmray.models.ops.linear_cross_entropy import get_chunk_rows
-from lmray.models.ops.packed_attention import MAX_SHORT_TOKENS
+from lmray.models.ops.packed_attention import LENGTH_MULTIPLE, MAX_SHORT_TOKENS
 from lmray.models.shape import DTYPE_BYTES, AdaptedLinear, ModelShape
 
 FLOAT32_BYTES = DTYPE_BYTES["float32"]
@@ -338,7 +338,8 @@ def _count_fused_bytes(shape: ModelShape, element_bytes: int, short_tokens: int)
 
     # Attention keeps its output and a float32 for each head, or else the probabilities of a short example.
     long_bytes = element_bytes * shape.query_width + FLOAT32_BYTES * shape.heads
-    short_bytes = element_bytes * shape.heads * short_tokens
+    num_keys = LENGTH_MULTIPLE * math.ceil(short_tokens / LENGTH_MULTIPLE)
+    short_bytes = element_bytes * shape.heads * num_keys
     norm_bytes = 2 * FLOAT32_BYTES
     return element_bytes * elements + max(long_bytes, short_bytes) + norm_bytes
 
