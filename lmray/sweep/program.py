@@ -52,7 +52,7 @@ from lmray.sweep.pareto import list_results, pick_best, rank_trials
 from lmray.sweep.phases import describe_sizes, list_untried_sizes
 from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials
 from lmray.sweep.rungs import explain_no_rungs
-from lmray.sweep.sample_search import SampleThenFull
+from lmray.sweep.sample_search import SampleThenFull, list_carried_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
 from lmray.sweep.summary import summarize_sweep
 from lmray.sweep.trials import TrialStore
@@ -298,6 +298,9 @@ def _finalize(
         details["answer_shares"] = {name: scored.metrics[name] for name in ANSWER_SHARES if name in scored.metrics}
     if is_complete and scored is not None:
         details |= _describe_answer(job, folder, trials, scored, metrics)
+        if stop_reason == "time budget" and job.search_fraction is not None and not list_carried_trials(job, trials):
+            found = "`time_budget_s` was spent before a rate from the sample had started on all rows"
+            details.setdefault("warnings", []).append(f"{found}; with a larger budget, the sweep continues.")
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:  # this file marks the sweep as finished, so it comes last
         write_json(folder / RESULT_FILE, result.to_json())

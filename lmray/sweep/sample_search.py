@@ -68,6 +68,12 @@ def list_sample_trials(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
     return [replace(trial, values={RATE: trial.values[RATE]}) for trial in select_phase(job, trials, "sample")]
 
 
+def list_carried_trials(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
+    """The trials on all rows whose rate comes from the sample."""
+    full = select_phase(job, trials, "full")
+    return [trial for trial in full if trial.values[RATE] != job.job.train.learning_rate]
+
+
 def compute_rate_factor(job: TrainJob, fraction: float) -> float:
     """The rule's learning rate for `job`, divided by the rule's rate for a `fraction` of the job. The factor is 1 if
     the rule does not know the job's method, adapter or optimizer."""
@@ -111,12 +117,15 @@ def describe_sample_search(job: SweepJob, trials: Sequence[Trial], *, warning: s
         return [f"{warning}no trial on the sample has finished, so no rate has been carried over to all rows."]
 
     sample = f"a sample of {100 * job.search_fraction:g} % of the rows"
-    found = f"On {sample}, trial {winner.id} is the best of {len(sampled)}, at the rate {_format_rate(winner)}."
+    num_ended = sum(trial.state != "unfinished" for trial in sampled)
+    found = f"On {sample}, trial {winner.id} is the best of {num_ended}, at the rate {_format_rate(winner)}."
     caveat = "Scores on the sample do not compare with those on all rows."
-    full = select_phase(job, trials, "full")
-    carried = [trial for trial in full if trial.values[RATE] != job.job.train.learning_rate]
+    carried = list_carried_trials(job, trials)
     if not carried:
         outcome = "No rate but the job's own has started on all rows; one within 30 % of it never does."
+        is_short = num_ended < job.tuning_sweep.num_trials and job.search.plateau is None
+        if is_short or num_ended < len(sampled):
+            outcome = "The search on the sample has not ended, so no rate has been carried over to all rows."
         return [f"{found} {outcome}", caveat]
 
     # An extended sweep has the runs of its earlier winners too.

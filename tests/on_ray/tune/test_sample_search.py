@@ -133,3 +133,19 @@ def test_new_sweep_offers_a_sample_for_long_jobs_only(make, tmp_path):
     sweep = load(tmp_path / "sweep.yaml")
     check_sweep(sweep, run_folder(sweep))
     assert sweep.search_fraction == 0.05 and sweep.space[RATE].choice == (0.0025, 0.005, 0.01, 0.02, 0.04)
+
+
+@pytest.mark.parametrize("last", ["003", "005"])
+def test_a_time_budget_that_ends_the_search_on_the_sample_is_warned_of(make_sampled, last):
+    class Timed(InProcess):
+        def fit(self, search):
+            self.before = lambda engine, trial, until: trial == last and search.stop("time budget")
+            super().fit(search)
+
+    job = make_sampled(time_budget_s=60, max_concurrent_trials=1)
+    result = Timed(job).run()
+    assert result.details["best"] == "001" and "`time_budget_s`" in result.details["warnings"][0]
+    assert any("has not ended" in line for line in describe_sweep(run_folder(job))["answer"]) == (last == "003")
+
+    result = InProcess(make_sampled(time_budget_s=120, max_concurrent_trials=1)).run()
+    assert result.details["values"] == {RATE: 0.02} and "warnings" not in result.details
