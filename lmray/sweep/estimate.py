@@ -58,6 +58,9 @@ def find_largest_trial(job: SweepJob, machines: tuple[Machine, ...] = ()) -> dic
 def list_large_trials(job: SweepJob) -> list[dict[str, Any]]:
     """The values of the trials that may need the most memory. Numeric hyperparameters are taken at their maximum. Of
     the other hyperparameters, each base model gets the first `MAX_PLANS` combinations."""
+    if job.search_fraction is not None:  # the space's rates are for the sample, so the full plan would warn of them
+        return [{RATE: job.job.train.learning_rate}]
+
     ends = {key: _list_largest_values(space) for key, space in job.space.items()}
     key = job.base_model_key
     if key is None:
@@ -161,6 +164,25 @@ def estimate_pruning_seconds(num_sizes: int, workers: int, per_trial: float) -> 
     """
     num_recoveries = min(num_sizes, NUM_EXPECTED_RECOVERIES)
     return per_trial * (PRUNING_COST * math.ceil(num_sizes / workers) + math.ceil(num_recoveries / workers))
+
+
+def estimate_sample_search_seconds(num_sampled: int, workers: int, per_sample: float, per_trial: float) -> float:
+    """Estimates the wall time of a sweep with `search_fraction`, if the sample's winner is trained on all rows.
+
+    The baseline starts first, and the winner starts once all trials on the sample have ended.
+
+    Args:
+        num_sampled: The number of trials on the sample.
+        workers: The number of trials that run at once.
+        per_sample: The seconds that a trial on the sample takes.
+        per_trial: The seconds that a trial on all rows takes.
+    """
+    free_at = [per_trial, *[0.0] * (workers - 1)]
+    sample_end = 0.0
+    for _ in range(num_sampled):
+        sample_end = min(free_at) + per_sample
+        free_at[free_at.index(min(free_at))] = sample_end
+    return sample_end + per_trial
 
 
 def estimate_total_steps(trials: int, steps: int, scheduler: SchedulerConfig | None) -> float:

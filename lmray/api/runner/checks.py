@@ -123,10 +123,12 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     """Reports the number of trials, their estimated cost, and the plan of the largest trial."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
+    from lmray.job.sweep import make_sample_job
     from lmray.scheduling.queue import NodeSpec
     from lmray.sweep.concurrency import estimate_concurrency
     from lmray.sweep.estimate import (
         estimate_pruning_seconds,
+        estimate_sample_search_seconds,
         estimate_sweep_disk,
         estimate_total_steps,
         find_largest_trial,
@@ -164,6 +166,12 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     if job.stops_early and steps:
         expected *= estimate_total_steps(num_searched, steps, job.scheduler) / (num_searched * steps)
     busy_s = expected * min(concurrent, num_searched)
+    if job.search_fraction is not None:
+        # A trial on the sample has a plan of its own, because it validates on as many rows as a full trial does.
+        sample = check_train(make_sample_job(largest_job, job.search_fraction), cluster=cluster, examples=0, trial=True)
+        per_sample = sharing * sample.value["preflight"]["total_seconds"][1]
+        expected = longest = estimate_sample_search_seconds(num_searched, concurrent, per_sample, per_trial)
+        busy_s = estimate_sample_search_seconds(num_searched, 1, per_sample, per_trial)
     if job.prune_after_tuning:
         pruning_s = estimate_pruning_seconds(job.num_sizes, concurrent, per_trial)
         longest += pruning_s
@@ -193,6 +201,9 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
         tuned = f"{num_searched} tune the dense model"
         recovered = trials - num_searched - job.num_sizes
         lines.insert(1, f"           {tuned}, {job.num_sizes} prune its winner, and about {recovered} recover")
+    if job.search_fraction is not None:
+        sampled = f"{num_searched} train on {100 * job.search_fraction:g} % of the rows"
+        lines.insert(1, f"           {sampled}, and up to {trials - num_searched} on all rows")
     needed = concurrent * largest.value["memory_bytes"]["total"]
     available = preflight["worker_memory_bytes"]
     shares_memory = len(nodes) == 1 and job.job.resources.num_gpus < 1

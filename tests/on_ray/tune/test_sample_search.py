@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
+from lmray.api.runner import checks
 from lmray.config import dump
 from lmray.errors import ConfigError, DivergenceError
 from lmray.job import load
@@ -149,3 +150,15 @@ def test_a_time_budget_that_ends_the_search_on_the_sample_is_warned_of(make_samp
 
     result = InProcess(make_sampled(time_budget_s=120, max_concurrent_trials=1)).run()
     assert result.details["values"] == {RATE: 0.02} and "warnings" not in result.details
+
+
+@pytest.mark.parametrize(("workers", "runs"), [(1, 2.5), (2, 1.5), (5, 1.125)])
+def test_check_counts_short_trials_as_short_and_plans_the_jobs_own_rate(make_sampled, monkeypatch, workers, runs):
+    monkeypatch.setattr("lmray.models.precision.measure_flops", lambda *_: 1e9)
+    report = checks.check_sweep(make_sampled(max_concurrent_trials=workers), cluster=False, examples=0)
+    per_trial = workers * report.value["preflight"]["total_seconds"][1]  # the trials share this machine's cores
+    sweep = report.value["sweep"]
+    # The few rows of the sample are not as long as the average row.
+    assert sweep["expected_seconds"] == pytest.approx(runs * per_trial, rel=0.1)
+    assert sweep["worker_hours"] == pytest.approx(2.5 * per_trial / 3600, rel=0.1)
+    assert sweep["largest"] == {RATE: 0.005}
