@@ -14,7 +14,7 @@ from lmray.sweep.formatting import format_value
 from lmray.sweep.pareto import get_price, list_contenders, pick_best, sort_by_score
 from lmray.sweep.phases import describe_phases
 from lmray.sweep.record import Trial
-from lmray.sweep.sample_search import describe_sample_search, list_sample_trials
+from lmray.sweep.sample_search import describe_sample_search, find_sample_winner, list_sample_trials
 from lmray.sweep.staged import SIZE, is_numeric, shift
 from lmray.sweep.uncertainty import JudgedTrial, find_runner_up, get_margin, get_winner_interval
 
@@ -59,7 +59,7 @@ def list_findings(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
 
     if job.search_fraction is not None:  # the space holds the sample's rates
         sampled = list_sample_trials(job, trials)
-        winner = pick_best(job.tuning_sweep, sampled)
+        winner = find_sample_winner(job, trials)
         edges = [] if winner is None else [_describe_edges(job, sampled, winner)]
         return [*phases, *failures, *edges]
 

@@ -7,6 +7,7 @@ is trained because a short run can mislead: the sweep then registers the job's o
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -47,7 +48,7 @@ class SampleThenFull:
         search = job.tuning_sweep
         if len(sampled) < search.num_trials and (values := self._propose_sample(sampled)) is not None:
             return {**values, FRACTION_KEY: search.job.data.train_fraction}
-        winner = pick_best(search, sampled)
+        winner = find_sample_winner(job, trials)
         if winner is None or any(trial.state == "unfinished" for trial in sampled):
             return None
 
@@ -66,6 +67,13 @@ class SampleThenFull:
 def list_sample_trials(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
     """The trials on the sample, as trials of `job.tuning_sweep`, whose job already has the fraction."""
     return [replace(trial, values={RATE: trial.values[RATE]}) for trial in select_phase(job, trials, "sample")]
+
+
+def find_sample_winner(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
+    """The best trial on the sample. Short runs often have the same accuracy, so the loss decides among equal scores."""
+    sampled = list_sample_trials(job, trials)
+    sampled.sort(key=lambda trial: (trial.metrics.get("eval.loss", math.inf), trial.id))
+    return pick_best(job.tuning_sweep, sampled)  # it picks the first of equal trials
 
 
 def list_carried_trials(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
@@ -112,7 +120,7 @@ def describe_sample_search(job: SweepJob, trials: Sequence[Trial], *, warning: s
     if job.search_fraction is None:
         return []
     sampled = list_sample_trials(job, trials)
-    winner = pick_best(job.tuning_sweep, sampled)
+    winner = find_sample_winner(job, trials)
     if winner is None:
         return [f"{warning}no trial on the sample has finished, so no rate has been carried over to all rows."]
 

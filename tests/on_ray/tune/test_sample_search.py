@@ -13,7 +13,8 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.jobs import check_sweep
 from lmray.sweep.overview import describe_sweep
-from lmray.sweep.record import read_trials
+from lmray.sweep.record import Trial, read_trials
+from lmray.sweep.sample_search import SampleThenFull
 from lmray.sweep.scaffold import scaffold_sample_search, scaffold_sweep
 from lmray.sweep.trial_jobs import make_trial_job
 from lmray.sweep.warm_start import read_start_points
@@ -162,3 +163,12 @@ def test_check_counts_short_trials_as_short_and_plans_the_jobs_own_rate(make_sam
     assert sweep["expected_seconds"] == pytest.approx(runs * per_trial, rel=0.1)
     assert sweep["worker_hours"] == pytest.approx(2.5 * per_trial / 3600, rel=0.1)
     assert sweep["largest"] == {RATE: 0.005}
+
+
+def test_the_loss_decides_among_rates_with_the_same_score_on_the_sample(make_sampled):
+    job = make_sampled({"evaluate__tasks": ["exact_match"]}, objectives={"eval.exact_match": "max"})
+    trials = [Trial("001", {RATE: 0.005}, "unfinished")]
+    for number, (rate, loss) in enumerate({0.08: 9.0, 0.01: 3.0, 0.04: 1.0, 0.02: 2.0}.items(), 2):
+        metrics = {"eval.exact_match": 0.0, "eval.loss": loss}
+        trials.append(Trial(f"00{number}", {RATE: rate, FRACTION: 0.125}, "finished", metrics=metrics))
+    assert SampleThenFull(job, lambda trials: None)(trials) == {RATE: 0.02}
