@@ -163,6 +163,9 @@ def make_no_eligible_trial_error(job: SweepJob, trials: Sequence[Trial], folder:
     """The error that explains why none of `trials`, which must not be empty, is eligible."""
     where = f"sweep `{job.name}`"
     closest = find_least_violating(job, trials)
+    if closest is None and job.search_fraction is not None:
+        reason = next((trial.error for trial in select_phase(job, trials, "full") if trial.error), "none finished")
+        return LmrayError(where, f"every trial on all rows failed: {reason}", hint=f"see {folder}/trials")
     if closest is None:
         failed = select_phase(job, trials, "prune") or trials
         reason = next((trial.error for trial in failed if trial.error), "none finished")

@@ -7,7 +7,7 @@ import yaml
 
 from lmray.api.runner import checks
 from lmray.config import dump
-from lmray.errors import ConfigError, DivergenceError
+from lmray.errors import ConfigError, DivergenceError, LmrayError
 from lmray.job import load
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
@@ -172,3 +172,12 @@ def test_the_loss_decides_among_rates_with_the_same_score_on_the_sample(make_sam
         metrics = {"eval.exact_match": 0.0, "eval.loss": loss}
         trials.append(Trial(f"00{number}", {RATE: rate, FRACTION: 0.125}, "finished", metrics=metrics))
     assert SampleThenFull(job, lambda trials: None)(trials) == {RATE: 0.02}
+
+
+def test_the_error_names_the_phase_if_only_trials_on_the_sample_finish(make_sampled):
+    def diverge(engine, trial, until):
+        if trial in ("001", "006"):
+            raise DivergenceError("the loss", "is nan")
+
+    with pytest.raises(LmrayError, match=r"on all rows failed.*is nan"):
+        InProcess(make_sampled(), diverge).run()
