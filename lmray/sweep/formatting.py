@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from lmray.common.redaction import redact_urls
 from lmray.job import SweepJob
+from lmray.job.sweep import FRACTION_KEY
 from lmray.job.task_scores import list_task_scores
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best
 from lmray.sweep.record import Trial
@@ -20,6 +21,11 @@ def list_shown_metrics(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
     """The metrics that a table of `trials` shows: the metrics that the sweep names, and the task's score."""
     names = [*job.objectives, find_task_score(job, trials), *job.extra_metrics, *job.constraints]
     return [name for name in dict.fromkeys(names) if name is not None]
+
+
+def list_shown_keys(job: SweepJob) -> list[str]:
+    """The keys of the space, and with `search_fraction` the key that only the trials on the sample have."""
+    return [*job.space] if job.search_fraction is None else [*job.space, FRACTION_KEY]
 
 
 def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:

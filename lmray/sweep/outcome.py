@@ -22,13 +22,14 @@ from lmray.config.paths import list_paths
 from lmray.config.search import Space
 from lmray.errors import LmrayError
 from lmray.job import SweepJob, TrainJob
+from lmray.job.sweep import RATE_KEY
 from lmray.store.metrics.plots import set_fonts
 from lmray.store.runs.layout import UPLOAD_FOLDER
 from lmray.store.storage.files import keep_if_edited, replace_folder, sha256_file, write_atomic, write_json
 from lmray.store.storage.sheets import escape_formula
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.failures import summarize_failures
-from lmray.sweep.formatting import format_value, tabulate_trials
+from lmray.sweep.formatting import format_value, list_shown_keys, tabulate_trials
 from lmray.sweep.jobs import make_best_job
 from lmray.sweep.pareto import compute_violation, find_least_violating, find_pareto_front, pick_best
 from lmray.sweep.phases import select_phase
@@ -42,6 +43,7 @@ logger = get_logger(__name__)
 BLUE = "#1f4e8c"
 RED = "#b03a2e"
 MAX_COLUMNS = 3
+MAX_TICKS = 5
 INTERVAL_COLUMNS = ("minus winner, low", "minus winner, high")
 
 
@@ -109,7 +111,8 @@ def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
     metrics = [*dict.fromkeys([*job.objectives, *job.constraints, *logged])]
     sheet = io.StringIO()
     writer = csv.writer(sheet, lineterminator="\n")
-    columns = ["trial", "state", "step", "seconds", "front", *job.space]
+    keys = list_shown_keys(job)
+    columns = ["trial", "state", "step", "seconds", "front", *keys]
     writer.writerow(
         [
             *columns,
@@ -120,7 +123,7 @@ def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
     )
     on_front = {trial.id for trial in find_pareto_front(job, trials)}
     for trial in trials:
-        values = [_to_cell(trial.values.get(key)) for key in job.space]
+        values = [_to_cell(trial.values.get(key)) for key in keys]
         scores = [trial.metrics.get(name, "") for name in metrics]
         facts = [trial.id, trial.state, trial.step, trial.seconds, int(trial.id in on_front)]
         writer.writerow([*facts, *values, *scores, _to_cell(trial.error), *(trial.interval or ("", ""))])
@@ -192,7 +195,10 @@ def plot_sweep(path: Path, sweep: SweepJob, trials: Sequence[Trial]) -> None:
     figure = Figure(figsize=(4.2 * columns, 3.4 * lines + 0.7), layout="constrained")
     axes = figure.subplots(lines, columns, squeeze=False, sharey=True).ravel()
     for axis, (key, space) in zip(axes, sweep.space.items(), strict=False):
-        _plot_key(axis, key, space, [trial for trial in scored if key in trial.values], metric)
+        if sweep.search_fraction is None:
+            _plot_key(axis, key, space, [trial for trial in scored if key in trial.values], metric)
+        else:
+            _plot_sample_search(axis, sweep, scored, metric)
     for axis in axes[len(sweep.space) :]:
         axis.set_visible(False)
     for axis in axes[::columns]:
@@ -202,6 +208,22 @@ def plot_sweep(path: Path, sweep: SweepJob, trials: Sequence[Trial]) -> None:
     if handles:
         figure.legend(handles, labels, loc="outside lower center", ncols=3, frameon=False, fontsize=9)
     figure.savefig(path, dpi=120)
+
+
+def _plot_sample_search(axis: Axes, sweep: SweepJob, trials: Sequence[Trial], metric: str) -> None:
+    """Plots the phases apart, on a continuous axis, since the rates on all rows lie between those on the sample."""
+    rates = [trial.values[RATE_KEY] for trial in trials]
+    span = Space(loguniform=(min(rates, default=1.0) / 2, max(rates, default=1.0) * 2))
+    _plot_key(axis, RATE_KEY, span, select_phase(sweep, trials, "full"), metric)
+
+    sampled = [trial for trial in select_phase(sweep, trials, "sample") if trial.state == "finished"]
+    if sampled:
+        x = [trial.values[RATE_KEY] for trial in sampled]
+        y = [trial.metrics[metric] for trial in sampled]
+        axis.scatter(x, y, s=36, marker="x", color="gray", label="on the sample", zorder=3)
+        ticks = sorted(x)[:: math.ceil(len(x) / MAX_TICKS)]
+        axis.set_xticks(ticks, [f"{rate:.3g}" for rate in ticks])
+        axis.minorticks_off()  # their labels would overlap
 
 
 def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metric: str) -> None:

@@ -24,7 +24,7 @@ from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.sweep.answer import describe_answer, describe_recorded_answer
-from lmray.sweep.formatting import format_value, list_shown_metrics
+from lmray.sweep.formatting import format_value, list_shown_keys, list_shown_metrics
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import find_pareto_front, get_mean_metrics, pick_best, rank_trials
 from lmray.sweep.record import ERROR_FILE, RESULT_FILE, STOPPED_FILE, TIMED_METRICS_FILE, TRIAL_FILE, Trial, read_trials
@@ -157,7 +157,7 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
     return {
         "objectives": dict(job.objectives),
         "quality_metric": job.quality_metric,
-        "space": list(job.space),
+        "space": list_shown_keys(job),
         "metrics": list_shown_metrics(job, trials),
         # A search may need fewer trials than it expected.
         "num_trials": len(trials) if is_over else job.num_trials,

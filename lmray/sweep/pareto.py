@@ -161,6 +161,7 @@ def rank_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:
         position = optimal.index(trial.id) if trial.id in optimal else len(optimal)
         progress = 0 if trial.state == "finished" else -trial.step
         is_violating = compute_violation(job, trial) > 0
-        return trial is not best, states.index(trial.state), position, is_violating, progress, values, trial.id
+        group = (states.index(trial.state), job.get_phase(trial.values) == "sample")
+        return trial is not best, group, position, is_violating, progress, values, trial.id
 
     return tuple(sorted(trials, key=sort_key))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+
 import pytest
 import yaml
 
@@ -181,3 +183,11 @@ def test_the_error_names_the_phase_if_only_trials_on_the_sample_finish(make_samp
 
     with pytest.raises(LmrayError, match=r"on all rows failed.*is nan"):
         InProcess(make_sampled(), diverge).run()
+
+
+def test_the_sheet_and_the_console_tell_the_trials_on_the_sample_apart(make_sampled):
+    job = make_sampled()
+    InProcess(job).run()
+    rows = csv.DictReader((run_folder(job) / "trials.csv").read_text().splitlines())
+    assert [row[FRACTION] for row in rows] == ["", "", *["0.125"] * 4]  # although their losses are the lowest
+    assert describe_sweep(run_folder(job))["space"] == [RATE, FRACTION]
