@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from lmray.common.units import human_count, human_seconds
@@ -38,7 +39,7 @@ from lmray.sweep.base_models import (
 from lmray.sweep.comparability import choose_metric, find_mismatch, prepare_probes
 from lmray.sweep.estimate import estimate_pruning_seconds
 from lmray.sweep.feasibility import find_infeasible
-from lmray.sweep.objective import Objective, choose_objective
+from lmray.sweep.objective import AT_RUNGS, Objective, choose_objective
 from lmray.sweep.phases import RETENTION_METRIC
 from lmray.sweep.sample_search import FRACTIONS, MIN_SAMPLE_STEPS, choose_fraction, compare_costs, list_sample_rates
 from lmray.sweep.staged import ALPHA, RANK, RATE, SIZE
@@ -242,6 +243,8 @@ def scaffold_sample_search(job: TrainJob, path: str, *, name: str | None) -> Sca
         raise ConfigError("--sample", f"the job has only {num_steps} steps", allowed=allowed, hint=hint)
 
     objective = choose_objective(job)
+    if objective.reason == AT_RUNGS:  # this sweep has no rungs
+        objective = replace(objective, reason="the job's validation metric")
     lines: list[Line] = [
         *header,
         ("  extends", path, "its own values are the first trial, the baseline"),

@@ -134,6 +134,7 @@ def test_new_sweep_offers_a_sample_for_long_jobs_only(make, tmp_path):
     assert all(fact in find_offer(job) for fact in ("--sample", "5.6 full runs", "2.25"))
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(job)))
     (tmp_path / "sweep.yaml").write_text(scaffold_sample_search(job, "job.yaml", name=None).text)
+    assert "stop early" not in (tmp_path / "sweep.yaml").read_text()
     sweep = load(tmp_path / "sweep.yaml")
     check_sweep(sweep, run_folder(sweep))
     assert sweep.search_fraction == 0.05 and sweep.space[RATE].choice == (0.0025, 0.005, 0.01, 0.02, 0.04)
