@@ -68,7 +68,7 @@ def test_the_best_rate_is_scaled_trained_on_all_rows_and_registered_after_an_int
     result = second.run()
     assert list(second.trained) == ["006"] and list_full_rates(job) == [0.005, 0.02]
     assert result.details["values"] == {RATE: 0.02} and result.details["baseline"]["trial"] == "001"
-    assert Artifacts(open_store(job.storage)).find(result.artifact)
+    assert result.artifact is not None and Artifacts(open_store(job.storage)).find(result.artifact)
     best = load(run_folder(job) / "best.yaml")
     assert (best.train.learning_rate, best.train.max_steps, best.data.train_fraction) == (0.02, 2000, 1.0)
     assert any("0.04" in line and "sample" in line for line in describe_sweep(run_folder(job))["answer"])
