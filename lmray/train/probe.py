@@ -294,4 +294,8 @@ def _cut_text(example: TokenizedExample) -> ProbeRow:
     if len(example) > MAX_TOKENS:
         kept = np.concatenate([kept[:NUM_FIRST_TOKENS], kept[NUM_FIRST_TOKENS - MAX_TOKENS :]])
     first_length = example.extras.get("first_length", len(example))
-    return ProbeRow(example.input_ids[kept].tolist(), int((kept < first_length).sum()))
+
+    # The output at a row's first position is left out. That position is the attention sink, and after tuning, 16 bits
+    # can change its output by several nats. All rows begin alike, so this one error would outweigh all others.
+    first_scored = 2 if len(kept) > 2 else 1
+    return ProbeRow(example.input_ids[kept].tolist(), int((kept < first_length).sum()), first_scored)

@@ -15,6 +15,7 @@ from safetensors.torch import load_file, save_file
 
 from lmray.errors import ArtifactError
 from lmray.models import probe_comparison
+from lmray.models.kernels.lm_loss import IGNORE_INDEX, supervised_logits
 from lmray.models.probe import Probe
 from lmray.models.registration import Candidate, verify_model
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
@@ -176,6 +177,19 @@ def test_a_probe_of_an_earlier_release_is_compared_by_its_outputs(train):
     stored = Probe.read(candidate.probe)
     replace(stored, outputs=[2 * output for output in stored.outputs]).save(candidate.probe)
     assert_refused(candidate, match="outputs differ")
+
+
+def test_an_error_at_the_attention_sink_does_not_refuse_a_model(train, monkeypatch):
+    def spoil_first_position(model, inputs, labels_BT):
+        logits_NV, targets_N = supervised_logits(model, inputs, labels_BT)
+        positions_N = (labels_BT[:, 1:] != IGNORE_INDEX).nonzero()[:, 1]
+        logits_NV[positions_N == 0, targets_N[positions_N == 0]] -= 100
+        return logits_NV, targets_N
+
+    with monkeypatch.context() as patch:
+        patch.setattr("lmray.models.probe.supervised_logits", spoil_first_position)
+        candidate = train()
+    assert_accepted(candidate)
 
 
 def test_the_sampled_weights_stay_within_their_budget(train, wide_model, monkeypatch):
