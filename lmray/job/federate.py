@@ -66,8 +66,9 @@ class Planning(RenamedFields):
 
     ranks: Literal["auto"] | tuple[Annotated[int, Field(ge=0)], ...] = ()
     """`auto` plans as FedPipe does: after the first round, importance decides which layers are adapted and at which
-    rank, and slower sites get lower ranks. A list: the ranks that a layer may get by importance, at the same total
-    parameter count; 0 leaves it out. Empty: one rank for all layers. For `stack` and `svd`."""
+    rank, and slower sites get lower ranks. It showed no gain in lmray's benchmark. A list: the ranks that a layer may
+    get by importance, at the same total parameter count; 0 leaves it out. Empty: one rank for all layers. For `stack`
+    and `svd`."""
     replan_threshold: Annotated[float, Field(gt=0.0)] = 0.2
     """A site is replanned if its round time differs from the plan by more than this fraction."""
     scale_learning_rate: bool = True
