@@ -7,7 +7,7 @@ complete schedule on `--fraction` of its rows. The best rate is carried over: it
 all rows, and divided by the rule's rate for the sample. All rows are then trained with the rule's rate, with the
 carried rate, and with half and twice the carried rate, which stand for a full sweep. A second seed shows the noise.
 
-Up to 2,000 trained examples, the rule gives the sample and the job the same rate, so that the best rate is only copied.
+With a few thousand rows, the rule gives the sample and the job the same rate, so that the best rate is only copied.
 The default takes about half a CPU hour. With `--store`, the same command resumes.
 """
 
