@@ -41,9 +41,9 @@ WITH_FALLBACK = {
     "lmray/launcher/records.py",
     "lmray/launcher/resources.py",
     "lmray/launcher/signals.py",
-    "lmray/models/ops/frozen_linear.py",
     "lmray/scheduling/resources/hardware.py",
     "lmray/store/runs/lease.py",
+    "lmray/torch_internals.py",
     "lmray/train/peak_memory.py",
 }
 
