@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from lmray.on_ray.tune.staged_searcher import StagedSearcher
     from lmray.on_ray.tune.trainable import trainable
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 __all__ = [
     "EvaluateJob",
     "FederateJob",
