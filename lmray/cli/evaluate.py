@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import asdict
+from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
@@ -43,12 +45,30 @@ MaxExamples = Annotated[
     int | None, typer.Option(min=1, help="Maximum number of examples, spread evenly over the data. Default: all.")
 ]
 
+STRATIFY_POSITION = 8
 
+
+def _allow_calls_without_stratify(command: Callable[..., None]) -> Callable[..., None]:
+    """lmray 0.3.0 has `max_examples` at the position where 0.4.0 has `stratify`. The value's type tells them apart."""
+
+    @wraps(command)
+    def call(*values: object, **named: object) -> None:
+        if len(values) > STRATIFY_POSITION and not isinstance(values[STRATIFY_POSITION], bool):
+            values = (*values[:STRATIFY_POSITION], False, *values[STRATIFY_POSITION:])
+        command(*values, **named)
+
+    return call
+
+
+@_allow_calls_without_stratify
 def evaluate(
     targets: Targets = None,
     tasks: Tasks = "",
     data: Data = None,
-    model: Annotated[str | None, typer.Option(help="Base model. Default: that of the first artifact.")] = None,
+    model: Annotated[
+        str | None,
+        typer.Option(help="Base model of `base` and of all adapters. Default: the targets' own base models."),
+    ] = None,
     mapping: MappingOption = None,
     split: Annotated[
         float | None, typer.Option(help="Fraction of the data to evaluate on. Default: all of it.")

@@ -31,9 +31,10 @@ from lmray.job import SweepJob
 from lmray.launcher.failures import is_death, log_failure, split_traceback
 from lmray.on_ray.placement import remove_leaked_groups
 from lmray.on_ray.private import IDLE_ACTORS, OUT_OF_MEMORY_TEXTS
-from lmray.on_ray.tune.borrowing import Borrower
+from lmray.on_ray.tune.borrowing import Borrower, borrow
 from lmray.on_ray.tune.schedulers import SizeScheduler
 from lmray.on_ray.tune.trainable import TRIAL_KEY, request_driver_node
+from lmray.scheduling.queue import to_request
 from lmray.store.runs.marker import find_unshared_error
 from lmray.sweep.jobs import get_train_job
 from lmray.sweep.record import Trial, is_repeat
@@ -235,10 +236,16 @@ class _AfterSaving(_NotSaved, Stopper, tune.Callback):
         return self._search.stop_reason is not None and all(trial.status != TuneTrial.RUNNING for trial in self.trials)
 
 
-def fit(search: SearchState, trainable: type[tune.Trainable], borrower: Borrower) -> tune.ResultGrid | None:
+def fit(
+    search: SearchState, trainable: type[tune.Trainable], borrower: Borrower | None = None
+) -> tune.ResultGrid | None:
     """Runs the search; returns None if it was stopped. The first interrupt makes running trials save and stop; the
-    second is raised at once. Raises the search's `error`."""
+    second is raised at once. Raises the search's `error`. Without a `borrower`, the job alone sizes the trials."""
     job = search.job
+    if borrower is None:
+        with borrow(search, to_request(job.job.resources), limit=job.concurrency_limit) as own:
+            return fit(search, trainable, own)
+
     recorder = SearchCallback(search, borrower)
     stopper = _AfterSaving(search)
 

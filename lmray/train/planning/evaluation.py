@@ -23,9 +23,11 @@ from lmray.models.loading.load import load_config, load_empty_model
 from lmray.models.rope import get_max_positions
 from lmray.models.shape import ModelShape
 from lmray.scheduling.resources.hardware import Machine, get_worker_memory
-from lmray.train.planning.data_facts import count_held_out
+from lmray.train.planning.data_facts import count_held_out, count_sequences
 from lmray.train.planning.generation import GenerationWork, count_generation_work
 from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.schedule import compute_schedule
+from lmray.train.planning.shape import read_job_shape
 
 
 def merges_on_disk(job: TrainJob, loading: str) -> bool:
@@ -78,7 +80,7 @@ def _measure_scored(job: TrainJob, prepared: PreparedTraining) -> Lengths | None
     return measure_lengths(prepared.tokenizer, prepared.scored_examples, job.evaluate, context=context)
 
 
-def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> None:
+def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining, shape: ModelShape | None = None) -> None:
     """Raises ConfigError if `evaluate.engine` cannot run the result."""
     engine = job.evaluate.engine
     generates = any(task.generates for task in job.evaluate.tasks)
@@ -95,6 +97,9 @@ def check_evaluation_engine(job: TrainJob, prepared: PreparedTraining, shape: Mo
         longest_prompt = max(lengths.longest_prompt, int((table.lengths - table.supervised).max(initial=0)))
         check_engine_length(engine, longest_prompt, job.evaluate.max_new_tokens)
     if isinstance(engine, Vllm):
+        if shape is None:
+            schedule = compute_schedule(job, count_sequences(prepared), None)
+            shape = read_job_shape(job, prepared.model, steps=schedule.steps)
         _check_vllm(job, engine, prepared, shape)
 
 

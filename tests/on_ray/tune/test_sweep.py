@@ -6,6 +6,7 @@ import json
 import os
 import pickle
 import signal
+from contextlib import nullcontext
 
 import numpy
 import pytest
@@ -103,6 +104,14 @@ def test_tune_reuses_workers_retries_dead_one_and_returns_result_grid(ray_cluste
         assert best.config == {"trial": "001", "train.learning_rate": 0.01} and best.metrics["eval.loss"] == 0.01
         assert set(best.metrics_dataframe["step"]) == {4, 8} and len(grid.get_dataframe()) == 3
     assert not [*folder.rglob("*.pkl")] and type(pickle.loads(pickle.dumps(result))) is Result
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("forks")
+def test_the_tuner_runs_a_search_without_a_borrower(ray_cluster, make, folder, monkeypatch):
+    monkeypatch.setattr("lmray.on_ray.tune.driver.borrow", lambda *given, **named: nullcontext())
+    assert sweep(make(search={"num_trials": 2})).status == "succeeded"
+    assert len(outcome(folder)["trials"]) == 2
 
 
 @pytest.mark.slow

@@ -13,10 +13,12 @@ from pathlib import Path
 import pytest
 
 import lmray
+from lmray.cli.evaluate import evaluate
 from lmray.common.deprecations import read_table
 from lmray.common.heartbeat import Heartbeat
 from lmray.config import Document
 from lmray.context import Result
+from lmray.evaluate.command import EvaluateCommand
 from lmray.job import decode_job
 from lmray.launcher.tracker import reporting_to
 from lmray.scheduling.queue import ResourceRequest, parse_request
@@ -189,3 +191,16 @@ def test_the_team_service_is_found_at_its_old_paths(statement):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
         exec(statement, {})
+
+
+@pytest.mark.parametrize(("values", "stratify"), [((5, 64), False), ((True, 5, 64), True)], ids=["0.3.0", "0.4.0"])
+def test_evaluate_takes_the_positional_arguments_of_both_releases(values, stratify, monkeypatch):
+    commands = []
+
+    def keep_command(function, arguments, *rest, **named):
+        commands.append(EvaluateCommand(*arguments[0]))
+
+    monkeypatch.setattr("lmray.cli.run.run_supervised", keep_command)
+    evaluate(["base"], "loss", ["rows.jsonl"], None, None, 0.5, None, False, *values)
+    (command,) = commands
+    assert (command.max_examples, command.max_new_tokens, command.stratify) == (5, 64, stratify)

@@ -23,7 +23,9 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
+from lmray.train.planning.evaluation import check_evaluation_engine
 from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 from tests.architecture.source import ROOT
 
 pytestmark = pytest.mark.integration
@@ -191,3 +193,5 @@ def test_evaluation_on_vllm_is_checked_before_training(phi3, tmp_path, monkeypat
         make_plan(job.changed({"adapter.target_modules": "all-linear"}))
     with pytest.raises(ConfigError, match="max_lora_rank"):
         make_plan(job.changed({"evaluate.engine.max_lora_rank": 1}))
+    with pytest.raises(ConfigError, match="max_lora_rank"):  # a caller may leave out the model's shape
+        check_evaluation_engine(job.changed({"evaluate.engine.max_lora_rank": 1}), prepare_training(job))

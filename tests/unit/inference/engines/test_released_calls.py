@@ -7,6 +7,7 @@ import torch
 
 from lmray.errors import ArtifactError
 from lmray.inference.engines._llama_cpp import launch as llama_launch
+from lmray.inference.engines._remote.adapters import check_applied, check_named
 from lmray.inference.engines._remote.engine import RemoteSettings, check_rank
 from lmray.inference.engines._vllm import launch as vllm_launch
 from lmray.inference.engines.base import Placement
@@ -30,6 +31,16 @@ def test_adapters_are_checked_and_converted_as_tensors(tiny_model, model, tmp_pa
     assert torch.equal(convert_adapter(adapter.path, model)["blk.0.attn_q.weight.lora_a"], expected)
     with pytest.raises(ArtifactError, match="rank"):
         check_rank(adapter, 1)
+
+
+def test_an_adapter_is_checked_for_vllm_against_a_model(tiny_model, model, tmp_path):
+    adapter = read_adapter_folder(tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1), model)
+    check_applied(adapter, model)
+    check_named(adapter, adapter.path, model=model)
+
+    adapter.config.target_parameters = ["mlp.router"]
+    with pytest.raises(ArtifactError, match=r"mlp\.router"):
+        check_applied(adapter, model=model)
 
 
 def test_remote_settings_take_a_model(model):
