@@ -66,7 +66,16 @@ def find_own_value(job: TrainJob, key: str, space: Space) -> Any:
 
 
 def value_of(job: TrainJob, key: str, values: Values) -> Any:
-    """The value at `key` of a trial with `values`, whether or not it is varied."""
+    """Returns the value that a trial has for a setting: the trial's own value, or else the value in `job`.
+
+    Args:
+        job: The sweep's job, without the trial's values.
+        key: The setting's dotted key, such as `train.learning_rate`, or the virtual key `RATIO`.
+        values: The values that the search has chosen for the trial, by dotted key.
+
+    Returns:
+        The value as a job file would give it. None if the job has no such setting, or leaves it to the plan.
+    """
     if key in values:
         return values[key]
     if key == CALIBRATION_KEY and counts_calibration_tokens(job):

@@ -526,8 +526,16 @@ def _describe_decision(source: GuessedSource) -> list[str]:
 def choose_data_settings(
     examples: DatasetSplits, model: ResolvedModel, *, measured: Sequence[Example] | None = None
 ) -> dict[str, Any]:
-    """`max_length`, `packing`, the validation set's `split`, and the section `evaluate`. `measured`: the
-    conversations whose lengths count, if not the training examples."""
+    """Chooses the settings of a generated job that follow from its data.
+
+    Args:
+        measured: The conversations whose lengths decide the token limits, such as both sides of preference pairs. The
+            default is the training examples.
+
+    Returns:
+        The values of `data.max_length`, `data.packing` and `data.eval.split` under the keys `max_length`, `packing` and
+        `split`, and the job's section `evaluate` under the key `evaluate`.
+    """
     counted = examples if measured is None else replace(examples, train=measured)
     max_length = measure_max_length(counted, model)
     tasks = choose_tasks(examples.train) if examples.has_chats and _can_generate(model) else []

@@ -236,7 +236,11 @@ class Lora(PeftAdapter):
     def _state(
         self, model: torch.nn.Module, state: Mapping[str, torch.Tensor] | None = None
     ) -> dict[str, torch.Tensor]:
-        """Fast path for pure LoRA: `peft` scans all of the model's weights and their names repeatedly."""
+        """Returns the adapter's weights under PEFT's names, from `state` if it is given, and else from `model`.
+
+        PEFT's own function is slow, because it scans all of the model's weights and their names repeatedly. So if only
+        LoRA's matrices are trained, this method takes them directly from the model's parameters.
+        """
         others = (name for name, param in model.named_parameters() if param.requires_grad and ".lora_" not in name)
         if state is not None or not self.is_pure_lora or any(others):
             return super()._state(model, state)

@@ -40,9 +40,13 @@ class LinearSlice:
 
 @dataclass(frozen=True)
 class UnitLayout:
-    """The linear layers that make up the units of one kind."""
+    """Where the weights of one kind of prunable unit lie in a decoder layer.
+
+    For example, a block of MLP channels consists of rows of `gate_proj` and `up_proj`, and of columns of `down_proj`.
+    """
 
     parts: tuple[LinearSlice, ...]
+    """The rows or columns of each linear layer from which pruning removes a unit's weights."""
     gated: tuple[str, ...]
     """Linear layers whose outputs are masked; zeroing them removes the unit's effect on the residual stream."""
 
