@@ -90,6 +90,8 @@ nav:
       - storage.md
       - artifacts.md
       - pipelines.md
+      - cleaning-up.md
+      - upgrading.md
       - repository/dashboards/README.md
       - audit.md
   - Extend:
