@@ -212,25 +212,29 @@ def resume(
     address: Address = None,
     store: StoreOption = None,
     as_json: AsJson = False,
+    alongside: Annotated[
+        bool, typer.Option("--alongside", help="Start the endpoint ID although it still runs on another cluster.")
+    ] = False,
 ) -> None:
     """Submit a lost or failed job again, from the store. It resumes from its last checkpoint, an endpoint as it was
     last updated.
 
-    No job is resumed twice, or while it runs elsewhere; finding that out can take three minutes."""
+    Without --alongside, no job is resumed twice, or while it runs elsewhere. Finding that out can take three
+    minutes."""
     from lmray.on_ray.jobs.resume import resume_job
 
-    if (id is None) != lost or (lost and stopped):
-        allowed = "`lmray jobs resume ID [--stopped]` or `lmray jobs resume --lost`"
+    if (id is None) != lost or (lost and (stopped or alongside)):
+        allowed = "`lmray jobs resume ID [--stopped] [--alongside]` or `lmray jobs resume --lost`"
         raise ConfigError("jobs resume", "needs either one job or --lost", allowed=allowed)
     if _needs_cluster_store(address, store):
-        flags = {"--lost": lost, "--stopped": stopped, "--json": as_json}
+        flags = {"--lost": lost, "--stopped": stopped, "--alongside": alongside, "--json": as_json}
         run_on_cluster(_make_arguments("resume", flags, id), address)
 
     print_store(store)
     if id is None:
         _resume_lost(_open_store(store), address, as_json=as_json)
         return
-    run = resume_job(id, _open_store(store), address, allows_stopped=stopped)
+    run = resume_job(id, _open_store(store), address, allows_stopped=stopped, alongside=alongside)
     print_submitted(run, address)
     emit({"id": run.id, "status": run.status()}, run.id, as_json=as_json)
 

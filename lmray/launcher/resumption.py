@@ -53,6 +53,9 @@ def find_successor(
         is_started_anew = not other.resumes and (other.created_at > record.updated_at or not other.has_ended)
         if not (is_started_anew or other.resumes in lineage):
             continue
+        if _is_abandoned_copy(other, record):
+            lineage.add(get_record_name(other))
+            continue
 
         # If the successor broke before it had stored its files, only `record` can still be resumed.
         has_left_nothing = other.state in ("lost", "failed") and not other.has_job_file
@@ -60,6 +63,17 @@ def find_successor(
             return other
         lineage.add(get_record_name(other))
     return None
+
+
+def _is_abandoned_copy(other: JobRecord, record: JobRecord) -> bool:
+    """Whether `other` ran alongside the endpoint of `record`, and was stopped or failed while that endpoint went on."""
+    has_given_up = other.kind == "serve" and other.has_ended and other.state != "lost"
+    return has_given_up and bool(other.resumes) and other.updated_at < record.updated_at
+
+
+def was_stopped(record: JobRecord) -> bool:
+    """Whether the job was stopped on purpose. An endpoint's job succeeds when `lmray endpoints stop` ends it."""
+    return record.state == "stopped" or (record.kind == "serve" and record.state == "succeeded")
 
 
 def select_lost(records: Sequence[JobRecord]) -> list[JobRecord]:
@@ -129,16 +143,25 @@ def _get_queue_position(record: JobRecord) -> tuple[bool, bool, bool, float]:
     return not was_serving, not had_turn, bool(record.preempted_by), record.submitted_at or record.created_at
 
 
-def explain_refusal(record: JobRecord) -> tuple[str, str] | None:
-    """Returns a reason and a hint if the job's own record rules out resuming it, and otherwise None."""
+def explain_refusal(record: JobRecord, *, alongside: bool = False) -> tuple[str, str] | None:
+    """Returns a reason and a hint if the job's own record rules out resuming it, and otherwise None.
+
+    With `alongside`, an endpoint may still be running.
+    """
     if record.origin == "pipeline":
         pipeline = record.name.rpartition(".")[0]
         return "is a step of a pipeline", f"`lmray jobs resume {pipeline}` resumes the pipeline, and with it the step"
     if record.origin == "managed":
         return "is managed by the fine-tuning API or by KubeRay", "whichever started it submits it again by itself"
-    if not record.has_ended:
-        return f"is {record.state} on {record.host}", f"`lmray jobs status {record.id}` shows its progress"
-    if record.state == "succeeded":
+    if alongside and record.kind != "serve":
+        hint = f"stop it on its cluster, then run `lmray jobs resume {record.id} --stopped`"
+        return f"is a job of the kind `{record.kind}`, and only an endpoint can run on two clusters at once", hint
+    if not (record.has_ended or alongside):
+        hint = f"`lmray jobs status {record.id}` shows its progress"
+        if record.kind == "serve":
+            hint += "; on another cluster, `--alongside` starts it a second time"
+        return f"is {record.state} on {record.host}", hint
+    if record.state == "succeeded" and not was_stopped(record):
         return "has succeeded", "`lmray submit CONFIG --restart` runs it again from scratch"
     if not record.has_job_file:
         return "has no job file in the store", "submit its job file again; it resumes from its last checkpoint"

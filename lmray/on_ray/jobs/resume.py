@@ -3,6 +3,9 @@
 Three things keep a job from being resumed twice. The job's record is claimed by a compare-and-swap before anything is
 submitted. The new submission's id is derived from the old id, and Ray accepts each id only once. And the new job's
 record names the old job from the moment it is written.
+
+Only an endpoint may run twice, and only on request: a second cluster starts it alongside the first, to take over its
+requests without downtime.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import yaml
 
 import lmray
 from lmray.common.logs import get_logger
@@ -43,6 +48,7 @@ from lmray.launcher.resumption import (
     keeps_its_turn,
     select_lost,
     split_id,
+    was_stopped,
 )
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.launcher.stop_deadline import MIN_STOP_WAIT_S, STOP_WAIT_VARIABLE
@@ -84,11 +90,13 @@ class Resumption:
     error: LmrayError | None = None
 
 
-def resume_job(id: str, store: Store, address: str | None = None, *, allows_stopped: bool = True) -> Run:
+def resume_job(
+    id: str, store: Store, address: str | None = None, *, allows_stopped: bool = True, alongside: bool = False
+) -> Run:
     """Submits the job with this id or name again, or returns the active submission that already resumes the job.
 
     Blocks for up to `LOST_AFTER_S` if the job may still run elsewhere. A job that was stopped on purpose is resumed
-    only with `allows_stopped`.
+    only with `allows_stopped`. With `alongside`, an endpoint starts although it still runs on another cluster.
 
     Raises:
         ConfigError: If the job is not in the store, or cannot be resumed.
@@ -101,8 +109,9 @@ def resume_job(id: str, store: Store, address: str | None = None, *, allows_stop
         raise ConfigError(f"job `{id}`", f"is not in the store {store.location}", hint=hint)
 
     view = _View(store, address, name=record.name)
-    view.await_verdicts(only=get_record_key(record))
-    return _resume(view, get_record_key(record), allows_stopped=allows_stopped)
+    if not alongside:
+        view.await_verdicts(only=get_record_key(record))
+    return _resume(view, get_record_key(record), allows_stopped=allows_stopped, alongside=alongside)
 
 
 def resume_lost_jobs(store: Store, address: str | None = None) -> Iterator[Resumption]:
@@ -166,7 +175,7 @@ class _View:
         if record.has_ended and record.state != "lost":
             return record
 
-        info = self._find_info(record)
+        info = self.find_info(record)
         if info is None:
             is_silent = self._silent.get(key) == record.updated_at
             return mark_lost(record) if is_silent else record
@@ -178,7 +187,7 @@ class _View:
             return mark_lost(record)
         return replace(record, state="running") if record.has_ended else record
 
-    def _find_info(self, record: JobRecord) -> JobDetails | None:
+    def find_info(self, record: JobRecord) -> JobDetails | None:
         return next((info for info in self.infos if is_same_job(record, info)), None)
 
     def await_verdicts(self, *, only: str | None = None) -> None:
@@ -212,10 +221,10 @@ class _View:
         # The job needs both a live process and an entry in Ray. A process id is used again after a reboot, and with
         # Redis, Ray's entries survive a restart.
         is_seen_running = is_on_this_machine(record) and not self.stored[key].has_ended
-        return not (is_seen_running and self._find_info(record) is not None)
+        return not (is_seen_running and self.find_info(record) is not None)
 
 
-def _resume(view: _View, key: str, *, allows_stopped: bool) -> Run:
+def _resume(view: _View, key: str, *, allows_stopped: bool, alongside: bool = False) -> Run:
     client = connect(view.address)
     num_conflicts = 0
     while num_conflicts < MAX_CONFLICTS:
@@ -224,7 +233,10 @@ def _resume(view: _View, key: str, *, allows_stopped: bool) -> Run:
         for info in own:
             if not info.status.is_terminal():
                 return Run(str(info.submission_id), client)
-        _check_resumable(view, record, own, allows_stopped=allows_stopped)
+        if alongside and not record.has_ended and record.kind == "serve" and view.find_info(record) is not None:
+            hint = "give `--address` of the other cluster"
+            raise NotResumableError(f"job `{record.id}`", "already runs on this cluster", hint=hint)
+        _check_resumable(view, record, own, allows_stopped=allows_stopped, alongside=alongside)
 
         # Another command may have claimed the job, and may be submitting it right now: here, or to another cluster.
         has_failed_here = any(info.submission_id == record.resumed_as for info in own)
@@ -243,13 +255,17 @@ def _resume(view: _View, key: str, *, allows_stopped: bool) -> Run:
     raise NotResumableError(f"job `{record.id}`", "its record keeps changing, or has been removed", hint=hint)
 
 
-def _check_resumable(view: _View, record: JobRecord, own: Sequence[JobDetails], *, allows_stopped: bool) -> None:
+def _check_resumable(
+    view: _View, record: JobRecord, own: Sequence[JobDetails], *, allows_stopped: bool, alongside: bool
+) -> None:
     """Raises NotResumableError if the job of `record` must not be resumed. `own` holds the cluster's ended submissions
     that have resumed this job before."""
     where = f"job `{record.id}`"
-    if (refusal := explain_refusal(record)) is not None:
+    if (refusal := explain_refusal(record, alongside=alongside)) is not None:
         raise NotResumableError(where, refusal[0], hint=refusal[1])
-    is_stopped = record.state == "stopped"
+    if not record.has_ended:  # the endpoint goes on, so its earlier submissions to this cluster took nothing over
+        own = []
+    is_stopped = was_stopped(record)
     if not (is_stopped or allows_stopped) and any(info.status.value == "STOPPED" for info in own):
         # The successor was stopped before it wrote a record. Record the stop, or the next cluster would not know.
         is_stopped = True
@@ -301,7 +317,9 @@ def _claim_and_submit(view: _View, record: JobRecord, client: JobSubmissionClien
         entrypoint, environment = _make_submission(record, job_files, Path(folder), view.store, view.address)
 
         claimed = replace(record, resumed_as=run_id, resumed_at=time.time())
-        if not replace_record(view.store, view.stored[get_record_key(record)], claimed):
+        if not record.has_ended:  # its supervisor still writes the record, and would overwrite a claim
+            _check_can_run_twice(record, job_files)
+        elif not replace_record(view.store, view.stored[get_record_key(record)], claimed):
             return None
         try:
             with convert_api_errors(client.get_address()):
@@ -312,6 +330,13 @@ def _claim_and_submit(view: _View, record: JobRecord, client: JobSubmissionClien
             if not _release_unless_submitted(view, record, claimed):
                 raise
     return Run(run_id, client)
+
+
+def _check_can_run_twice(record: JobRecord, job_files: JobFiles) -> None:
+    if yaml.safe_load(job_files.text).get("fine_tuning") is not None:
+        found = "has the fine-tuning API, and both clusters would run each of its jobs and batches"
+        hint = f"stop it on its cluster, then run `lmray jobs resume {record.id} --stopped`"
+        raise NotResumableError(f"job `{record.id}`", found, hint=hint)
 
 
 def _release_unless_submitted(view: _View, record: JobRecord, claimed: JobRecord) -> bool:

@@ -327,3 +327,60 @@ def test_a_job_whose_resumption_was_stopped_while_pending_stays_stopped(world):
     world.slept_s += 1000
     assert world.resume_lost() == [] and list_resumable(world.store) == []
     assert resume_job("a", world.store, allows_stopped=True).id == "a-3"
+
+
+def test_an_endpoint_that_was_stopped_comes_back_on_request(world):
+    world.add("chat", kind="serve", state="succeeded")  # as after `lmray endpoints stop`
+    assert world.resume_lost() == []
+    with pytest.raises(ConfigError, match="--stopped"):
+        resume_job("chat", world.store, allows_stopped=False)
+    assert resume_job("chat", world.store).id == "chat-2"
+
+
+def test_an_endpoint_starts_alongside_itself_once_and_its_record_stays(world):
+    running = world.add("chat", JobFiles("name: chat\nfine_tuning: null"), kind="serve", updated_at=time.time())
+    for _ in range(2):
+        assert resume_job("chat", world.store, allows_stopped=False, alongside=True).id == "chat-2"
+    assert len(world.submitted) == 1 and world.slept_s == 0
+    assert find_stored_job(world.store, "chat") == running
+
+    world.on_sleep = lambda: world.write(replace(running, updated_at=world.time()))
+    world.infos.clear()
+    with pytest.raises(ConfigError, match="--alongside"):
+        resume_job("chat", world.store)
+
+
+@pytest.mark.parametrize(
+    ("kind", "job", "is_here", "reason"),
+    [
+        ("train", "name: a", False, "only an endpoint"),
+        ("serve", "fine_tuning: {}", False, "fine-tuning API"),
+        ("serve", "name: a", True, "on this cluster"),
+    ],
+)
+def test_nothing_else_starts_alongside_itself(world, kind, job, is_here, reason):
+    world.add("a", JobFiles(job), kind=kind, updated_at=time.time())
+    if is_here:
+        world.add_info("a", "RUNNING")
+    with pytest.raises(ConfigError, match=reason):
+        resume_job("a", world.store, alongside=True)
+    assert world.submitted == []
+
+
+@pytest.mark.parametrize("state", ["succeeded", "stopped", "failed"])
+def test_an_endpoint_whose_copy_was_given_up_can_be_copied_again_and_is_resumed_when_lost(world, state):
+    old = world.add("chat", kind="serve", updated_at=time.time())
+    resume_job("chat", world.store, alongside=True)
+    world.infos[0].status = JobStatus(state.upper())
+    world.add("chat-2", name="chat", kind="serve", state=state, resumes=get_record_name(old))
+    assert resume_job("chat", world.store, allows_stopped=False, alongside=True).id == "chat-3"
+
+    world.infos.clear()
+    world.write(replace(old, state="lost"))
+    assert len(world.resume_lost()) == 1
+
+
+def test_an_endpoint_that_another_cluster_has_taken_over_is_not_resumed(world):
+    old = world.add("chat", kind="serve", state="lost")
+    world.add("chat-2", name="chat", kind="serve", state="succeeded", resumes=get_record_name(old), updated_at=2e9)
+    assert world.resume_lost() == []
