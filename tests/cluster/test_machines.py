@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 import subprocess
 import sys
@@ -18,44 +17,15 @@ from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
+from tests.cluster.hosts import ADDRESSES, hosts  # noqa: F401  fixture
 from tests.cluster.nodes import make_environment, start_node, write_job
-from tests.cluster.programs import require_program
 from tests.on_ray.heads import head  # noqa: F401  fixture
 from tests.on_ray.local import TOKEN
 
 pytestmark = pytest.mark.slow
 
-ADDRESSES = ("10.213.0.1", "10.213.0.2")
-"""They exist only inside the two namespaces, which are linked to nothing else."""
-AS_HOST = 'mount --bind "$1" /etc/hosts && hostname "$2" && shift 2 && exec "$@"'
 
-
-@pytest.fixture
-def hosts(tmp_path):
-    """For each host, the words before a command that is to run there."""
-    ip, names = require_program("ip"), [f"lmray-{os.getpid()}-{letter}" for letter in "ab"]
-    with ExitStack() as made:
-        for name in names:
-            if subprocess.run([ip, "netns", "add", name], capture_output=True, check=False).returncode:
-                pytest.skip("needs the right to make network namespaces: run it as root")
-            made.callback(subprocess.run, [ip, "netns", "delete", name], check=False)
-        commands = [f"-n {names[0]} link add eth0 type veth peer name eth0 netns {names[1]}"]
-        for name, own, other in zip(names, ADDRESSES, reversed(ADDRESSES), strict=True):
-            steps = (
-                f"addr add {own}/24 dev eth0",
-                "link set eth0 up",
-                "link set lo up",
-                f"route add default via {other}",
-            )
-            commands += [f"-n {name} {step}" for step in steps]
-            (tmp_path / name).write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")  # as Debian's installer writes it
-        for command in commands:
-            subprocess.run([ip, *command.split()], check=True)
-        unshare = [require_program("unshare"), "--uts", "--mount", "sh", "-c", AS_HOST, "sh"]
-        yield [[ip, "netns", "exec", name, *unshare, str(tmp_path / name), name] for name in names]
-
-
-def test_fsdp2_on_two_machines_has_the_curve_of_one_worker(hosts, tiny_model, tiny_data, tmp_path):
+def test_fsdp2_on_two_machines_has_the_curve_of_one_worker(hosts, tiny_model, tiny_data, tmp_path):  # noqa: F811
     environment, address = make_environment(tmp_path), f"{ADDRESSES[0]}:6379"
     resolved = [*hosts[1], sys.executable, "-c", "import socket; print(socket.gethostbyname(socket.gethostname()))"]
     assert subprocess.run(resolved, capture_output=True, text=True, check=True).stdout == "127.0.1.1\n"
