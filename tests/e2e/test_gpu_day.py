@@ -1,4 +1,4 @@
-"""A day on GPUs: the README's cluster commands word for word, and the files that `lmray new` writes.
+"""A day on GPUs: the README's cluster commands, also with eight workers, and the files that `lmray new` writes.
 
 The cluster is a real Ray: a head without cores or GPUs, and two nodes that each declare 8 H100s and 96 cores. The
 client has a folder, a home and a store of its own, and neither GPUs nor vLLM. Placement, queue and plans are real.
@@ -156,8 +156,16 @@ def count_gpus(workers):
     return len({(worker["node"], gpu) for worker in workers for gpu in worker["gpus"]})
 
 
+def check_plans(day):
+    for command in read_cluster_commands():
+        words = command.partition("#")[0].replace("lmray submit", "lmray check").split()
+        check = " ".join(word for word in words if not word.startswith("--"))
+        assert "warning" not in day.run(f"{check} --address {day.url}")
+
+
 def check_training(day, command):
-    output = day.run("\n".join(read_cluster_blocks()[1]).replace("http://HOST:8265", day.url))
+    plain_ray = "\n".join(read_cluster_blocks()[1]).replace("http://HOST:8265", day.url)
+    output = day.run(f"{plain_ray} resources.workers=8")
     workers = day.list_workers("big")
     assert count_gpus(workers) == 8 and {worker["cpus"] for worker in workers} == {12}
     assert "on cuda" in output and "too few" not in output
@@ -220,6 +228,7 @@ def test_a_day_on_gpus(tmp_path):
     publish_stand_in(tmp_path / "hub")
     train, sweep, serve = read_cluster_commands()
     with start_day(tmp_path, {"HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": "1"}, has_vllm=True) as day:
+        check_plans(day)
         check_training(day, train)
         check_sweep(day, sweep)
         check_endpoint(day, serve)
@@ -233,7 +242,7 @@ def test_the_real_model_is_as_good_on_two_workers_and_is_served(tmp_path, pytest
 
     train, _, serve = read_cluster_commands()
     with start_day(tmp_path, {"HF_HUB_CACHE": HF_HUB_CACHE}, has_vllm=False) as day:
-        day.run(train.replace("workers=8", "workers=2"))
+        day.run(f"{train} resources.workers=2")
         results = [
             json.loads((run / "result.json").read_text()) for run in (day.local_runs / "router", day.runs / "big")
         ]
