@@ -248,6 +248,9 @@ def choose_for_draft(draft: TrainJob, workload: Workload, overrides: Sequence[st
 
     epochs = args.num_train_epochs if "num_train_epochs" in given else None
     chosen = choose_settings(workload, batch_size=batch_size, epochs=epochs, max_steps=args.max_steps)
+    if chosen.early_stopping_patience and draft.validation_task is not None:
+        reason = "stops after this many evaluations without a better score"
+        chosen = replace(chosen, reasons={**chosen.reasons, "early_stopping_patience": reason})
     return keep_saving_by_steps(chosen) if args.save_interval_s is None or "save_steps" in given else chosen
 
 

@@ -127,6 +127,18 @@ def test_overrides_reach_the_rule(tmp_path, tiny_model, overrides, expected):
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(("metric", "names_loss"), [("loss", True), ("accuracy", False)])
+def test_comment_on_early_stopping_follows_the_users_metric(tmp_path, tiny_model, metric, names_loss):
+    rows = [{"prompt": f"{number}?", "completion": ("even", "odd")[number % 2]} for number in range(120)]
+    data = write_jsonl(tmp_path / "rows.jsonl", rows)
+    overrides = [f"train.metric_for_best_model={metric}"]
+    scaffold = scaffold_train_job([str(data)], model=str(tiny_model), name="parity", overrides=overrides)
+
+    (line,) = [line for line in scaffold.text.splitlines() if "early_stopping_patience" in line]
+    assert ("loss" in line) == names_loss
+
+
+@pytest.mark.integration
 def test_plain_text_takes_an_override_of_its_own_method(tmp_path, tiny_model):
     data = write_jsonl(tmp_path / "rows.jsonl", [{"text": f"text number {one}"} for one in range(20)])
     overrides = ["method.cross_document_attention=true"]
