@@ -86,7 +86,14 @@ def choose_records(stored: Sequence[JobRecord], *, before: float, in_use: Collec
             chosen.append(record)
         elif record.name and not (is_old and record.state == "succeeded"):
             kept_work.add(work)
-    return chosen
+
+    # An endpoint may have outlived its lost copy. Without the endpoint's record, that copy would be resumed.
+    chosen_names = set(map(get_record_name, chosen))
+    kept = [record for record in stored if get_record_name(record) not in chosen_names]
+    originals = {record.resumes for record in kept if record.kind == "serve" and record.state == "lost"}
+    if originals.isdisjoint(chosen_names):
+        return chosen
+    return choose_records(stored, before=before, in_use={*in_use, *originals})
 
 
 def plan_job_removal(

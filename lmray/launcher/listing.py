@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 from lmray.errors import ConfigError
 from lmray.launcher.records import list_record_keys, mark_lost, read_records, select_record_keys
-from lmray.launcher.resumption import select_lost
+from lmray.launcher.resumption import select_lost, skip_abandoned_copy
 from lmray.launcher.state import JobRecord, explain
 from lmray.scheduling.queue import parse_request
 from lmray.store.audit.log import ACTOR_VARIABLE
@@ -99,7 +99,9 @@ def find_stored_job(store: Store, id: str, *, since: float | None = None) -> Job
         page = read_records(store, keys[max(0, end - PAGE_SIZE) : end])
         named = [one for one in page if one.name == id]
         if named:
-            return choose_by_name(id, {one.id: one for one in named}, [one.id for one in named if not one.has_ended])
+            active_ids = [one.id for one in named if not one.has_ended]
+            chosen = choose_by_name(id, {one.id: one for one in named}, active_ids)
+            return skip_abandoned_copy(store, chosen)
 
     prefixed = read_records(store, select_record_keys(keys, id)[-PAGE_SIZE:])
     latest = {one.id: one for one in prefixed if one.id.startswith(id)}

@@ -35,7 +35,8 @@ def find_successor(
     """Returns the job that has taken over the work of `record`, or None.
 
     A successor either resumed the job, or is a new job of the same name that is active or was started after the job had
-    ended. A finished job that had only waited behind it in the queue is not a successor.
+    ended. A finished job that had only waited behind it in the queue is not a successor. Of an endpoint and the copy
+    that ran alongside it, the one that served last is the successor of the other.
 
     Args:
         record: The job whose successor is wanted.
@@ -50,6 +51,9 @@ def find_successor(
     for other in sorted(others, key=lambda one: one.created_at):
         if get_work(other.kind, other.name) != work or get_record_name(other) == name:
             continue
+        if _is_abandoned_copy(record, other):
+            return other
+
         is_started_anew = not other.resumes and (other.created_at > record.updated_at or not other.has_ended)
         if not (is_started_anew or other.resumes in lineage):
             continue
@@ -65,10 +69,18 @@ def find_successor(
     return None
 
 
-def _is_abandoned_copy(other: JobRecord, record: JobRecord) -> bool:
-    """Whether `other` ran alongside the endpoint of `record`, and was stopped or failed while that endpoint went on."""
-    has_given_up = other.kind == "serve" and other.has_ended and other.state != "lost"
-    return has_given_up and bool(other.resumes) and other.updated_at < record.updated_at
+def _is_abandoned_copy(copy: JobRecord, original: JobRecord) -> bool:
+    """Whether `copy` ran alongside the endpoint of `original`, and has ended while that endpoint went on."""
+    is_copy = copy.kind == "serve" and copy.resumes == get_record_name(original)
+    return is_copy and copy.has_ended and copy.updated_at < original.updated_at
+
+
+def skip_abandoned_copy(store: Store, record: JobRecord) -> JobRecord:
+    """Returns `record`, or the endpoint that went on without it. Only that endpoint has the later updates."""
+    if record.kind != "serve" or not record.resumes:
+        return record
+    originals = read_records(store, [f"{FOLDER}/{record.resumes}.json"])
+    return next((original for original in originals if _is_abandoned_copy(record, original)), record)
 
 
 def was_stopped(record: JobRecord) -> bool:

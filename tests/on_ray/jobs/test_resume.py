@@ -384,3 +384,37 @@ def test_an_endpoint_that_another_cluster_has_taken_over_is_not_resumed(world):
     old = world.add("chat", kind="serve", state="lost")
     world.add("chat-2", name="chat", kind="serve", state="succeeded", resumes=get_record_name(old), updated_at=2e9)
     assert world.resume_lost() == []
+
+
+def add_endpoint_and_copy(world, state, copy_state, *, copy_lead_s):
+    """An endpoint, and a copy with another job file, whose last sign of life is `copy_lead_s` later."""
+    updated_at = time.time() if state == "running" else LONG_AGO + 1000
+    fields = {"name": "chat", "kind": "serve"}
+    old = world.add("chat-0123456789", JobFiles("name: original"), state=state, updated_at=updated_at, **fields)
+    fields |= {"state": copy_state, "resumes": get_record_name(old), "updated_at": updated_at + copy_lead_s}
+    world.add("chat-0123456789-2", JobFiles("name: copy"), **fields)
+    return old
+
+
+@pytest.mark.parametrize("state", ["succeeded", "lost"])
+@pytest.mark.parametrize("copy_state", ["succeeded", "failed", "lost"])
+@pytest.mark.parametrize(("copy_lead_s", "expected"), [(-500, "original"), (500, "copy")])
+def test_of_an_endpoint_and_its_copy_the_one_that_served_last_comes_back(
+    world, monkeypatch, state, copy_state, copy_lead_s, expected
+):
+    monkeypatch.setattr("lmray.launcher.listing.PAGE_SIZE", 1)  # other jobs may lie between the two records
+    add_endpoint_and_copy(world, state, copy_state, copy_lead_s=copy_lead_s)
+    is_lost = (state if expected == "original" else copy_state) == "lost"
+    assert len(list_resumable(world.store)) == int(is_lost)
+
+    resume_job("chat", world.store)
+    assert [job.files["job.yaml"] for job in world.submitted] == [f"name: {expected}"]
+
+
+def test_a_lost_copy_is_replaced_and_never_comes_back(world):
+    old = add_endpoint_and_copy(world, "running", "lost", copy_lead_s=-500)
+    resume_job("chat", world.store, allows_stopped=False, alongside=True)
+    assert [job.files["job.yaml"] for job in world.submitted] == ["name: original"]
+
+    world.write(replace(old, state="succeeded"))
+    assert world.resume_lost() == []
