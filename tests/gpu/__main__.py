@@ -18,6 +18,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -31,6 +32,8 @@ NO_GPU = 77
 MACHINE = Check("machine", "the GPU, its driver, package versions", 90)
 CHECKS = (
     Check("lora", "LoRA on a model of 316M parameters: throughput, peak memory", 150),
+    Check("decisions", "`lmray new train` on labels: scores in training, the ending, `lmray endpoints check`", 300),
+    Check("generate", "the same with `--generate`, whose validations write the labels as text", 300),
     Check("kernels", "`varlen`, FlexAttention and Liger pass their first-use checks; folded LoRA equals PEFT", 240),
     Check("packing", "packed and unpacked examples give the same loss, for each installed attention", 150),
     Check("step", "one host synchronization per step, MFU, and a profiler trace with GPU kernels", 120),
@@ -93,9 +96,10 @@ def _conclude(outcomes: Sequence[Outcome], names: Sequence[str], folder: Path) -
 def _outcomes(arguments: argparse.Namespace, folder: Path) -> Iterator[Outcome]:
     """The machine check's outcome and, if the requested device exists, those of all other checks."""
     chosen = [one for one in CHECKS if one.name in arguments.only]
+    checks = [replace(one, limit_s=arguments.limit or one.limit_s) for one in (MACHINE, *chosen)]
     settings = folder / "settings.json"
     folder.mkdir(parents=True, exist_ok=True)
-    limits = {one.name: one.limit_s for one in (MACHINE, *chosen)}
+    limits = {one.name: one.limit_s for one in checks}
     told = {"folder": str(folder), "device": arguments.device, "vllm": arguments.vllm, "limits": limits}
     settings.write_text(json.dumps(told), encoding="utf-8")
 
@@ -103,7 +107,7 @@ def _outcomes(arguments: argparse.Namespace, folder: Path) -> Iterator[Outcome]:
         return [sys.executable, str(HERE / "one.py"), check.name, str(settings)]
 
     how = {"total_s": arguments.total, "environment": _environment(arguments.device, folder)}
-    for outcome in in_turn((MACHINE, *chosen), command, folder, **how):
+    for outcome in in_turn(checks, command, folder, **how):
         yield outcome
         if outcome.check == MACHINE.name and outcome.outcome != "pass":
             return
@@ -111,10 +115,11 @@ def _outcomes(arguments: argparse.Namespace, folder: Path) -> Iterator[Outcome]:
 
 def _environment(device: str, folder: Path) -> dict[str, str]:
     """This process's environment, with this tree's lmray, private folders, and no remote cluster."""
-    kept = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
+    kept = {name: value for name, value in os.environ.items() if name not in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS")}
     path = os.pathsep.join(filter(None, (str(HERE.parents[1]), os.environ.get("PYTHONPATH"))))
     kept |= {"PYTHONPATH": path, "HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
     kept |= {"LMRAY_STORE": str(folder / "store"), "LMRAY_CACHE": str(folder / "cache")}
+    kept["LMRAY_CLUSTER_FILE"] = str(folder / "cluster.json")  # not the cluster that `lmray connect` has saved
     return kept | ({"CUDA_VISIBLE_DEVICES": ""} if device == "cpu" else {})
 
 
@@ -141,6 +146,7 @@ def _arguments() -> argparse.Namespace:
         "--vllm", metavar="PYTHON", help="interpreter of an environment with vLLM; else `vllm` is called"
     )
     parser.add_argument("--total", type=float, default=TOTAL_S, metavar="SECONDS", help="for all checks together")
+    parser.add_argument("--limit", type=float, metavar="SECONDS", help="for each check, in place of its own limit")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the outcomes to FILE")
     parser.add_argument("--folder", type=Path, help="keep models, runs and logs there")
     return parser.parse_args()

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers import LlamaForCausalLM
+from transformers import LlamaForCausalLM, Qwen3Config, Qwen3ForCausalLM
 
 import lmray
 from lmray.context import LocalContext, Result
@@ -38,6 +38,8 @@ LARGE = {
 }
 """316M parameters."""
 WORDS = ("red", "green", "blue", "one", "two", "three", "north", "south")
+VLLM_MEMORY = {"cuda": 0.5, "cpu": 0.1}
+"""Fraction of memory for vLLM; by default it takes nearly all, and fails to start if others use some."""
 
 
 class NotHereError(Exception):
@@ -66,6 +68,11 @@ class Place:
     def on_gpu(self) -> bool:
         return self.device == "cuda"
 
+    @property
+    def vllm_arguments(self) -> list[str]:
+        """With these arguments, vLLM does not compile for minutes, and leaves memory to other programs."""
+        return ["--enforce-eager", f"--gpu-memory-utilization={VLLM_MEMORY[self.device]}"]
+
     def small(self) -> Path:
         return self._model("small", SMALL, std=0.1)
 
@@ -74,6 +81,29 @@ class Place:
 
     def large(self) -> Path:
         return self._model("large", LARGE, std=0.02) if self.on_gpu else self.small()
+
+    def small_qwen3(self) -> Path:
+        """The small model in the architecture and the dtype of the models that `lmray new train` picks on a GPU."""
+
+        def build(folder: Path) -> None:
+            config = Qwen3Config(
+                **SMALL,
+                head_dim=64,
+                num_hidden_layers=2,
+                max_position_embeddings=1024,
+                initializer_range=0.05,
+                tie_word_embeddings=True,
+                vocab_size=264,
+                bos_token_id=1,
+                eos_token_id=2,
+                pad_token_id=0,
+            )
+            torch.manual_seed(0)
+            model: Any = Qwen3ForCausalLM(config)
+            model.to(torch.bfloat16).save_pretrained(folder)
+            save_tokenizer(folder, config.vocab_size)
+
+        return build_once(self.folder / "models" / "small-qwen3", build)
 
     def _model(self, name: str, shape: dict[str, int], *, std: float) -> Path:
         def build(folder: Path) -> None:

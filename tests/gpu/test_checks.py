@@ -17,6 +17,7 @@ import torch
 from lmray.data.batching.batch import collate
 from lmray.train import micro_batches
 from tests.gpu.needs import missing
+from tests.homes import make_home
 from tests.support import ranks  # noqa: F401 (its fork server has imported lmray)
 
 HERE = Path(__file__).parent
@@ -101,3 +102,22 @@ def test_check_of_two_devices_passes_on_cpus(monkeypatch, tmp_path):
     )
     assert {"offloading", "context-parallel", "resume"} <= numbers.keys() and json.dumps(numbers)
     assert "bfloat16" in figure
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("name", ["decisions", "generate"])
+def test_generated_job_passes_on_a_cpu(tmp_path, name):
+    """Through the program itself, which ends the check's Ray. A busy machine must not reach the time limits."""
+    outcomes = tmp_path / "gpu.json"
+    options = ["--device=cpu", f"--only={name}", "--limit=1200", f"--json={outcomes}", f"--folder={tmp_path / 'gpu'}"]
+    done = subprocess.run(
+        [sys.executable, str(HERE), *options],
+        env={**os.environ, "HOME": make_home(tmp_path / "home")},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    _, outcome = json.loads(outcomes.read_text(encoding="utf-8"))
+    assert (outcome["check"], outcome["outcome"]) == (name, "pass"), done.stdout

@@ -8,9 +8,6 @@ from typing import Any
 from place import NotHereError, Place
 from taught import check_answers, measure_speed
 
-MEMORY = {"cuda": 0.5, "cpu": 0.1}
-"""Fraction of memory for vLLM; by default it takes nearly all, and fails to start if others use some."""
-
 
 def check(place: Place) -> tuple[str, dict[str, Any]]:
     if shutil.which(place.vllm or "vllm") is None:
@@ -18,7 +15,7 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
     engine = {"name": "vllm", "python": place.vllm, "max_batch_size": 16, "max_adapters": 2, "max_length": 512}
     engine |= {
         "max_lora_rank": 8,
-        "arguments": ["--enforce-eager", f"--gpu-memory-utilization={MEMORY[place.device]}"],  # no minutes of compiling
+        "arguments": place.vllm_arguments,
         "start_timeout_s": place.limit_s,
     }
     said = check_answers(place, engine)
