@@ -54,7 +54,8 @@ class Studio:
         job = {"kind": "serve", "name": "studio", "models": [{"name": "tiny", "model": {"source": str(model)}}]}
         job |= {"engine": {"name": "native", "max_length": 256}}
         job |= {"http": {"port": self.port, "api_keys_file": write_keys(folder / "keys.json")}}
-        job |= {"fine_tuning": {"job": {"resources": {"cpus_per_worker": None}, "train": {"learning_rate": 0.01}}}}
+        train = {"learning_rate": 0.01, "save_steps": 50}  # by default, a job saves by time
+        job |= {"fine_tuning": {"job": {"resources": {"cpus_per_worker": None}, "train": train}}}
         (folder / "serve.yaml").write_text(json.dumps(job), encoding="utf-8")
         (folder / "train.jsonl").write_bytes(to_jsonl(chat_rows()))
         self.client = openai.OpenAI(base_url=f"{self.url}/v1", api_key="ana", max_retries=0)

@@ -156,11 +156,10 @@ def count_gpus(workers):
     return len({(worker["node"], gpu) for worker in workers for gpu in worker["gpus"]})
 
 
-def check_plans(day):
-    for command in read_cluster_commands():
-        words = command.partition("#")[0].replace("lmray submit", "lmray check").split()
-        check = " ".join(word for word in words if not word.startswith("--"))
-        assert "warning" not in day.run(f"{check} --address {day.url}")
+def check_plan(day, command):
+    words = command.partition("#")[0].replace("lmray submit", "lmray check").split()
+    check = " ".join(word for word in words if not word.startswith("--"))
+    assert "warning" not in day.run(f"{check} --address {day.url}")
 
 
 def check_training(day, command):
@@ -228,9 +227,11 @@ def test_a_day_on_gpus(tmp_path):
     publish_stand_in(tmp_path / "hub")
     train, sweep, serve = read_cluster_commands()
     with start_day(tmp_path, {"HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": "1"}, has_vllm=True) as day:
-        check_plans(day)
+        check_plan(day, train)
         check_training(day, train)
+        check_plan(day, sweep)
         check_sweep(day, sweep)
+        check_plan(day, serve)
         check_endpoint(day, serve)
         check_colleagues(day)
         check_planning(day)
