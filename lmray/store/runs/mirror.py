@@ -38,6 +38,8 @@ WEIGHT_SUFFIXES = (".safetensors", ".gguf")
 RESULT = "result.json"
 COMPLETION_MARKERS = (MANIFEST, RESULT)
 """Uploaded last, because they mark the files beside them as complete."""
+OWNER = "owner.json"
+"""Uploaded first, because a run that has its job file keeps its owner when it resumes, even a missing one."""
 PROGRESS = "progress.json"
 """Progress of one attempt; a later attempt ignores it."""
 MAX_BACKGROUND_BYTES = 16 * 2**20
@@ -131,7 +133,7 @@ class RunMirror:
             if background:
                 changed = [name for name in changed if local[name][0] <= MAX_BACKGROUND_BYTES]
                 changed = [name for name in changed if _upload_order(name) == 0]
-            changed.sort(key=lambda name: (_upload_order(name), name))
+            changed.sort(key=lambda name: (_upload_order(name), Path(name).name != OWNER, name))
 
             if RESULT in changed and EVENTS in local:  # a finished run has its log in one object, which any tool reads
                 index.logs.pop(EVENTS, None)

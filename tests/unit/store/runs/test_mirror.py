@@ -9,6 +9,7 @@ import pytest
 
 from lmray.store.runs import mirror
 from lmray.store.runs.mirror import RunMirror
+from lmray.store.runs.owner import OWNER_FILE
 from lmray.store.storage.bucket_store import BucketStore
 from lmray.store.storage.retry import StoreUnavailableError
 
@@ -175,3 +176,22 @@ def test_weights_are_downloaded_only_on_request_and_stay_in_the_bucket(machine):
     assert files(head) == {"model/config.json": "{}"}
     head.pull(attempt="2", weights=True)
     assert files(head) == files(worker)
+
+
+def test_a_job_file_never_arrives_without_its_owner(machine, monkeypatch):
+    one = machine("one")
+    write(one, **{"job.yaml": "kind: train", OWNER_FILE: "{}"})
+    upload = one._upload
+
+    def fail_for_the_owner(name):
+        if name == OWNER_FILE:
+            raise StoreUnavailableError("the bucket", "is down")
+        return upload(name)
+
+    monkeypatch.setattr(one, "_upload", fail_for_the_owner)
+    with pytest.raises(StoreUnavailableError):
+        one.push()
+
+    other = machine("other")
+    other.pull()
+    assert files(other) == {}
