@@ -58,6 +58,11 @@ def _train_with_a_held_disk(rank: int, job) -> None:
         train(job, ctx)
 
 
+def _forget_the_end(job) -> None:
+    (run_folder(job) / "result.json").unlink()
+    (run_folder(job) / "trained.json").unlink()  # with it, the run would keep its saved model
+
+
 def _resume_counting_bytes(rank: int, job) -> tuple[Counter[str], int]:
     """The bytes hashed by file, and all bytes that this process read while it resumed."""
     hashed, sha256, resume, read = Counter[str](), files.sha256_file, trainers.Trainer._resume, []
@@ -89,7 +94,7 @@ def test_a_checkpoint_is_written_beside_the_steps_and_read_by_its_own_ranks(job,
     losses, (first, last) = curve(one), list_committed(run_folder(one))
     with (last / "shards/__1_0.distcp").open("r+b") as file:  # only rank 1 can notice
         file.write(b"corrupt")
-    (run_folder(one) / "result.json").unlink()
+    _forget_the_end(one)
 
     found = run_ranks(2, _resume_counting_bytes, one)
     assert curve(one) == losses, "the checkpoint holds the weights of its step"
@@ -99,7 +104,7 @@ def test_a_checkpoint_is_written_beside_the_steps_and_read_by_its_own_ranks(job,
         assert f"__{1 - rank}_0.distcp" not in hashed
     assert "progress.json" in found[0][0] and "progress.json" not in found[1][0]
 
-    (run_folder(one) / "result.json").unlink()
+    _forget_the_end(one)
     for rank, (_, read) in enumerate(run_ranks(2, _resume_counting_bytes, one)):
         size = (last / f"shards/__{rank}_0.distcp").stat().st_size
         assert 2 * size * 0.9 < read < 2.2 * size, "hashed and loaded; the rest is metadata and read-ahead"
@@ -180,8 +185,7 @@ def test_a_large_result_is_linked_into_its_artifact_and_never_overwritten(job, t
     run_here(one, tmp_path / "scratch")
     weights = run_folder(one) / "model" / "model.safetensors"
     assert weights.stat().st_nlink == 2 and not weights.stat().st_mode & 0o222
-    (run_folder(one) / "result.json").unlink()
-    (run_folder(one) / "trained.json").unlink()  # with it, the run would keep its saved model
+    _forget_the_end(one)
     run_here(one, tmp_path / "scratch")
     assert weights.stat().st_nlink == 1, "saved again, as another file"
     artifacts = Artifacts(open_store(one.storage))

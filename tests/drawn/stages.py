@@ -28,7 +28,12 @@ from lmray.errors import LmrayError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.job import TrainJob
 from lmray.models.exporting.export import export
-from lmray.models.loading.quantization import disable_int8_autocast, flatten_int8_inputs, make_quantization_config
+from lmray.models.loading.quantization import (
+    disable_cpu_repacking,
+    disable_int8_autocast,
+    flatten_int8_inputs,
+    make_quantization_config,
+)
 from lmray.preflight import check_training
 from lmray.store.artifacts.artifact import Artifact, Artifacts, name_unquantized
 from lmray.store.metrics.events import read_attempts
@@ -295,6 +300,7 @@ class DrawnJob:
             base = _load_in_transformers(folder, config=config, dtype=spec.dtype, quantization_config=settings)
             flatten_int8_inputs(base)  # else a base with latent attention fails, with or without an adapter
             disable_int8_autocast(base)  # plain transformers uses no autocast, but `compute_outputs` does
+            disable_cpu_repacking(base)  # else 4-bit layers compute in bfloat16 on some CPUs
         else:
             base = _load_in_transformers(folder, config=config, dtype="float32")
         return compute_outputs(PeftModel.from_pretrained(base, "adapter").eval(), self.inputs)
