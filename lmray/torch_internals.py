@@ -127,7 +127,7 @@ cpu_flash_attention_backward = torch.ops.aten._scaled_dot_product_flash_attentio
 
 def compute_softmax_gradient(gradient: torch.Tensor, probabilities: torch.Tensor) -> torch.Tensor:
     """The gradient of the scores of a softmax over the last dimension, from that of its `probabilities`."""
-    return torch._softmax_backward_data(gradient, probabilities, -1, probabilities.dtype)
+    return torch.ops.aten._softmax_backward_data(gradient, probabilities, -1, probabilities.dtype)
 
 
 def pack_linear_weight(weight_OI: torch.Tensor) -> torch.Tensor:
