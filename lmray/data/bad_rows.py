@@ -118,12 +118,15 @@ class BadRowCollector:
         if self.policy == "error":
             self.check(num_good=0)
 
-    def check(self, *, num_good: int) -> None:
-        """Raises DataError if there are bad rows, unless the policy is `skip` and good rows remain."""
+    def check(self, *, num_good: int, empty_rows: Sequence[str] = ()) -> None:
+        """Raises DataError if there are bad rows, unless the policy is `skip` and good rows remain. A list of bad rows
+        also names `empty_rows`, the first rows with an empty completion, so that one pass over the file mends all."""
         if not self.count or (self.policy == "skip" and num_good):
             return
         if self.count > 1:
             found = self._describe(num_good)
+            if empty_rows:
+                found += f"\n  rows with an empty completion, which would be dropped: {', '.join(empty_rows)}"
             raise BadRowsError(self._sort_errors(), found, can_skip=self.can_skip, has_good_rows=num_good > 0)
         (error,) = self.errors
         if num_good and self.can_skip:

@@ -131,6 +131,19 @@ def test_a_null_content_is_an_empty_one(tmp_path, keys):
         assert read(path, bad_rows="skip").dropped["unreadable"] == 2
 
 
+def test_the_list_of_bad_rows_names_the_rows_with_an_empty_completion(tmp_path):
+    good = [{"from": "human", "value": "p"}, {"from": "gpt", "value": "c"}]
+    rows = [{"conversations": turns} for turns in (good, [], [{"from": "gpt"}], good, "x")]
+    with pytest.raises(DataError, match="2 of 5 rows") as raised:
+        read(write_jsonl(tmp_path / "a.jsonl", rows))
+    (line,) = [line for line in str(raised.value).splitlines() if "empty completion" in line]
+    assert line.endswith("a.jsonl:3")
+
+    with pytest.raises(DataError, match="2 of 4 rows") as raised:
+        read(write_jsonl(tmp_path / "b.jsonl", rows[:2] + rows[3:]))
+    assert "empty completion" not in str(raised.value)
+
+
 def test_a_null_field_from_parquet_is_empty_and_a_misspelled_one_is_missing(tmp_path):
     path = tmp_path / "a.parquet"
     pd.DataFrame({"q": ["p", "q"], "a": [{"t": "x"}, {"t": None}]}).to_parquet(path)
