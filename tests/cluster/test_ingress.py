@@ -1,5 +1,5 @@
 """The README's cluster commands through a real nginx, with TLS, a path prefix and a required header, before a real Ray
-head. The head has two cores, so the jobs get one worker, few steps, and a tiny model under the name of the README's."""
+head. The head has two cores, so the jobs get few steps, and a tiny model under the name of the README's."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class Company:
         """The README's cluster command that begins with `words`, for this cluster."""
         (line,) = [line for line in read_cluster_blocks()[0] if line.startswith(words)]
         command = line.partition(" #")[0].strip()
-        return command.replace("http://HOST:8265", self.url).replace("resources.workers=8", "train.max_steps=2")
+        return command.replace("http://HOST:8265", self.url)
 
 
 @pytest.fixture(scope="module")
@@ -159,7 +159,7 @@ def connected(company):
 @pytest.fixture(scope="module")
 def followed(company, connected):
     """The output of the README's training. nginx dies while the job is followed, and returns."""
-    command = company.find_command("lmray submit job.yaml")
+    command = f"{company.find_command('lmray submit job.yaml')} train.max_steps=2"
     log = company.root / "follow.log"
     with start_command([*BASH, f"cd {company.folder}; exec {command}"], company.laptop, log) as follow:
 
