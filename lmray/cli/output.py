@@ -18,6 +18,7 @@ from typing import Annotated, Any
 
 import typer
 
+from lmray.common.logs import print_line
 from lmray.common.redaction import redact_urls
 from lmray.errors import ConfigError, LmrayError
 
@@ -81,7 +82,7 @@ def configure_streams() -> None:
 
 
 def print_stderr(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
+    print_line(text, sys.stderr)
 
 
 def confirm_removal(question: str, *, yes: bool) -> None:

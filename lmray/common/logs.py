@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import sys
 from contextlib import suppress
+from typing import TextIO
 
 from lmray.common.redaction import redact_urls
 
@@ -22,9 +23,15 @@ class _DefaultHandler(logging.Handler):
             return
         try:
             prefix = "warning: " if record.levelno == logging.WARNING else ""
-            print(prefix + self.format(record), file=sys.stderr, flush=True)
+            print_line(prefix + self.format(record), sys.stderr)
         except Exception:
             self.handleError(record)
+
+
+def print_line(text: str, stream: TextIO) -> None:
+    """Prints `text` together with its line end. A plain `print` writes the two apart, and the line of another thread,
+    such as the progress, can come between them."""
+    print(f"{text}\n", end="", file=stream, flush=True)
 
 
 def is_routed() -> bool:

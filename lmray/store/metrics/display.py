@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 from rich.table import Column
 
+from lmray.common.logs import print_line
 from lmray.store.metrics.polling import polling
 from lmray.store.metrics.progress_state import PROGRESS_LISTENER, EtaEstimator, ProgressCallback, ProgressState
 
@@ -73,7 +74,7 @@ class LineDisplay:
 
     def _print(self, state: ProgressState) -> None:
         now = self._clock()
-        print(state.format_line(now - self._started), file=self._stream, flush=True)
+        print_line(state.format_line(now - self._started), self._stream)
         self._printed[state.what] = state.done
         interval_s = (now - self._started) * LINE_INTERVAL_FRACTION
         self._due = now + max(MIN_LINE_INTERVAL_S, interval_s)

@@ -6,6 +6,8 @@ import io
 
 import pytest
 
+from lmray.cli.output import print_stderr
+from lmray.common.logs import get_logger
 from lmray.store.metrics.display import BarDisplay, LineDisplay, display_polled, display_progress, make_display
 from lmray.store.metrics.progress_state import ProgressState
 
@@ -25,6 +27,17 @@ class Terminal(io.StringIO):
 @pytest.fixture
 def clock():
     return Clock()
+
+
+def test_no_line_is_written_in_parts_between_which_another_thread_could_write(monkeypatch):
+    writes = []
+    stream = io.StringIO()
+    monkeypatch.setattr(stream, "write", writes.append)
+    monkeypatch.setattr("sys.stderr", stream)
+    LineDisplay(stream).show(ProgressState("base: answers", 1, 60))
+    get_logger("lmray.example").warning("the answer is odd")
+    print_stderr("submitted")
+    assert [text[-1] for text in writes if text] == ["\n"] * 3
 
 
 def test_plain_lines(clock):
