@@ -118,19 +118,19 @@ class BadRowCollector:
         if self.policy == "error":
             self.check(num_good=0)
 
-    def check(self, *, num_good: int, empty_rows: Sequence[str] = ()) -> None:
-        """Raises DataError if there are bad rows, unless the policy is `skip` and good rows remain. A list of bad rows
-        also names `empty_rows`, the first rows with an empty completion, so that one pass over the file mends all."""
+    def check(self, *, num_good: int, note: str | None = None) -> None:
+        """Raises DataError if there are bad rows, unless the policy is `skip` and good rows remain. The error includes
+        `note`, about other rows that the user may want to mend at the same time."""
         if not self.count or (self.policy == "skip" and num_good):
             return
         if self.count > 1:
             found = self._describe(num_good)
-            if empty_rows:
-                found += f"\n  rows with an empty completion, which would be dropped: {', '.join(empty_rows)}"
+            if note:
+                found += f"\n  {note}"
             raise BadRowsError(self._sort_errors(), found, can_skip=self.can_skip, has_good_rows=num_good > 0)
         (error,) = self.errors
         if num_good and self.can_skip:
-            error.hint = "; ".join(filter(None, (error.hint, f"{SKIP_OPTION} skips it")))
+            error.hint = "; ".join(filter(None, (error.hint, f"{SKIP_OPTION} skips it", note)))
         raise error
 
     def _describe(self, good: int) -> str:

@@ -238,7 +238,7 @@ class _DatasetReader:
             counts = self._read_part(self.opened[: len(self.train)], self.train)
             counts += self._read_validation()
             self.counter.update(len(writer))
-            self.bad_rows.check(num_good=len(writer), empty_rows=self.mapper.empty_rows)
+            self.bad_rows.check(num_good=len(writer), note=self.mapper.describe_empty_rows())
             metadata = writer.finish()
             self.fingerprints = self.mapper.fingerprints.finish(writer.digests)
             parts, summary = self._split(counts, partial(ExampleStore, folder, metadata))
@@ -280,7 +280,7 @@ class _DatasetReader:
         if not has_same_files or tuple(self.train) != tuple(self.eval_sources):
             return self._read_part(validation, self.eval_sources)
 
-        self.bad_rows.check(num_good=len(self.mapper.writer), empty_rows=self.mapper.empty_rows)
+        self.bad_rows.check(num_good=len(self.mapper.writer), note=self.mapper.describe_empty_rows())
         with self.bad_rows.discarding_new():
             return self._read_part(validation, self.eval_sources)
 

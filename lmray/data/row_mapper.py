@@ -124,6 +124,15 @@ class RowMapper:
             self.conversations.add(len(self.writer), example)
         self.writer.add(row, example)
 
+    def describe_empty_rows(self) -> str | None:
+        """Names the first rows with an empty completion, and counts the others. None if there is no such row."""
+        if not self.empty:
+            return None
+        named = ", ".join(self.empty_rows)
+        if num_others := len(self.empty) - len(self.empty_rows):
+            named += f", and {num_others} more"
+        return f"rows with an empty completion would be dropped: {named}"
+
     def take_redundant(self) -> dict[str, np.ndarray]:
         """The indices of the logs' examples that add nothing to others, by reason. Later rows are compared anew."""
         redundant = self.conversations.find_redundant()

@@ -143,6 +143,9 @@ def test_the_list_of_bad_rows_names_the_rows_with_an_empty_completion(tmp_path):
         read(write_jsonl(tmp_path / "b.jsonl", rows[:2] + rows[3:]))
     assert "empty completion" not in str(raised.value)
 
+    with pytest.raises(DataError, match=r"empty completion.*c\.jsonl:3, .*c\.jsonl:5, and 27 more"):
+        read(write_jsonl(tmp_path / "c.jsonl", rows[:2] + rows[2:3] * 30))
+
 
 def test_a_null_field_from_parquet_is_empty_and_a_misspelled_one_is_missing(tmp_path):
     path = tmp_path / "a.parquet"
