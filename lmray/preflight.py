@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
+from lmray.common.logs import print_line
 from lmray.errors import LmrayError
 from lmray.store.runs.storage import pull_run_folder
 from lmray.store.storage.store import check_run_writable
@@ -47,7 +48,7 @@ def find_local_machines(*, on_gpu: bool, speed_in: str | None, resources: Resour
         check_cuda()
     if resources is not None and resources.selects_nodes:
         note = "note: planned for this machine; `--cluster` plans for the nodes that `resources` selects"
-        print(note, file=sys.stderr, flush=True)
+        print_line(note, sys.stderr)
 
     machine = get_local_machine()
     if speed_in:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from pydantic import model_validator
 
 from lmray.common.libraries import is_installed
+from lmray.common.logs import print_line
 from lmray.components.sharding._deepspeed_config import (
     bucket_size,
     build_engine_config,
@@ -220,4 +221,4 @@ class _StderrHandler(logging.Handler):
     """Writes to the current `sys.stderr`; deepspeed's own handler writes to stdout."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        print(self.format(record), file=sys.stderr)
+        print_line(self.format(record), sys.stderr)
