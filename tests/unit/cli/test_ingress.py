@@ -60,6 +60,8 @@ def serve(monkeypatch, tmp_path):
     for name in list(os.environ):
         if name.startswith("RAY_") or name.lower().endswith("_proxy") or name in transport.CA_VARIABLES:
             monkeypatch.delenv(name)
+    # As with RAY_AUTH_MODE=disabled, which Ray reads only on import. From 2.61 on, its client wants a token by default.
+    monkeypatch.setattr("ray._private.authentication.authentication_utils.is_token_auth_enabled", lambda: False)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(transport, "RETRY_PAUSES_S", (0, 0))
