@@ -96,7 +96,7 @@ class ArrowConverter:
         if pa.types.is_dictionary(data_type):
             return self._convert(value, data_type.value_type, path)
 
-        is_float = isinstance(value, float | np.float16)  # older releases of pyarrow give a float16 as NumPy's
+        is_float = isinstance(value, float | np.floating)  # older releases of pyarrow give a float16 as NumPy's
         if is_float and (pa.types.is_float32(data_type) or pa.types.is_float16(data_type)):
             return cast_for_python(np.array(value, f"float{data_type.bit_width}")).item()
         if isinstance(value, dict) and pa.types.is_struct(data_type):
