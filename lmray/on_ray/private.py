@@ -72,6 +72,8 @@ STARTUP_TIMEOUT_TEXT = "timed out during startup"
 NO_JOB_AGENT_TEXT = "No available agent to submit job"
 TOKEN_REFUSED_TEXT = "Authentication failed"
 TOKEN_REQUIRED_TEXT = "Authentication required"
+TOKEN_MISMATCH_TEXT = "Token authentication is enabled on this client"
+"""From 2.61 on, Ray's client says this of every 401, and leaves out the reply."""
 TOKEN_REPLY_TEXTS = ("Unauthorized: Missing authentication token", "Forbidden: Invalid authentication token")
 """Ray's own replies with the status 401 and 403. Any other such reply is a proxy's."""
 UNKNOWN_JOB_TEXTS = ("status code 404: Job ", " does not exist")

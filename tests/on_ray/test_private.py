@@ -15,6 +15,7 @@ import ray
 import ray.train
 from ray import serve
 from ray._private import services
+from ray._private.authentication.http_token_authentication import format_authentication_http_error
 from ray._private.node import Node
 from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
 from ray.job_submission import JobSubmissionClient
@@ -46,7 +47,6 @@ SOURCES = {
     private.STARTUP_TIMEOUT_TEXT: "_private/node.py",
     private.NO_JOB_AGENT_TEXT: "dashboard/modules/job/job_head.py",
     private.TOKEN_REFUSED_TEXT: "_private/authentication/http_token_authentication.py",
-    private.TOKEN_REQUIRED_TEXT: "_private/authentication/http_token_authentication.py",
     private.OUT_OF_MEMORY_TEXTS[0]: "core/generated/common_pb2.py",
     "__serve_build_asgi_app__": "serve/api.py",
     "MemoryHandler": "serve/_private/logging_utils.py",
@@ -62,6 +62,11 @@ def read_source(name):
 
 def test_importing_it_imports_no_ray():
     assert python("import sys, lmray.on_ray.private; assert 'ray' not in sys.modules").returncode == 0
+
+
+def test_rays_client_begins_the_message_of_a_401_with_a_known_text():
+    message = format_authentication_http_error(401, "a reply")
+    assert message.startswith((private.TOKEN_REQUIRED_TEXT, private.TOKEN_MISMATCH_TEXT))
 
 
 def test_variables_messages_and_hooks_are_still_in_rays_source():

@@ -204,6 +204,7 @@ def test_a_proxys_reply_names_its_remedy_and_no_secret(serve):
         ("PUT", (413, page, "<html>"), "client_max_body_size"),
         ("PUT", CUT, "client_max_body_size"),
         ("PUT", (400, {}, f"unknown session {SECRET}"), "unknown session [redacted]"),
+        ("/ray/api/version", (401, page, SECRET), "--headers-file"),
         ("/ray/api/version", (403, page, SECRET), "--headers-file"),
         ("/ray/api/version", (401, {}, "Unauthorized: Missing authentication token"), "get-auth-token"),
         ("/ray/api/version", (200, page, "<form>"), "login form"),
