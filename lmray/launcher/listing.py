@@ -100,7 +100,11 @@ def find_stored_job(store: Store, id: str, *, since: float | None = None) -> Job
         named = [one for one in page if one.name == id]
         if named:
             active_ids = [one.id for one in named if not one.has_ended]
-            chosen = choose_by_name(id, {one.id: one for one in named}, active_ids)
+            by_id = dict[str, JobRecord]()
+            for one in named:
+                by_id.pop(one.id, None)  # another cluster may reuse an id, and its job must come last
+                by_id[one.id] = one
+            chosen = choose_by_name(id, by_id, active_ids)
             return skip_abandoned_copy(store, chosen)
 
     prefixed = read_records(store, select_record_keys(keys, id)[-PAGE_SIZE:])

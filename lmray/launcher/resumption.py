@@ -8,7 +8,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from lmray.launcher.records import FOLDER, get_record_name, list_record_keys, mark_lost, read_records, replace_record
+from lmray.launcher.records import (
+    FOLDER,
+    HEARTBEAT_S,
+    get_record_name,
+    list_record_keys,
+    mark_lost,
+    read_records,
+    replace_record,
+)
 from lmray.launcher.state import JobRecord
 from lmray.store.storage.store import Store
 
@@ -72,7 +80,16 @@ def find_successor(
 def _is_abandoned_copy(copy: JobRecord, original: JobRecord) -> bool:
     """Whether `copy` ran alongside the endpoint of `original`, and has ended while that endpoint went on."""
     is_copy = copy.kind == "serve" and copy.resumes == get_record_name(original)
-    return is_copy and copy.has_ended and copy.updated_at < original.updated_at
+    has_overlapped = copy.created_at < original.updated_at
+    return is_copy and has_overlapped and copy.has_ended and _get_latest_end(copy) < _get_latest_end(original)
+
+
+def _get_latest_end(record: JobRecord) -> float:
+    """The time until which the job may have run. A job that did not record its end may have lived until its next
+    heartbeat was due."""
+    if record.has_ended and record.state != "lost":
+        return record.updated_at
+    return record.updated_at + HEARTBEAT_S
 
 
 def skip_abandoned_copy(store: Store, record: JobRecord) -> JobRecord:

@@ -411,6 +411,34 @@ def test_of_an_endpoint_and_its_copy_the_one_that_served_last_comes_back(
     assert [job.files["job.yaml"] for job in world.submitted] == [f"name: {expected}"]
 
 
+@pytest.mark.parametrize(
+    ("state", "copy_state", "copy_lead_s", "expected"),
+    [("lost", "succeeded", 10, "original"), ("succeeded", "lost", -10, "copy")],
+)
+def test_the_side_that_is_lost_within_a_heartbeat_of_the_others_stop_comes_back(
+    world, state, copy_state, copy_lead_s, expected
+):
+    add_endpoint_and_copy(world, state, copy_state, copy_lead_s=copy_lead_s)
+    assert len(world.resume_lost()) == 1
+    assert [job.files["job.yaml"] for job in world.submitted] == [f"name: {expected}"]
+
+
+def test_a_lost_endpoint_that_was_resumed_and_stopped_within_a_heartbeat_stays_stopped(world):
+    old = world.add("chat", kind="serve", state="lost")
+    times = {"created_at": old.updated_at + 5, "updated_at": old.updated_at + 20}
+    world.add("chat-2", name="chat", kind="serve", state="succeeded", resumes=get_record_name(old), **times)
+    assert world.resume_lost() == []
+
+
+def test_a_name_means_the_latest_job_although_an_abandoned_copy_had_its_id(world):
+    old = add_endpoint_and_copy(world, "succeeded", "succeeded", copy_lead_s=-500)
+    fields = {"name": "chat", "kind": "serve", "state": "succeeded", "resumes": get_record_name(old)}
+    world.add("chat-0123456789-3", JobFiles("name: second copy"), **fields)
+    world.add("chat-0123456789-2", JobFiles("name: latest"), updated_at=old.updated_at + 500, **fields)
+    resume_job("chat", world.store)
+    assert [job.files["job.yaml"] for job in world.submitted] == ["name: latest"]
+
+
 def test_a_lost_copy_is_replaced_and_never_comes_back(world):
     old = add_endpoint_and_copy(world, "running", "lost", copy_lead_s=-500)
     resume_job("chat", world.store, allows_stopped=False, alongside=True)
