@@ -57,6 +57,13 @@ def describe_counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {reason}" for reason, count in sorted(counts.items()))
 
 
+def describe_first_rows(locations: Sequence[str], count: int) -> str:
+    """Names the rows at `locations`, which are the first of `count` rows, and counts the others."""
+    named = ", ".join(locations)
+    num_others = count - len(locations)
+    return f"{named}, and {num_others} more" if num_others > 0 else named
+
+
 def make_all_unusable_error(source: str, reasons: Mapping[str, int]) -> DataError:
     allowed = "requests with `messages`, and responses with `choices[].message`"
     hint = "the gateway must log whole messages; for other columns, set `mapping: {prompt: COLUMN, completion: COLUMN}`"
@@ -87,11 +94,18 @@ class BadRowCollector:
         self.policy = policy
         self.count = 0
         self.errors = list[DataError]()
+        self._of_source: BadRowCollector | None = None
+        """The bad rows since `begin_source`."""
+
+    def begin_source(self) -> None:
+        self._of_source = BadRowCollector(self.policy, can_skip=self.can_skip)
 
     def add(self, error: DataError) -> None:
         self.count += 1
         if len(self.errors) < MAX_LISTED:
             self.errors.append(error)
+        if self._of_source is not None:
+            self._of_source.add(error)
 
     @contextmanager
     def discarding_new(self) -> Iterator[None]:
@@ -112,11 +126,18 @@ class BadRowCollector:
         self.count += exported["count"]
         for where, found, allowed, hint in exported["errors"][: MAX_LISTED - len(self.errors)]:
             self.errors.append(DataError(where, found, allowed=allowed, hint=hint))
+        if self._of_source is not None:
+            self._of_source.merge(exported)
 
     def check_head(self) -> None:
         """Fails early under the `error` policy. Called when no good row has been seen after the first few."""
         if self.policy == "error":
-            self.check(num_good=0)
+            self.check_source()
+
+    def check_source(self, *, note: str | None = None) -> None:
+        """Raises DataError if the current source, which has no good row, has bad rows. The bad rows of earlier sources
+        are not the cause, and are left out."""
+        (self._of_source or self).check(num_good=0, note=note)
 
     def check(self, *, num_good: int, note: str | None = None) -> None:
         """Raises DataError if there are bad rows, unless the policy is `skip` and good rows remain. The error includes
@@ -129,8 +150,8 @@ class BadRowCollector:
                 found += f"\n  {note}"
             raise BadRowsError(self._sort_errors(), found, can_skip=self.can_skip, has_good_rows=num_good > 0)
         (error,) = self.errors
-        if num_good and self.can_skip:
-            error.hint = "; ".join(filter(None, (error.hint, f"{SKIP_OPTION} skips it", note)))
+        skip_hint = f"{SKIP_OPTION} skips it" if num_good and self.can_skip else None
+        error.hint = "; ".join(filter(None, (error.hint, skip_hint, note))) or None
         raise error
 
     def _describe(self, good: int) -> str:

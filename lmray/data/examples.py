@@ -286,6 +286,7 @@ class _DatasetReader:
 
     def _read_source(self, opened: OpenedSource, source: DataSource) -> SourceStats:
         num_bad_before = self.bad_rows.count
+        self.bad_rows.begin_source()
         max_rows = min(filter(None, (self.max_rows, source.max_rows)), default=None)
         filtered = FilteredRows(opened.rows, source.filter, source.source, self.add_bad_row)
         rows = islice(filtered, max_rows)
@@ -302,7 +303,7 @@ class _DatasetReader:
         used = [*stats.images.used_columns, *([PROVENANCE] if stats.generated else []), *(source.filter or ())]
         stats.unused_columns = [name for name in state.columns.names if name not in used]
         if stats.accepted == stats.empty:
-            self.bad_rows.check(num_good=0)
+            self.bad_rows.check_source(note=self.mapper.describe_empty_rows() if stats.empty else None)
             raise make_no_examples_error(source, stats)
         if stats.without_input == stats.accepted - stats.empty:  # a model may be meant to write without a prompt
             del self.mapper.without_input[-stats.without_input :]
@@ -315,7 +316,7 @@ class _DatasetReader:
         head = list(islice(rows, HEAD_ROWS))
         require_completion = self.options.require_completion
         if not head:
-            self.bad_rows.check(num_good=0)
+            self.bad_rows.check_source()
             raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
         detected = opened.mapping and DetectedFormat(opened.mapping)
         detected = detected or find_format(head, require_completion=require_completion)

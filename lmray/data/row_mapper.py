@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from lmray.config.places import data_cache_root
-from lmray.data.bad_rows import BadRowCollector, UnusableRowError
+from lmray.data.bad_rows import BadRowCollector, UnusableRowError, describe_first_rows
 from lmray.data.base import DataRow, Example, check_pair_differs
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.examples import ExampleStoreWriter, set_loss_mask
@@ -128,9 +128,7 @@ class RowMapper:
         """Names the first rows with an empty completion, and counts the others. None if there is no such row."""
         if not self.empty:
             return None
-        named = ", ".join(self.empty_rows)
-        if num_others := len(self.empty) - len(self.empty_rows):
-            named += f", and {num_others} more"
+        named = describe_first_rows(self.empty_rows, len(self.empty))
         return f"rows with an empty completion would be dropped: {named}"
 
     def take_redundant(self) -> dict[str, np.ndarray]:

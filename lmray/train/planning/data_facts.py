@@ -15,7 +15,7 @@ from lmray.common.units import human_count
 from lmray.components.rewards._grader import Grader
 from lmray.config import dump
 from lmray.config.plugins import get_plugin
-from lmray.data.bad_rows import SkippedRows
+from lmray.data.bad_rows import SkippedRows, describe_first_rows
 from lmray.data.chat.template import TOOL_CALLS, drops_speaker_names
 from lmray.data.replay import ReplaySample, describe_replay
 from lmray.data.responses import HINT as RESPONSE_HINT
@@ -264,9 +264,11 @@ def find_data_warnings(facts: Mapping[str, object]) -> list[str]:
 
 def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iterator[str]:
     if empty := counts["dropped"].get("empty completion"):
-        yield f"{empty} rows have an empty completion and are dropped: {', '.join(findings['empty_rows'])}"
+        named = describe_first_rows(findings["empty_rows"], empty)
+        yield f"{empty} rows have an empty completion and are dropped: {named}"
     if empty := counts["dropped"].get("empty prompt"):
-        yield f"{empty} rows have an empty prompt and are dropped: {', '.join(findings['without_input'])}"
+        named = describe_first_rows(findings["without_input"], empty)
+        yield f"{empty} rows have an empty prompt and are dropped: {named}"
     for source in findings.get("promptless", ()):
         yield f"{source}: every prompt is empty; if the model should see an input, name its column in `mapping`"
     if findings["overlap"]:

@@ -147,6 +147,33 @@ def test_the_list_of_bad_rows_names_the_rows_with_an_empty_completion(tmp_path):
         read(write_jsonl(tmp_path / "c.jsonl", rows[:2] + rows[2:3] * 30))
 
 
+@pytest.mark.parametrize("policy", ["error", "skip"])
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ([], r"second\.jsonl.*is empty"),
+        ([{"prompt": "p", "completion": ""}] * 2, r"second\.jsonl.*has an empty completion in all 2 rows"),
+        ([{"prompt": "p"}] * 2, r"no row can be read\n.*second\.jsonl:1"),
+        ([{"prompt": "p"}] * 500, r"no row can be read\n.*second\.jsonl:1"),
+    ],
+    ids=["no rows", "empty rows", "bad rows", "many bad rows"],
+)
+def test_a_source_without_a_good_row_is_named_and_not_the_bad_rows_of_another(tmp_path, policy, rows, expected):
+    first = write_jsonl(tmp_path / "first.jsonl", [{"prompt": "p", "completion": "c"}] * 3 + [{"prompt": "p"}] * 25)
+    second = write_jsonl(tmp_path / "second.jsonl", rows)
+    validation = {"sources": [{"source": str(second), "mapping": {"prompt": "prompt", "completion": "completion"}}]}
+    with pytest.raises(DataError, match=expected) as raised:
+        read(first, eval=validation, bad_rows=policy)
+    assert "first.jsonl" not in str(raised.value)
+
+
+@pytest.mark.parametrize("num_bad", [1, 2])
+def test_a_source_with_only_bad_and_empty_rows_names_both(tmp_path, num_bad):
+    path = write_jsonl(tmp_path / "a.jsonl", [{"prompt": "p", "completion": ""}] + [{"prompt": "p"}] * num_bad)
+    with pytest.raises(DataError, match=r"(?s)a\.jsonl:2.*empty completion.*a\.jsonl:1"):
+        read(path)
+
+
 def test_a_null_field_from_parquet_is_empty_and_a_misspelled_one_is_missing(tmp_path):
     path = tmp_path / "a.parquet"
     pd.DataFrame({"q": ["p", "q"], "a": [{"t": "x"}, {"t": None}]}).to_parquet(path)

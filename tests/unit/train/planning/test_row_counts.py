@@ -77,6 +77,15 @@ def test_plan_reports_dropped_and_unused_data(tiny_model, tmp_path):
     assert "warning    1 rows hold special tokens" in text and "does not see the column `history`;" in text
 
 
+def test_plan_counts_the_empty_rows_that_it_does_not_name(tiny_model, tmp_path):
+    rows = tiny_rows()
+    for at in range(4):
+        rows[at] |= {"completion": ""}
+    path = write_jsonl(tmp_path / "rows.jsonl", rows)
+    text = "\n".join(make_plan(tiny_job(tiny_model, path, tmp_path)).lines())
+    assert f"{path}:3, and 1 more" in text
+
+
 def test_reference_reward_rejects_rows_without_a_completion(tiny_model, tmp_path):
     path = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": f"q{at}", "topic": at, "solution": "4"} for at in range(8)])
     with pytest.raises(DataError, match="has no expected answer for the reward `exact_match`; its columns: prompt, "):
