@@ -145,7 +145,8 @@ def _explain_refusal(where: str, message: str) -> RemoteError:
     """The error for a 401 or a 403. Only Ray's `message` tells which of the two it was, and who has sent it."""
     if message.startswith(private.TOKEN_MISMATCH_TEXT):  # it may be a proxy's reply as well as Ray's
         hint = f"{_TOKEN_HINT}. Behind an ingress, {INGRESS_HINT}"
-        return RemoteError(where, "requires a token, and none was sent (401)", hint=hint)
+        found = "the request was refused (401): a token is missing or not expected, or a proxy wants a login"
+        return RemoteError(where, found, hint=hint)
 
     is_forbidden = message.startswith(private.TOKEN_REFUSED_TEXT)
     # With RAY_AUTH_MODE=token and no token, Ray's client refuses before it has sent a request.

@@ -220,6 +220,13 @@ def test_a_proxys_reply_names_its_remedy_and_no_secret(serve):
         assert SECRET not in f"{caught.value} {caught.value.__cause__}"
 
 
+def test_a_proxys_401_is_not_called_a_missing_token(serve):
+    server = serve()
+    server.replies["/ray/api/version"] = [(401, {"Content-Type": "text/html"}, "<html>")]
+    with pytest.raises(RemoteError, match=r"was refused \(401\).*proxy"):
+        connect(server.url)
+
+
 def test_the_shells_proxy_is_used_and_named_if_it_fails(serve, monkeypatch):
     server = serve()
     proxy = serve()
