@@ -86,8 +86,8 @@ def _is_abandoned_copy(copy: JobRecord, original: JobRecord) -> bool:
 
 def _get_latest_end(record: JobRecord) -> float:
     """The time until which the job may have run. A job that did not record its end may have lived until its next
-    heartbeat was due."""
-    if record.has_ended and record.state != "lost":
+    heartbeat was due. That holds for a stopped job too, because `give_up` records a lost job as stopped."""
+    if record.state in ("succeeded", "failed"):
         return record.updated_at
     return record.updated_at + HEARTBEAT_S
 

@@ -14,7 +14,7 @@ from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.job_files import INPUTS_FOLDER, save_job_files
 from lmray.launcher.listing import find_stored_job, list_resumable
 from lmray.launcher.records import LOST_AFTER_S, PREEMPTED_KEY, encode_record, get_record_key, get_record_name
-from lmray.launcher.resumption import give_up_endpoint
+from lmray.launcher.resumption import give_up, give_up_endpoint
 from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
 from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, STOP_WAIT_VARIABLE
 from lmray.on_ray.jobs import resume
@@ -421,6 +421,18 @@ def test_the_side_that_is_lost_within_a_heartbeat_of_the_others_stop_comes_back(
     add_endpoint_and_copy(world, state, copy_state, copy_lead_s=copy_lead_s)
     assert len(world.resume_lost()) == 1
     assert [job.files["job.yaml"] for job in world.submitted] == [f"name: {expected}"]
+
+
+@pytest.mark.parametrize(
+    ("state", "copy_state", "copy_lead_s"),
+    [("lost", "lost", -20), ("lost", "lost", 20), ("lost", "succeeded", 20), ("succeeded", "lost", -20)],
+)
+def test_stopping_the_lost_side_that_served_last_does_not_bring_the_other_back(world, state, copy_state, copy_lead_s):
+    add_endpoint_and_copy(world, state, copy_state, copy_lead_s=copy_lead_s)
+    last = find_stored_job(world.store, "chat")
+    assert give_up(world.store, last)
+    assert world.resume_lost() == []
+    assert find_stored_job(world.store, "chat").id == last.id
 
 
 def test_a_lost_endpoint_that_was_resumed_and_stopped_within_a_heartbeat_stays_stopped(world):
