@@ -303,7 +303,8 @@ class _DatasetReader:
         used = [*stats.images.used_columns, *([PROVENANCE] if stats.generated else []), *(source.filter or ())]
         stats.unused_columns = [name for name in state.columns.names if name not in used]
         if stats.accepted == stats.empty:
-            self.bad_rows.check_source(note=self.mapper.describe_empty_rows() if stats.empty else None)
+            note = f"the source's other {stats.empty} row(s) have an empty completion" if stats.empty else None
+            self.bad_rows.check_source(note=note)
             raise make_no_examples_error(source, stats)
         if stats.without_input == stats.accepted - stats.empty:  # a model may be meant to write without a prompt
             del self.mapper.without_input[-stats.without_input :]

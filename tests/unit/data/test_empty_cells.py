@@ -169,9 +169,12 @@ def test_a_source_without_a_good_row_is_named_and_not_the_bad_rows_of_another(tm
 
 @pytest.mark.parametrize("num_bad", [1, 2])
 def test_a_source_with_only_bad_and_empty_rows_names_both(tmp_path, num_bad):
-    path = write_jsonl(tmp_path / "a.jsonl", [{"prompt": "p", "completion": ""}] + [{"prompt": "p"}] * num_bad)
-    with pytest.raises(DataError, match=r"(?s)a\.jsonl:2.*empty completion.*a\.jsonl:1"):
-        read(path)
+    empty = [{"prompt": "p", "completion": ""}] * 4
+    first = write_jsonl(tmp_path / "first.jsonl", [{"prompt": "p", "completion": "c"}, *empty])
+    second = write_jsonl(tmp_path / "second.jsonl", empty + [{"prompt": "p"}] * num_bad)
+    with pytest.raises(DataError, match=r"(?s)second\.jsonl:5.*other 4 row.*empty completion") as raised:
+        read(first, eval={"sources": [{"source": str(second)}]})
+    assert "first.jsonl" not in str(raised.value)
 
 
 def test_a_null_field_from_parquet_is_empty_and_a_misspelled_one_is_missing(tmp_path):
