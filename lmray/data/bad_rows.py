@@ -91,7 +91,7 @@ class BadRowCollector:
 
     def __init__(self, policy: BadRows, *, can_skip: bool = True):
         self.can_skip = can_skip
-        self.policy = policy
+        self.policy: BadRows = policy
         self.count = 0
         self.errors = list[DataError]()
         self._of_source: BadRowCollector | None = None
