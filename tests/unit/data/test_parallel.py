@@ -89,12 +89,14 @@ def test_shards_give_the_cache_and_the_errors_of_one_process(tmp_path):
     (tmp_path / "x.json").write_text(json.dumps([*make_rows(), 1, *make_rows(9)]), encoding="utf-8")
     (tmp_path / "cut.jsonl.gz").write_bytes(gzip.compress((tmp_path / "x.jsonl").read_bytes())[:-30])
     ungrouped = write_jsonl(tmp_path / "by.jsonl", [*make_rows(), {"prompt": "a", "completion": "b"}])
+    unusable = write_jsonl(tmp_path / "no.jsonl", [{"prompt": "a", "completion": ""}] * 120 + [{"prompt": "b"}])
     others = [{"source": str(tmp_path / "x.parquet"), "weight": 1.5}, {"source": str(tmp_path / "x.json")}]
     cases = {
         "skipped rows": ({"train": [{"source": faulty}], **SPLIT}, dict),
         "formats": ({"train": [*others, {"source": faulty, "max_rows": 70}], **SPLIT}, dict),
         "by label": ({"train": others[:1], "eval": {"split": 0.1, "stratify": True}}, dict),
         "bad rows": ({"train": [{"source": faulty}]}, str),
+        "no good row": ({"train": [{"source": faulty}, {"source": str(unusable)}], **SPLIT}, str),
         "too long": ({"train": others[:1], "over_long": "error"}, str),
         "cut file": ({"train": [*others, {"source": str(tmp_path / "cut.jsonl.gz")}], **SPLIT}, str),
         "no group": ({"train": [{"source": str(ungrouped)}], "eval": {"split": 0.1, "by": "topic"}}, str),
