@@ -5,11 +5,8 @@ The public names are bound on first use, so that `import lmray` loads neither to
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
-
-from lmray.common.deprecations import Finder, read_table
 
 if TYPE_CHECKING:
     from lmray.api.data import dataset
@@ -89,16 +86,12 @@ _MODULES = {
 _TUNE_NAMES = ("SizeScheduler", "StagedSearcher", "trainable")
 """The client cannot import these."""
 
-sys.meta_path.insert(0, Finder())
-
 
 def __getattr__(name: str) -> Any:
     if name in _TUNE_NAMES:
         import_module("lmray.config.installation").require_full_install(f"lmray.{name}", instead="")
     if name in _MODULES:
         return getattr(import_module(_MODULES[name]), name)
-    if f"lmray.{name}" in read_table()["packages"]:  # lmray's own imports once bound these attributes
-        return import_module(f"lmray.{name}")
     raise AttributeError(f"module 'lmray' has no attribute {name!r}")
 
 

@@ -75,7 +75,6 @@ RELATED = {
         "contracts/*",
     ),
     ("lmray/testing/",): ("unit/test_*.py",),
-    ("lmray/common/renamed.json",): ("unit/common/test_deprecations.py",),
     ("cluster/", "lmray/scheduling/", "lmray/on_ray/autoscaler.py"): ("unit/cluster/*", "cluster/*"),
     ("client/",): ("e2e/test_month.py",),
     ("configs/",): ("dry_run/*", "unit/cluster/*", "unit/train/test_large_configs.py"),

@@ -39,7 +39,7 @@ def modules_after(statement: str) -> set[str]:
 def test_import_lmray_costs_next_to_nothing():
     found = modules_after("import lmray")
     assert sorted(found & {*HEAVY, "pydantic", "yaml", "typer"}) == []
-    assert {name for name in found if name.startswith("lmray.")} == {"lmray.common", "lmray.common.deprecations"}
+    assert {name for name in found if name.startswith("lmray.")} == set()
     assert len(found) < 50, sorted(found)
 
 
