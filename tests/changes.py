@@ -57,7 +57,7 @@ RELATED = {
         "lmray/train/ending.py",
         "lmray/train/final_evaluation.py",
     ): ("drawn_endpoints/*",),
-    ("lmray/teams/", "lmray/api_jobs/"): ("e2e/test_fine_tuning_api.py",),
+    ("lmray/teams/", "lmray/cli/team_jobs/"): ("e2e/test_fine_tuning_api.py",),
     ("lmray/sweep/", "lmray/on_ray/tune/"): ("on_ray/tune/*", "*sweep*.py"),
     ("lmray/federate/", "lmray/components/aggregators/"): ("federated/*", "unit/federate/*"),
     ("lmray/store/storage/",): ("contracts/test_stores.py", "*bucket*.py", "cluster/test_seaweedfs.py"),

@@ -161,7 +161,7 @@ print(json.dumps({"trains": trains, "brings_ray": brings_ray, "asked": asked, "p
 @pytest.fixture(scope="module")
 def everything() -> dict[str, list[str]]:
     """What one process saw that imported the training program, all layers below Ray's, and then Ray's."""
-    above = ("__main__", "api_jobs", "cli", "api", "on_ray", "testing")
+    above = ("__main__", "cli", "api", "on_ray", "testing")
     below = [name for layer in read_layers() for name in layer if name not in above]
     done = python(IMPORT_ALL, *below)
     assert done.returncode == 0, done.stderr

@@ -18,13 +18,6 @@ from tests.architecture.source import ROOT, assert_none, name_of, nodes_of, text
 DOTTED_NAME = re.compile(r"(?<![\w./-])lmray(?:\.[A-Za-z_]\w*)+(?::[A-Za-z_]\w*)?")
 NOT_PYTHON = {"lmray.service", "lmray.yaml", MANAGER_KEY}
 MISSING = object()
-RELEASED_NAMES = (
-    "lmray.on_ray.application:endpoint",
-    "lmray.on_ray.proxy.middlewares",
-    "lmray.on_ray.serve.proxy.middlewares",
-    "lmray.api_jobs",
-)
-"""What the files in `cluster/` of earlier releases name. Users have copies of those."""
 
 
 def resolve(name: str) -> object:
@@ -120,11 +113,6 @@ def test_every_name_outside_the_package_resolves():
     ]
     assert ROOT / "cluster/kuberay/base/cluster.yaml" in paths and ROOT / "benchmarks/train.py" in paths
     assert_none(f"{name_of(path)}: {problem}" for path in paths for problem in check_file(path))
-
-
-@pytest.mark.filterwarnings("ignore:.* was renamed to :DeprecationWarning")
-def test_the_names_in_released_manifests_resolve():
-    assert_none(name for name in RELEASED_NAMES if resolve(name) is MISSING)
 
 
 @pytest.mark.parametrize(

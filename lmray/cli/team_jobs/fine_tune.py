@@ -1,10 +1,10 @@
-"""`python -m lmray.api_jobs.fine_tune STORE ENDPOINT TEAM ID ATTEMPT`: one attempt at a fine-tuning job."""
+"""`python -m lmray.cli.team_jobs.fine_tune STORE ENDPOINT TEAM ID ATTEMPT`: one attempt at a fine-tuning job."""
 
 from __future__ import annotations
 
 import sys
 
-from lmray.api_jobs.attempt import open_attempt
+from lmray.cli.team_jobs.attempt import open_attempt
 from lmray.errors import RemoteError
 from lmray.teams.fine_tuning.record import FineTuningRecord
 from lmray.teams.programs.fine_tune import fine_tune

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.api_jobs import attempt as module
-from lmray.api_jobs.attempt import Attempt
+from lmray.cli.team_jobs import attempt as module
+from lmray.cli.team_jobs.attempt import Attempt
 from lmray.launcher.supervisor import Call, supervise
 from lmray.launcher.tracker import JobTracker
 

@@ -1,10 +1,10 @@
-"""`python -m lmray.api_jobs.batch STORE ENDPOINT TEAM ID ATTEMPT`: one attempt at a batch."""
+"""`python -m lmray.cli.team_jobs.batch STORE ENDPOINT TEAM ID ATTEMPT`: one attempt at a batch."""
 
 from __future__ import annotations
 
 import sys
 
-from lmray.api_jobs.attempt import open_attempt
+from lmray.cli.team_jobs.attempt import open_attempt
 from lmray.errors import RemoteError
 from lmray.teams.batch_record import BatchRecord
 from lmray.teams.programs.batch import run_batch
