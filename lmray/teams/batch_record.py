@@ -17,7 +17,7 @@ from lmray.teams.queue import Submission
 from lmray.teams.records import Records
 from lmray.teams.request import FileExpiry, Metadata, RequestSection
 
-PROGRAM = "lmray.api_jobs.batch"
+PROGRAM = "lmray.cli.team_jobs.batch"
 BatchStatus = Literal["validating", "in_progress", "finalizing", "completed", "failed", "cancelling", "cancelled"]
 TIMED_STATUSES = ("in_progress", "finalizing", "completed", "failed", "cancelling", "cancelled", "expired")
 

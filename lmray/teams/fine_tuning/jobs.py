@@ -26,7 +26,7 @@ from lmray.teams.fine_tuning.record import FineTuningRecord, Validation
 from lmray.teams.fine_tuning.request import parse_fine_tuning_request
 from lmray.teams.service import Teams
 
-CHECK_PROGRAM = "lmray.api_jobs.validate"
+CHECK_PROGRAM = "lmray.cli.team_jobs.validate"
 CHECK_TIMEOUT_S = 600.0
 
 

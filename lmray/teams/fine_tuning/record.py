@@ -20,7 +20,7 @@ from lmray.teams.fine_tuning.request import FineTuningRequest
 from lmray.teams.queue import Submission
 from lmray.teams.records import get_team_folder
 
-PROGRAM = "lmray.api_jobs.fine_tune"
+PROGRAM = "lmray.cli.team_jobs.fine_tune"
 MAX_MESSAGES = 500
 """Older messages are dropped, so that the record stays small however often a job is paused or waits."""
 KEPT_RUN_FILES = ("events.jsonl", "attempts.json", "job.yaml", "owner.json", "result.json", "adapter/")

@@ -1,1 +1,1 @@
-"""What the queued work of a team does, in the processes that `lmray.api_jobs` starts."""
+"""What the queued work of a team does, in the processes that `lmray.cli.team_jobs` starts."""

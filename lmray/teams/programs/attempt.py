@@ -25,7 +25,7 @@ LOCK_WAIT_S = 600.0
 
 class BaseAttempt(ABC, Generic[Q]):
     """The record that `QueuedRecord.make_arguments` names, and the means to work on it. A subclass says how a job is
-    run; `lmray.api_jobs.attempt` has that of a submission."""
+    run; `lmray.cli.team_jobs.attempt` has that of a submission."""
 
     def __init__(
         self, cls: type[Q], arguments: Sequence[str], *, retries: int = 0, cluster: FindMachines | None = None
