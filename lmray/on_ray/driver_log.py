@@ -31,7 +31,6 @@ from lmray.launcher.tracker import get_reporter, observing_messages
 from lmray.on_ray import private
 from lmray.on_ray.worker_logs import WorkerPlace, record_worker
 from lmray.store.metrics.polling import polling
-from lmray.store.storage.retry import log_line
 
 logger = get_logger(__name__)
 
@@ -249,11 +248,6 @@ def _has_own_handler(name: str) -> bool:
     return False
 
 
-def log_to_driver(run: str, text: str) -> None:
-    """Logs `text` like any other message of a worker. Earlier releases relayed only such lines, by their `run`."""
-    log_line(text)
-
-
 # The driver's side
 
 
@@ -300,10 +294,10 @@ def skip_repeated_messages() -> Iterator[None]:
 
 
 @contextmanager
-def relay_worker_logs(run: str = "") -> Iterator[None]:
+def relay_worker_logs() -> Iterator[None]:
     """Logs the messages of this Ray job's workers within the block, and tells the job's record of failed attempts.
 
-    The process must be connected to Ray. `run` is unused: earlier releases listened to the workers of one run.
+    The process must be connected to Ray.
     """
     import ray
 

@@ -2,8 +2,7 @@
 
 A job's driver posts its leases and its pending workers, an endpoint's driver posts its waiting replicas, and each post
 has one writer. The post of a dead driver is void. A driver also leaves a notice for each lease of a job that it takes.
-Nothing here has to outlive the head: the workers that a lease stands for do not either. Earlier releases read the same
-posts, so a post may gain fields, but its leases no kinds.
+Nothing here has to outlive the head: the workers that a lease stands for do not either.
 """
 
 from __future__ import annotations
@@ -83,8 +82,7 @@ def read_job_posts() -> list[JobPost]:
         leases = tuple(_decode_lease(lease, notices) for lease in tree["leases"])
         kept = tuple(_decode_lease(lease, notices) for lease in tree["kept"])
         pending = [
-            PendingWorkers(one["job_id"], _decode_request(one["request"]), one["since_s"])
-            for one in tree.get("pending", ())
+            PendingWorkers(one["job_id"], ResourceRequest(**one["request"]), one["since_s"]) for one in tree["pending"]
         ]
         posts.append(JobPost(tree["job_id"], leases, kept, tree["wanted_trials"], tuple(pending)))
     return posts
@@ -117,13 +115,13 @@ def read_holds() -> dict[str, set[str]]:
     """The `EndpointPost.holds` of all endpoints together."""
     holds: dict[str, set[str]] = {}
     for tree in _read_live(_ENDPOINTS):
-        for application, actors in tree.get("holds", {}).items():
+        for application, actors in tree["holds"].items():
             holds.setdefault(application, set()).update(actors)
     return holds
 
 
 def announce_controller(actor_id: str) -> None:
-    """Says that Ray Serve's controller obeys `read_holds`. One that another program or release has started does not."""
+    """Says that Ray Serve's controller obeys `read_holds`. One that another program has started does not."""
     private.write_value(NAMESPACE, _CONTROLLER, actor_id.encode())
 
 
@@ -177,23 +175,22 @@ def _decode_lease(tree: Mapping[str, Any], notices: Mapping[str, Notice]) -> Lea
         id=tree["id"],
         job_id=tree["job_id"],
         kind=tree["kind"],
-        workers=tuple(Replica(_decode_request(worker["request"]), worker["node_id"]) for worker in tree["workers"]),
+        workers=tuple(Replica(ResourceRequest(**worker["request"]), worker["node_id"]) for worker in tree["workers"]),
         priority=tree["priority"],
         started_s=tree["started_s"],
         start_cost_s=tree["start_cost_s"],
-        save_cost_s=tree.get("save_cost_s", 0.0),
+        save_cost_s=tree["save_cost_s"],
     )
     notice = notices.get(lease.id)
     return lease if notice is None else replace(lease, preempted_by=notice.endpoint)
 
 
 def _decode_replica(tree: Mapping[str, Any]) -> PendingReplica:
-    replica = PendingReplica(tree["endpoint"], _decode_request(tree["request"]), tree["since_s"])
-    if "rank" not in tree:  # the driver of an earlier release stops no replica, so none may be counted as its victim
-        return replace(replica, rank=Rank.FURTHER)
-    return replace(replica, rank=Rank(tree["rank"]), application=tree["application"], name=tree["name"])
-
-
-def _decode_request(tree: Mapping[str, Any]) -> ResourceRequest:
-    """Skips the fields of a later release."""
-    return ResourceRequest(**{name: tree[name] for name in tree.keys() & ResourceRequest.__dataclass_fields__.keys()})
+    return PendingReplica(
+        endpoint=tree["endpoint"],
+        request=ResourceRequest(**tree["request"]),
+        since_s=tree["since_s"],
+        rank=Rank(tree["rank"]),
+        application=tree["application"],
+        name=tree["name"],
+    )

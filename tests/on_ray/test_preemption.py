@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-from dataclasses import asdict
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -130,18 +128,6 @@ def test_a_new_version_waits_for_the_old_one_to_drain_instead_of_taking_a_trial(
     assert world.poll(endpoint, times=20) == ["chat"], "something else has taken the GPU"
 
 
-def test_a_replica_of_an_earlier_release_keeps_no_first_replica_from_a_further_one(world, monkeypatch):
-    details = to_details(model(1, a="RUNNING", b="RUNNING", c="PENDING"))
-    monkeypatch.setattr(private, "read_serve_details", lambda: details)
-    monkeypatch.setattr(preemptor, "_can_hold_replicas", lambda: True)
-    old = {"pending": [{"endpoint": "chat", "request": asdict(GPU), "since_s": 0}], "is_preempting": False}
-    key = f"preemption/endpoints/{make_post_id()}"
-    private.write_value(lease_board.NAMESPACE, key, json.dumps(old | {"written_s": 0}).encode())
-
-    world.poll(world.add_endpoint({"first": GPU}, "tool"))
-    assert lease_board.read_holds() == {"chat:base:used": {"b"}}
-
-
 def test_dead_drivers_leave_nothing(world):
     world.add_job(a="trial")
     world.poll(world.add_endpoint({"replica": GPU}))
@@ -228,20 +214,18 @@ def test_an_extra_worker_takes_as_long_to_save_as_the_whole_group(world, monkeyp
     assert [lease.save_cost_s for lease in (*posts[-1].kept, *posts[-1].leases)] == [490, 490]
 
 
-@pytest.mark.parametrize(("fate", "status"), [("saves", "succeeded"), ("hangs", "succeeded"), ("canceled", "stopped")])
-def test_an_elastic_run_restarts_after_a_notice_unless_it_is_stopped(tmp_path, monkeypatch, fate, status):
+@pytest.mark.parametrize(("fate", "state"), [("saves", "saving"), ("hangs", "expired"), ("canceled", None)])
+def test_an_elastic_run_may_restart_after_a_notice_unless_it_is_stopped(tmp_path, monkeypatch, fate, state):
     end_workers = Mock()
     monkeypatch.setattr(shrinking, "remove_leaked_groups", end_workers)
     storage = FolderRunStorage(tmp_path)
     shrinker = shrinking.Shrinker(storage)
 
-    def fit():
-        shrinker.handle({"worker": Notice("chat", 0 if fate == "hangs" else 1e18)})
-        if fate == "canceled":
-            shrinker.cancel()
-        if end_workers.called and storage.is_stop_requested():
-            raise ray.train.WorkerGroupError("killed", {})
-        result = SimpleNamespace(status="stopped" if storage.is_stop_requested() else "succeeded")
-        return SimpleNamespace(return_value=result)
+    shrinker.handle({"worker": Notice("chat", 0 if fate == "hangs" else 1e18)})
+    assert storage.is_stop_requested()
+    assert end_workers.call_count == (fate == "hangs")
 
-    assert shrinker.run(fit).return_value.status == status and end_workers.call_count == (fate == "hangs")
+    if fate == "canceled":
+        shrinker.cancel()
+    assert shrinker.take_notice() == state
+    assert storage.is_stop_requested() == (fate == "canceled")

@@ -212,12 +212,11 @@ def build_engine_application(
     group: ReplicaGroup,
     *,
     num_lost: int = 0,
-    name: str = ENGINE,
     runtime_env: Mapping[str, Any] | None = None,
     is_running: bool = False,
 ) -> ray_serve.Application:
     """The application of one model, with the replicas of `_bind_engines`."""
-    engines = _bind_engines(group, num_lost=num_lost, name=name, runtime_env=runtime_env, is_running=is_running)
+    engines = _bind_engines(group, num_lost=num_lost, runtime_env=runtime_env, is_running=is_running)
     ingress = ray_serve.deployment(
         UnusedIngress,
         name="ingress",

@@ -121,7 +121,7 @@ def _await_controller(job: ServeJob, started: Future[None]) -> None:
 
 
 def _stop_ray_serve() -> None:
-    address = _read_owner().get("address")  # an earlier release did not record it
+    address = _read_owner().get("address")  # None if the controller has just died
     with suppress(ValueError, RayActorError, GetTimeoutError):  # a slow controller is stopped below
         private.stop_serve_controller(timeout_s=STOP_TIMEOUT_S)
     ray_serve.shutdown()

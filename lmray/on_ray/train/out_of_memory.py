@@ -4,16 +4,13 @@ there, since only the controller hears of a rank that has died."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TypeVar
+from collections.abc import Mapping
 
 from ray.train import UserCallback
 
 from lmray.errors import OutOfMemoryError
 from lmray.launcher.failures import find_lmray_error, format_report, log_rank_failures
 from lmray.on_ray.driver_log import relay_to_driver
-
-T = TypeVar("T")
 
 
 class AbortOnOom(UserCallback):
@@ -31,16 +28,3 @@ class LogFailures(UserCallback):
     def after_exception(self, run_context: object, worker_exceptions: Mapping[int, BaseException]) -> None:
         relay_to_driver("controller")
         log_rank_failures({rank: format_report(error) for rank, error in worker_exceptions.items()})
-
-
-def restart_on_oom(fit: Callable[[], T]) -> T:
-    """Repeats `fit()` while the run folder holds a way to take less memory. Else raises OutOfMemoryError. This
-    function stays for callers of earlier releases: the driver has one loop for all restarts."""
-    while True:
-        try:
-            return fit()
-        except Exception as error:
-            if not isinstance(inner := find_lmray_error(error), OutOfMemoryError):
-                raise
-            if inner.micro_batch is None:
-                raise inner from None

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
-
-import ray.train
+from collections.abc import Mapping
 
 from lmray.common.logs import get_logger
 from lmray.launcher.preemption import Notice, describe_claimant
@@ -79,18 +77,3 @@ class Shrinker:
             self._deadline_s = None
             self._has_ended_workers = False
             return state
-
-    def run(self, fit: Callable[[], ray.train.Result]) -> ray.train.Result:
-        """Calls `fit` until the workers end for another reason than a notice. This method stays for callers of earlier
-        releases: the driver has one loop for all restarts, which calls `take_notice`."""
-        while True:
-            try:
-                result = fit()
-            except ray.train.WorkerGroupError:
-                if self.take_notice() != "expired":
-                    raise
-                continue
-
-            has_stopped = getattr(result.return_value, "status", None) == "stopped"
-            if not has_stopped or self.take_notice() is None:
-                return result

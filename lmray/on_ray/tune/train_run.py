@@ -37,10 +37,10 @@ class TrainRun:
     """Starts to train `job` in the folder `place` of its store, up to step `until`.
 
     The run's messages are logged in this process. `mailbox` is that of a sweep's trial; without one, nobody would end
-    workers that wait, so they exit at `until`. `driver` is unused: it named the run that got the messages.
+    workers that wait, so they exit at `until`.
     """
 
-    def __init__(self, job: TrainJob, place: str, until: int | None, *, mailbox: Mailbox | None, driver: str = ""):
+    def __init__(self, job: TrainJob, place: str, until: int | None, *, mailbox: Mailbox | None):
         self._storage = open_run_storage(job, place)
         self._outcome = Future[Result]()
         # Not the trial's mailbox, which the sweep clears while the workers of a stopped trial still wait.
