@@ -115,7 +115,7 @@ class JobResult(Result):
 
         sheets = self.details.get(ERROR_SHEETS, {})
         if not sheets:
-            allowed = "finished trainings and evaluations of this release, except those of embedders and rerankers"
+            allowed = "finished trainings and evaluations with stored row scores, so no embedders or rerankers"
             hint = f"`lmray evaluate {self.artifact or 'ARTIFACT'} --data FILE --tasks loss` lists its worst rows"
             raise ArtifactError(f"run `{Path(self.run).name}`", "has no table of errors", allowed=allowed, hint=hint)
         label = target or list(self.details.get("targets", sheets))[-1]

@@ -148,4 +148,4 @@ def _list_caveats(comparison: AnswerComparison, run: ScoredRun, version: Artifac
         yield f"The report has scored this adapter on a base model in {version.scored_quantization}."
     for name, value in comparison.report.items():
         if name in run.metrics and not math.isclose(value, run.metrics[name], abs_tol=1e-6):
-            yield f"The report says {run.metrics[name]:.4g} for {name}; this release scores its answers {value:.4g}."
+            yield f"The report says {run.metrics[name]:.4g} for {name}; scored again, its answers get {value:.4g}."

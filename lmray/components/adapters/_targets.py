@@ -69,7 +69,7 @@ class TargetResolver:
         linear layers. `all-linear` leaves routers out. `has_parameters`: the job sets `target_parameters`, so that PEFT
         must not take a name such as `up_proj` for the experts."""
         is_all_linear = config.target_modules == ALL_LINEAR
-        # Earlier plans of Mamba models name no rule, so their runs resume by `peft`, and without `out_proj`.
+        # PEFT refuses a Mamba model's `out_proj`, so `all-linear` leaves that layer out under every rule.
         has_forbidden = is_all_linear and self._is_forbidden(config, "out_proj")
         if self.rule == "peft" and not (has_parameters or has_forbidden):
             return

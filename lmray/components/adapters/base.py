@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 ALL_LINEAR = "all-linear"
 TargetRule = Literal["default", "linear", "peft"]
 """How targets are resolved. `linear`: `all-linear` leaves routed experts out. `peft`: as PEFT matches names, in a
-vision tower too; earlier versions of lmray did so, and their runs resume that way."""
+vision tower too. No job chooses `peft`: only the stored plan of a run that resumes can ask for it."""
 
 
 class Adapter(ComponentConfig):

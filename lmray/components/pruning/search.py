@@ -32,6 +32,7 @@ from lmray.components.pruning.masks import Masks, PruningBudget, make_full_masks
 from lmray.components.pruning.structure import UNIT_KINDS, UnitKind
 from lmray.errors import DivergenceError
 from lmray.models.ops.transfer import copy_to_device
+from lmray.store.upgrade.mask_search import upgrade_search_state
 
 
 class SearchCollectives(Protocol):
@@ -200,13 +201,11 @@ class MaskSearch(MaskScheduler):
         return tensors | {"influence": self.influence, "dropped": self.dropped}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        state = upgrade_search_state(state, learning_rate=self.args.learning_rate, update_steps=self.update_steps)
         self.inputs = {kind: state[f"inputs.{kind}"].clone() for kind in UNIT_KINDS if f"inputs.{kind}" in state}
         self.influence = state["influence"].clone()
         self.dropped = state["dropped"].clone()
-        if "learning_rate" in state:
-            self.learning_rate = float(state["learning_rate"])
-        elif self.args.learning_rate is None:  # the search began in a release that did not cap the rate
-            self.learning_rate = _scale_learning_rate(max(1, self.update_steps))
+        self.learning_rate = float(state["learning_rate"])
 
         weights = {key.removeprefix("generator."): state[key] for key in state if key.startswith("generator.")}
         self.generator.load_state_dict(weights)
@@ -326,13 +325,12 @@ def _midpoint(descending: torch.Tensor, kept: int) -> torch.Tensor:
 
 
 def default_learning_rate(steps: int) -> float:
-    """The generator's learning rate in a search of `steps` updates."""
-    return _scale_learning_rate(max(steps, MIN_STEPS_FOR_SHIFT))
+    """The generator's learning rate in a search of `steps` updates.
 
-
-def _scale_learning_rate(steps: int) -> float:
-    """The learning rate at which a score can change by MAX_SCORE_SHIFT in `steps` steps: Adam moves each head weight by
-    at most the rate, which decays to zero, and the heads' inputs are normalized."""
+    At this rate a score can change by MAX_SCORE_SHIFT during the search: Adam moves each head weight by at most the
+    rate, which decays to zero, and the heads' inputs are normalized.
+    """
+    steps = max(steps, MIN_STEPS_FOR_SHIFT)
     return MAX_SCORE_SHIFT / (0.8 * WIDTH * steps / 2)  # 0.8: the mean magnitude of a standard normal
 
 

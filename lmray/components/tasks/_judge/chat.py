@@ -81,7 +81,7 @@ class ChatReply:
     unknown_reason: str | None = None
     """The finish reason, if lmray does not know it. The reply may then be unfinished."""
     is_unchecked: bool = False
-    """Whether it was cached by a release that took nearly every finish reason for the end of a whole reply."""
+    """Whether the reply is from a cache entry that does not record its finish reason. It may then be unfinished."""
 
 
 class ChatClient:
