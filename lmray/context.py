@@ -17,8 +17,6 @@ from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.progress_state import ProgressFile
 from lmray.store.runs.checkpoints import checkpoint_name
 from lmray.store.runs.storage import FolderRunStorage, RunStorage
-from lmray.store.storage.files import STOP_FILE as STOP_FILE
-from lmray.store.storage.files import WRITER_LOCK as WRITER_LOCK
 from lmray.store.storage.files import write_manifest
 from lmray.store.storage.retry import Retry, transient_reason
 

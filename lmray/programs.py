@@ -8,10 +8,11 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from lmray.context import WRITER_LOCK, WRITER_WAIT_S, LocalContext, Result, RunContext
+from lmray.context import WRITER_WAIT_S, LocalContext, Result, RunContext
 from lmray.errors import ConfigError
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.store.runs.storage import open_run_storage
+from lmray.store.storage.files import WRITER_LOCK
 from lmray.store.storage.retry import Retry
 
 if TYPE_CHECKING:

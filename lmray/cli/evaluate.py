@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from dataclasses import asdict
-from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
@@ -45,22 +43,7 @@ MaxExamples = Annotated[
     int | None, typer.Option(min=1, help="Maximum number of examples, spread evenly over the data. Default: all.")
 ]
 
-STRATIFY_POSITION = 8
 
-
-def _allow_calls_without_stratify(command: Callable[..., None]) -> Callable[..., None]:
-    """lmray 0.3.0 has `max_examples` at the position where 0.4.0 has `stratify`. The value's type tells them apart."""
-
-    @wraps(command)
-    def call(*values: object, **named: object) -> None:
-        if len(values) > STRATIFY_POSITION and not isinstance(values[STRATIFY_POSITION], bool):
-            values = (*values[:STRATIFY_POSITION], False, *values[STRATIFY_POSITION:])
-        command(*values, **named)
-
-    return call
-
-
-@_allow_calls_without_stratify
 def evaluate(
     targets: Targets = None,
     tasks: Tasks = "",

@@ -78,7 +78,7 @@ def train(
     ] = None,
     unlabeled: Annotated[
         list[str] | None,
-        typer.Option("--unlabeled", "--unlabelled", metavar="FILE", help="Prompts that a teacher completes."),
+        typer.Option("--unlabeled", metavar="FILE", help="Prompts that a teacher completes."),
     ] = None,
     teacher: Annotated[str | None, typer.Option(help=TEACHER_HELP)] = None,
     sheet: Annotated[str | None, typer.Option(help="Sheet of DATA. Default: the first visible one.")] = None,

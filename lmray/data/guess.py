@@ -318,12 +318,6 @@ def _suggest_mappings(mapping: Mapping, guess: Guess) -> str:
     return f"{hint}; for plain text without answers, `{format_option(Text(column=longest.name))}`"
 
 
-def guess_source(source: str, *, takes_images: bool = False, **options: Any) -> tuple[DataSource, str]:
-    """The source of `inspect_source`, and a description of the columns used."""
-    guessed = inspect_source(source, takes_images=takes_images, **options)
-    return guessed.source, describe_columns(guessed.mapping, guessed.rows[0])
-
-
 def guess_prompt_source(source: str, known: Iterable[Mapping | None] = ()) -> PromptSource:
     """A source of unlabeled prompts: read by the first of the `known` mappings that fits, else by its detected format,
     else from its likeliest column. Raises DataError if it has no text."""

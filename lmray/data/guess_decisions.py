@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lmray.data.base import Example
 from lmray.data.cells import find_turns
 from lmray.data.fields import get_field
-from lmray.data.guess import GuessedSource, inspect_source
+from lmray.data.guess import GuessedSource
 from lmray.data.labels import LabelColumn, read_labels
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
-from lmray.data.spec import READER_FIELDS, DataSource
 
 
 def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[list[GuessedSource], LabelColumn]:
@@ -53,17 +51,3 @@ def _may_decide(source: GuessedSource) -> bool:
     if not isinstance(mapping, Columns) or mapping.system is not None or mapping.image:
         return False
     return not any(find_turns(get_field(source.rows[0].value, column)) for column in mapping.input_columns)
-
-
-def guess_decisions(
-    sources: Sequence[DataSource], train: Sequence[Example] = (), held_out: Sequence[Example] = ()
-) -> tuple[DataSource, ...]:
-    """`sources` with the mapping `decision`; none unless all have texts and a column of labels. The labels are read
-    from the sources, so their examples `train` and `held_out` are not needed."""
-    guessed = []
-    for source in sources:
-        options = source.model_dump(include=READER_FIELDS)
-        found = inspect_source(source.source, mapping=source.mapping, filter=source.filter, **options)
-        guessed.append(GuessedSource(source, found.mapping, found.rows))
-    labeled, _ = apply_labels(guessed, decides=True)
-    return tuple(one.source for one in labeled) if all(isinstance(one.mapping, Decision) for one in labeled) else ()

@@ -96,12 +96,6 @@ def read_labels(sources: Sequence[DataSource], columns: Sequence[str]) -> LabelC
     return replace(labels, unlabelled=unlabelled, notes=(*labels.notes, *notes))
 
 
-def find_labels(cells: Iterable[Any], column: str, class_names: Sequence[str] = ()) -> LabelColumn:
-    """The labels among the `cells` of `column`. `class_names` are those of its `ClassLabel`, if it is one."""
-    counts = _count_cells(cells)
-    return _judge_classes(counts, column, [class_names]) if class_names else _judge([counts], column)
-
-
 def _get_label(row: DataRow, column: str) -> object:
     """The cell of `column`, or the name that it stands for in the row's file."""
     if column in row.class_names:

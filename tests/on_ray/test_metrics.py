@@ -21,10 +21,10 @@ from ray.dashboard.modules.job.pydantic_models import DriverInfo
 from ray.job_submission import JobDetails, JobStatus, JobType
 from ray.util import metrics as ray_metrics
 
-from lmray.context import STOP_FILE
 from lmray.on_ray.metrics import JobGauges, RefreshedGauges, RunGauges, SweepGauges
 from lmray.on_ray.train.driver import train
 from lmray.store.metrics.names import CLUSTER_METRICS
+from lmray.store.storage.files import STOP_FILE
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import free_port

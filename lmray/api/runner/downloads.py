@@ -70,18 +70,14 @@ def download_artifact(
     return folder
 
 
-def download_run_files(
-    run: str, paths: Sequence[str], folder: Path, *, address: str, store: str | None = None, force: bool = False
-) -> Path:
+def download_run_files(run: str, paths: Sequence[str], folder: Path, *, address: str, store: str | None = None) -> Path:
     """`lmray runs download`, into this machine's `folder`. Raises an LmrayError."""
     command = ["runs", "download", f"--out={folder}"]
-    _download(command, [run, *paths], folder, address=address, store=store, overwrite=force)
+    _download(command, [run, *paths], folder, address=address, store=store)
     return folder
 
 
-def _download(
-    command: list[str], names: list[str], folder: Path, *, address: str, store: str | None, overwrite: bool = False
-) -> None:
+def _download(command: list[str], names: list[str], folder: Path, *, address: str, store: str | None) -> None:
     from lmray.on_ray.jobs.command import call_command
 
     if store is not None:
@@ -91,7 +87,7 @@ def _download(
     def execute(variables: Mapping[str, str]) -> Reply:
         return call_command(arguments, address, show=logger.info, variables=variables)
 
-    run_download(execute, address, folder, overwrite=overwrite)
+    run_download(execute, address, folder, overwrite=False)
 
 
 class _CommandFailedError(Exception):

@@ -14,7 +14,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, Self, get_args
+
+from pydantic import model_validator
 
 from lmray.components.methods._teacher import TeacherSpec
 from lmray.components.rewards.base import Reward
@@ -34,8 +36,6 @@ if TYPE_CHECKING:
     from lmray.models.ops.distillation import SoftTargets
 
 DataKind = Literal["answers", "pairs", "unpaired", "prompts"]
-_OLD_DATA_KINDS: dict[str, DataKind] = {"marked": "unpaired", "questions": "prompts"}
-"""Former names of data kinds, which plug-ins may still use."""
 
 GradientFn = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
 """Given tensors that the model's layers read, returns the mean loss (nats/token) on this step's search rows in
@@ -273,6 +273,15 @@ class Method(ComponentConfig):
     """The names of the metrics that `Objective.eval_metrics` returns, so that sweeps and gates can use them.
     `Objective.metric_for_best` need not be listed."""
 
+    @model_validator(mode="after")
+    def _check_data_kind(self) -> Self:
+        # Pydantic does not check a class variable, and a plug-in with an unknown kind would be given the wrong rows.
+        kinds = get_args(DataKind)
+        if self.data_kind not in kinds:
+            found = f"`{self.name}` has the unknown `data_kind` `{self.data_kind}`"
+            raise ValueError(f"{found}; hint: use one of {', '.join(kinds)}")
+        return self
+
     @property
     def concat_mode(self) -> ConcatMode | None:
         """The mode in which examples are concatenated and chunked into full rows. None: examples stay separate, and
@@ -365,7 +374,7 @@ class Method(ComponentConfig):
 
     def has_reference(self, example: Example) -> bool:
         """Whether a validation example has a good answer, with which tasks may compare the model's answer."""
-        return has_good_answer(get_data_kind(self), example)
+        return has_good_answer(self.data_kind, example)
 
     def get_metric_settings(self, metric: str) -> Mapping[str, Any]:
         """Returns the method's settings that are part of the formula of the validation metric `metric`.
@@ -433,8 +442,8 @@ def list_validation_metrics(method: Method) -> tuple[str, ...]:
 
 
 def get_data_kind(method: Method) -> DataKind:
-    """The kind of data that `method` trains on, under its current name even if a plug-in gives a former one."""
-    return _OLD_DATA_KINDS.get(method.data_kind, method.data_kind)
+    """The kind of data that `method` trains on."""
+    return method.data_kind
 
 
 def has_good_answer(kind: DataKind, example: Example) -> bool:

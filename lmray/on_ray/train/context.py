@@ -16,10 +16,11 @@ from pathlib import Path
 import ray.train
 
 from lmray.common.units import human_seconds
-from lmray.context import WRITER_LOCK, WRITER_WAIT_S
+from lmray.context import WRITER_WAIT_S
 from lmray.on_ray.metrics import RunGauges
 from lmray.on_ray.private import get_preemption_info
 from lmray.store.runs.storage import FolderRunStorage, RunStorage
+from lmray.store.storage.files import WRITER_LOCK
 from lmray.train.group import GroupContext
 
 

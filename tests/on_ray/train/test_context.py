@@ -15,7 +15,6 @@ from ray.exceptions import ActorDiedError
 from ray.train import PreemptionInfo
 from ray.train.v2._internal.execution.preemption import PreemptionContext
 
-from lmray.context import STOP_FILE
 from lmray.errors import CapacityError, CheckpointError, HangError
 from lmray.on_ray import reservation
 from lmray.on_ray.cluster import ClusterResources, RayNode
@@ -23,7 +22,7 @@ from lmray.on_ray.train import context, driver
 from lmray.on_ray.train.context import RayContext
 from lmray.store.metrics.events import EventLog
 from lmray.store.runs.storage import FolderRunStorage
-from lmray.store.storage.files import write_lock
+from lmray.store.storage.files import STOP_FILE, write_lock
 from lmray.testing.jobs import tiny_job
 from lmray.testing.waiting import wait_until
 

@@ -22,13 +22,14 @@ from safetensors.torch import load_file
 
 from lmray.common import heartbeat
 from lmray.components.methods import sft
-from lmray.context import STOP_FILE, Result
+from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, HangError, OutOfMemoryError
 from lmray.models.precision import get_compute_dtype
 from lmray.on_ray.train import driver as on_ray
 from lmray.on_ray.train.driver import train
 from lmray.scheduling.resources.hardware import Machine, get_local_machine
 from lmray.store.metrics.events import read_attempts, read_events
+from lmray.store.storage.files import STOP_FILE
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until

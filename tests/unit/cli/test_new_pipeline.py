@@ -50,7 +50,7 @@ def new(cli, tiny_model):
 
 
 def test_with_labeled_rows_every_step_holds_out_the_same_ones_and_a_gate_guards_production(new):
-    job = new("faq.jsonl", "--documents", DOCUMENTS, "--unlabelled", "tickets.csv")
+    job = new("faq.jsonl", "--documents", DOCUMENTS, "--unlabeled", "tickets.csv")
     assert job.request_resources().is_preemptible
     steps = job.steps
     assert list(steps) == ["teacher", "questions", "labels", "train", "evaluate", "promote"]

@@ -9,7 +9,7 @@ import pytest
 from lmray.data.base import DataRow
 from lmray.data.examples import read_examples
 from lmray.data.guess import inspect_source
-from lmray.data.labels import find_labels, read_labels
+from lmray.data.labels import _count_cells, _judge, read_labels
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
 from lmray.data.spec import DataSource, DataSpec
@@ -21,6 +21,11 @@ from lmray.testing.jobs import write_jsonl
 def make_dataset(labels, feature):
     features = datasets.Features(text=datasets.Value("string"), label=feature)
     return datasets.Dataset.from_dict({"text": list(map(str, range(len(labels)))), "label": labels}, features=features)
+
+
+def find_labels(cells, column):
+    """The labels among the cells of one column, without a file."""
+    return _judge([_count_cells(cells)], column)
 
 
 def read_completions(source, mapping):

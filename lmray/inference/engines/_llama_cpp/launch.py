@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Protocol
 import torch
 
 from lmray.errors import ArtifactError, ConfigError
-from lmray.inference.engines._llama_cpp.engine import LlamaCppEngine
 from lmray.inference.engines._llama_cpp.model_file import build_model_file
 from lmray.inference.engines._llama_cpp.start import LlamaLaunch
 from lmray.inference.engines.base import Capabilities, check_length, get_model_folder, get_vocab_size
@@ -19,8 +18,6 @@ from lmray.models.exporting.gguf_writer import K_QUANT_TYPES, check_rope, find_s
 from lmray.models.exporting.llama_cpp import QUANTIZE, SERVER, find_program
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
-
     from lmray.models.types import HFModel
 
 _NATIVE_HINT = "use `engine: {name: native}`"
@@ -58,18 +55,6 @@ def check_model(engine: LlamaCppOptions, model: HFModel, adapters: Mapping[str, 
         raise ConfigError("engine.max_length", problem, allowed=f"up to {window}", hint=f"lower it, or {_NATIVE_HINT}")
     for folder in adapters.values():
         convert_adapter(folder, model)
-
-
-def start(
-    engine: LlamaCppOptions,
-    model: HFModel,
-    *,
-    stop_token_ids: tuple[int, ...],
-    threads: int,
-    tokenizer: PreTrainedTokenizerBase | None,
-) -> LlamaCppEngine:
-    """`prepare` and the start, both in this process."""
-    return prepare(engine, model, stop_token_ids=stop_token_ids, threads=threads).start(tokenizer)
 
 
 def prepare(engine: LlamaCppOptions, model: HFModel, *, stop_token_ids: tuple[int, ...], threads: int) -> LlamaLaunch:

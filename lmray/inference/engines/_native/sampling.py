@@ -147,25 +147,10 @@ def _get_top_k(sampling: SamplingParams, vocab_size: int) -> int:
 
 
 def has_no_logit_processors(sampling: SamplingParams) -> bool:
-    """Whether `process_logits` would leave the logits unchanged."""
+    """Whether `_process_in_place` would leave the logits unchanged."""
     penalties = (sampling.repetition_penalty, sampling.frequency_penalty, sampling.presence_penalty)
     is_masked = sampling.grammar is not None or sampling.allowed_token_ids
     return penalties == (1.0, 0.0, 0.0) and not sampling.logit_bias and not is_masked
-
-
-def process_logits(
-    logits_V: torch.Tensor,
-    sampling: SamplingParams,
-    counts: Counter[int],
-    *,
-    prompt: frozenset[int] = frozenset(),
-    allowed_V: torch.Tensor | None = None,
-) -> torch.Tensor:
-    """One row of logits with penalties, logit bias and the grammar mask applied; see `SamplingRow`."""
-    scores_1V = logits_V[None].clone()
-    row = SamplingRow(sampling, counts, prompt, None if allowed_V is None else allowed_V.numpy())
-    _process_in_place(scores_1V, [row])
-    return scores_1V[0]
 
 
 def _process_in_place(scores_NV: torch.Tensor, rows: Sequence[SamplingRow]) -> None:
@@ -294,13 +279,8 @@ def _invert_cdf(cumulative_NK: torch.Tensor, total_N1: torch.Tensor, uniform_N1:
     return torch.searchsorted(cumulative_NK, below_total_N1, right=True).clamp_(max=cumulative_NK.shape[1] - 1)
 
 
-def compute_logprob(logits_V: torch.Tensor, token_id: int, num_top: int) -> TokenLogprob:
-    """The log-probability of `token_id`, with the `num_top` most likely tokens."""
-    return compute_logprobs(logits_V[None], [token_id], num_top)[0]
-
-
 def compute_logprobs(logits_TV: torch.Tensor, token_ids: Sequence[int], num_top: int) -> list[TokenLogprob]:
-    """Like `compute_logprob`, for each of `token_ids` and the matching row of the logits."""
+    """The log-probability of each of `token_ids` in its row of the logits, with the `num_top` most likely tokens."""
     logprobs: list[TokenLogprob] = []
     for start in range(0, len(token_ids), _LOGPROB_ROWS):
         rows = token_ids[start : start + _LOGPROB_ROWS]

@@ -4,32 +4,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
-from lmray.models.loading.adapter_folder import AdapterFolder, CheckedAdapter
+from lmray.models.loading.adapter_folder import CheckedAdapter
 from lmray.models.parts import ModelParts
-
-if TYPE_CHECKING:
-    from torch import nn
 
 _EXPERT_PARAMETERS = {"experts.gate_up_proj", "experts.down_proj"}
 _HINT = "serve it with `merged: true`, or use `engine: {name: native}`"
 logger = get_logger(__name__)
 
 
-def check_applied(
-    adapter: CheckedAdapter | AdapterFolder, parts: ModelParts | nn.Module | None = None, model: nn.Module | None = None
-) -> None:
-    """Raise ArtifactError if vLLM would apply only part of `adapter`. The base `model` may stand for its `parts`."""
-    if isinstance(adapter, AdapterFolder):
-        adapter = CheckedAdapter(adapter.path, adapter.config.to_dict(), tuple(adapter.tensors))
-    if not isinstance(parts, ModelParts):
-        from lmray.models.kinds import find_parts
-
-        parts = find_parts(parts if model is None else model)
-
+def check_applied(adapter: CheckedAdapter, parts: ModelParts) -> None:
+    """Raise ArtifactError if vLLM would apply only part of `adapter` to a base model with these `parts`."""
     where = str(adapter.path)
     outside = tuple(key for key in adapter.names if parts.find_part(key) != "language" and ".lora_B." in key)
     for key, values in replace(adapter, names=outside).read_weights():
@@ -47,18 +34,13 @@ def list_adapted_modules(adapter: CheckedAdapter) -> set[str]:
     return {key.rpartition(".lora_")[0] for key in adapter.names}
 
 
-def check_named(
-    adapter: CheckedAdapter | AdapterFolder,
-    folder: Path,
-    parts: ModelParts | nn.Module | None = None,
-    model: nn.Module | None = None,
-) -> None:
+def check_named(adapter: CheckedAdapter, folder: Path, parts: ModelParts) -> None:
     """Check an adapter that a server of any kind has loaded by itself from a copy of `folder`: raise ArtifactError if
     its keys do not name the model's modules, and warn about parts that depend on the server's settings."""
     if adapter.path != folder:
         found = "has the keys of a text-only model, which a server that runs the multimodal class ignores"
         raise ArtifactError(str(folder), found, hint="remove `engine.adapters`, so that a converted copy is loaded")
     try:
-        check_applied(adapter, parts, model)
+        check_applied(adapter, parts)
     except ArtifactError as error:
         logger.warning(f"{error.where} {error.found}; make sure that the server applies all of it")

@@ -24,9 +24,7 @@ from lmray.inference.engines._remote.streaming import DRAIN_TIMEOUT_S, Emit, Str
 from lmray.inference.engines._remote.timing import MAX_TOKEN_S, PrefillClock, TokenPace
 from lmray.inference.engines.base import Capabilities, Request, SamplingParams, TokenEvent, check_lora_rank
 from lmray.models.loading.adapter_folder import (
-    AdapterFolder,
     BaseLayout,
-    CheckedAdapter,
     check_adapter_folder,
     describe_base,
 )
@@ -86,10 +84,6 @@ class RemoteSettings:
     """Takes an adapter's path and its modules, and raises ArtifactError unless this server applies LoRA to all."""
     max_loras: int | None = None
     """The most adapters in one of the server's batches, if that limit is known."""
-
-    def __post_init__(self) -> None:
-        if not isinstance(self.model, RemoteModel):  # plug-ins pass the model itself
-            object.__setattr__(self, "model", describe_model(self.model))
 
 
 @dataclass(frozen=True)
@@ -273,7 +267,7 @@ class RemoteEngine(StreamingEngine[_ServerAdapter]):
     async def _load_adapter(self, handle: str, folder: Path) -> _ServerAdapter:
         layout = self._remote.model.layout
         adapter = await asyncio.to_thread(check_adapter_folder, folder, layout)
-        check_rank(adapter, self._remote.max_rank)
+        check_lora_rank(str(adapter.path), adapter.config, self._remote.max_rank)
         if self._remote.check_targets is not None:
             self._remote.check_targets(str(adapter.path), list_adapted_modules(adapter))
         if (template := self._remote.adapter_name) is not None:
@@ -372,12 +366,6 @@ def parse_metrics(page: str) -> dict[str, float]:
     if "kv_cache_fraction" in metrics:
         metrics["kv_cache_fraction"] /= len(samples["kv_cache_fraction"])
     return metrics
-
-
-def check_rank(adapter: CheckedAdapter | AdapterFolder, max_rank: int | None) -> None:
-    """Raise ArtifactError if the adapter's rank exceeds the server's maximum."""
-    settings = adapter.config.to_dict() if isinstance(adapter, AdapterFolder) else adapter.config
-    check_lora_rank(str(adapter.path), settings, max_rank)
 
 
 def _digest(folder: Path) -> str:

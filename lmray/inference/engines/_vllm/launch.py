@@ -18,8 +18,7 @@ from lmray.errors import ConfigError
 from lmray.inference.engines._images import ImageTokens
 from lmray.inference.engines._remote.adapters import check_applied, list_adapted_modules
 from lmray.inference.engines._remote.completions import TokenIdCodec
-from lmray.inference.engines._remote.engine import RemoteSettings, check_rank, describe_model
-from lmray.inference.engines._remote.process import ServerProcess
+from lmray.inference.engines._remote.engine import RemoteSettings, describe_model
 from lmray.inference.engines._vllm.arguments import (
     Parallelism,
     check_heads,
@@ -39,6 +38,7 @@ from lmray.inference.engines.base import (
     Capabilities,
     Placement,
     check_length,
+    check_lora_rank,
     get_model_folder,
     get_vocab_size,
 )
@@ -86,7 +86,7 @@ def check(
     layout = describe_base(model)
     for folder in adapters.values():
         adapter = check_adapter_folder(folder, layout)
-        check_rank(adapter, engine.max_lora_rank)
+        check_lora_rank(str(adapter.path), adapter.config, engine.max_lora_rank)
         check_applied(adapter, layout.parts)
         support.check_targets(str(adapter.path), list_adapted_modules(adapter))
 
@@ -107,21 +107,6 @@ def _check_pooling(folder: Path, task: PoolingTask) -> None:
         raise ConfigError("engine.name", f"the reranker has `{setting}`, which vLLM does not apply", hint=hint)
 
 
-def start(
-    engine: VllmOptions, model: HFModel, placement: Placement, *, stop_token_ids: tuple[int, ...], threads: int
-) -> VllmEngine:
-    """`prepare` and the start, both in this process."""
-    return prepare(engine, model, placement, stop_token_ids=stop_token_ids, threads=threads).start()
-
-
-def start_server(
-    engine: VllmOptions, model: HFModel, placement: Placement, *, threads: int, installation: Installation | None = None
-) -> ServerProcess:
-    """Starts this node's server, and does not wait."""
-    launch = prepare(engine, model, placement, stop_token_ids=(), threads=threads, installation=installation)
-    return launch.start_server()
-
-
 def prepare(
     engine: VllmOptions,
     model: HFModel,
@@ -129,10 +114,9 @@ def prepare(
     *,
     stop_token_ids: tuple[int, ...],
     threads: int,
-    installation: Installation | None = None,
 ) -> VllmLaunch:
     """Fetches the weights, and works out the command of this node's server."""
-    installation = installation or find_installation(engine.python)
+    installation = find_installation(engine.python)
     Support(model.config, installation, engine.arguments).check_model(with_lora=engine.max_adapters > 0)
     arguments = list_arguments(engine, model, placement)
     fetch_weights(get_model_folder(model))

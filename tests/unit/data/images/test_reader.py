@@ -22,7 +22,7 @@ from lmray.data.caching.examples import find_duplicates, hash_examples
 from lmray.data.chat.contents import IMAGE_MARK
 from lmray.data.examples import read_examples
 from lmray.data.group_ids import hash_prompt
-from lmray.data.guess import guess_source, has_images
+from lmray.data.guess import has_images, inspect_source
 from lmray.data.images.files import to_rows
 from lmray.data.mappings.columns import Columns
 from lmray.data.prompts import read_prompts
@@ -162,7 +162,7 @@ def test_csv_with_a_path_column_and_an_image_folder(folder, tmp_path):
 )
 def test_image_column_is_guessed(folder, table, mapping, prompt):
     (path := folder / "x.csv").write_text(table)
-    source, _ = guess_source(str(path), takes_images=True)
+    source = inspect_source(str(path), takes_images=True).source
     assert has_images(str(path)) and source.mapping == mapping.model_copy(update={"image": "file"})
     assert show(read(path, mapping=source.mapping).train[0].messages) == [prompt, "It."]
 

@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.data.examples import read_examples
-from lmray.data.guess import guess_source
+from lmray.data.guess import inspect_source
 from lmray.data.prompts import read_prompts
 from lmray.data.spec import DataSpec, PromptSpec
 from lmray.errors import DataError
@@ -120,7 +120,7 @@ def test_layouts_give_the_same_examples(tmp_path, layout, file):
     assert get_dropped(splits) == {"failed": 1} and "gateway_log with tools; 3 rows" in splits.formats[0]
 
     assert list(read(path, require_completion=False).train) == list(splits.train)
-    assert guess_source(str(path))[0].mapping is None
+    assert inspect_source(str(path)).source.mapping is None
     prompts = [row.prompt for row in read_prompts(PromptSpec(sources=[{"source": str(path)}]))]
     assert [(prompt.messages, prompt.tools) for prompt in prompts] == [
         (tuple(request["messages"]), tuple(TOOLS)) for request in requests
@@ -192,7 +192,7 @@ def test_unreadable_rows_are_still_bad_rows(tmp_path):
 
 def test_other_data_with_such_columns_is_no_log(tmp_path):
     texts = write_jsonl(tmp_path / "texts.jsonl", [{"request": "q", "response": '{"choices": "a"}'}] * 2)
-    assert guess_source(str(texts))[0].mapping.name == "columns"
+    assert inspect_source(str(texts)).source.mapping.name == "columns"
     rows = [{"messages": [user("q"), says("b")], "response": "b"}, GOOD | {"prompt": "q", "completion": "b"}]
     rows.append(GOOD | {"messages": [user("q"), says("b")]})
     rows.append(GOOD | {"conversations": [{"from": "human", "value": "q"}, {"from": "gpt", "value": "b"}]})

@@ -6,7 +6,7 @@ import openpyxl
 import pytest
 
 from lmray.data.examples import read_examples
-from lmray.data.guess import guess_source
+from lmray.data.guess import inspect_source
 from lmray.data.readers.files import read_rows
 from lmray.data.spec import DataSource, DataSpec
 from lmray.errors import DataError
@@ -71,9 +71,10 @@ def test_in_doubt_the_first_row_is_the_header_and_no_column_is_lost(tmp_path, su
 @pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
 def test_header_row_settles_a_doubt(tmp_path, suffix):
     path = write_table(tmp_path / f"t{suffix}", [["Kunde", "Intern", "Intern 2"], [], HEADER, *BODY])
-    source, description = guess_source(str(path), header_row=3)
+    source = inspect_source(str(path), header_row=3).source
     examples = read_examples(DataSpec(train=(source,)))
-    assert "prompt `Frage`" in description and [item.completion for item in examples.train] == [row[1] for row in BODY]
+    assert source.mapping.prompt == "Frage"
+    assert [item.completion for item in examples.train] == [row[1] for row in BODY]
     assert examples.findings["unused_columns"] == {str(path): ["Team"]}
     with pytest.raises(DataError, match="header_row: 3"):
         read(path, header_row=2)
@@ -109,7 +110,7 @@ def test_a_merged_title_and_a_row_of_group_names_are_not_the_header(tmp_path):
 @pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
 def test_an_error_value_makes_a_bad_row_if_its_column_is_read(tmp_path, suffix):
     path = write_table(tmp_path / f"t{suffix}", [HEADER, ["a", "#N/A", "x"], ["b", "ok", "#REF!"], *BODY])
-    source = DataSource(source=str(path), mapping=guess_source(str(path))[0].mapping)
+    source = DataSource(source=str(path), mapping=inspect_source(str(path)).source.mapping)
     with pytest.raises(DataError, match=r":2: column `Antwort` holds the error value #N/A"):
         read_examples(DataSpec(train=(source,)))
     examples = read_examples(DataSpec(train=(source,), bad_rows="skip"))

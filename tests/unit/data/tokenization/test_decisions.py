@@ -10,9 +10,8 @@ from pydantic import ValidationError
 
 from lmray.data.base import DataRow
 from lmray.data.caching.digests import hash_splits, hash_tokenizer_input
-from lmray.data.examples import read_examples
-from lmray.data.guess import guess_source
-from lmray.data.guess_decisions import guess_decisions
+from lmray.data.guess import inspect_source
+from lmray.data.guess_decisions import apply_labels
 from lmray.data.mappings.decision import Decision
 from lmray.data.question import Question
 from lmray.data.spec import DataSpec
@@ -104,6 +103,6 @@ def test_cells_are_matched_to_choices_or_refused():
 )
 def test_a_few_short_answers_are_labels(tmp_path, answers, choices):
     rows = [{"text": f"text {index}", "label": answers[index % len(answers)]} for index in range(12)]
-    source, _ = guess_source(str(write_jsonl(tmp_path / "a.jsonl", rows)))
-    sources = guess_decisions([source], read_examples(DataSpec(train=(source,))).train)
-    assert (sources[0].mapping.choices if sources else None) == choices
+    source = inspect_source(str(write_jsonl(tmp_path / "a.jsonl", rows)))
+    (labeled,), _ = apply_labels([source], decides=True)
+    assert (labeled.mapping.choices if isinstance(labeled.mapping, Decision) else None) == choices

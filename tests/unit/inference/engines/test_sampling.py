@@ -21,8 +21,8 @@ from lmray.inference.engines._native.sampling import (
     SamplingRow,
     TokenSampler,
     _draw_tokens,
-    compute_logprob,
-    process_logits,
+    _process_in_place,
+    compute_logprobs,
     sample_batch,
 )
 from lmray.inference.engines.base import Request, SamplingParams
@@ -118,13 +118,20 @@ def test_effectively_greedy_parameters_become_greedy(told):
     assert SamplingParams(1, **told) == SamplingParams(1, temperature=0.0)
 
 
+def process_logits(logits_V, sampling, counts, *, prompt=frozenset(), allowed_V=None):
+    """Returns one row of logits with the penalties, the logit bias and the grammar's mask applied."""
+    scores_1V = logits_V[None].clone()
+    row = SamplingRow(sampling, counts, prompt, None if allowed_V is None else allowed_V.numpy())
+    _process_in_place(scores_1V, [row])
+    return scores_1V[0]
+
+
 def test_repetition_penalty_matches_transformers():
     logits_V, seen = logits(3.0), [3, 3, 8, 11]
     sampling = SamplingParams(1, repetition_penalty=1.3)
     found = process_logits(logits_V, sampling, Counter(seen[2:]), prompt=frozenset(seen[:2]))
     expected_V = RepetitionPenaltyLogitsProcessor(1.3)(torch.tensor([seen]), logits_V.clone()[None])[0]
     torch.testing.assert_close(found, expected_V)
-    assert torch.equal(logits_V, logits(3.0)), "the input is not modified"
 
 
 def test_frequency_and_presence_penalties_ignore_the_prompt():
@@ -197,7 +204,7 @@ def test_logprobs_come_from_the_raw_distribution():
     token, told = TokenSampler(Request("r", (1,), sampling)).sample(logits_V, int(logits_V.argmax()))
     own = logits_V.log_softmax(0)
     assert token == 7
-    assert told == compute_logprob(logits_V, 7, 3)
+    assert told == compute_logprobs(logits_V[None], [7], 3)[0]
     assert told is not None and told.logprob == pytest.approx(float(own[7]))
     assert [one for one, _ in told.top] == own.topk(3).indices.tolist()
     assert [value for _, value in told.top] == pytest.approx(own.topk(3).values.tolist())
@@ -216,7 +223,7 @@ def test_prompt_logprobs_are_conditioned_on_earlier_tokens():
     assert told[0] is None
     assert len(told) == 300
     for place in (1, 29, 30, 31, 32, 127, 128, 129, 299):
-        assert told[place] == compute_logprob(logits_TV[place - 1], prompt_ids[place], 2)
+        assert told[place] == compute_logprobs(logits_TV[place - 1][None], [prompt_ids[place]], 2)[0]
     assert TokenSampler(Request("r", prompt_ids, SamplingParams(1))).prompt_logprobs() is None
 
 

@@ -11,7 +11,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from lmray.component_types import METHODS
-from lmray.errors import DataError
+from lmray.components.methods.kto import Kto
+from lmray.errors import ConfigError, DataError
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.plan import make_plan
@@ -92,12 +93,7 @@ def test_reference_reward_rejects_rows_without_a_completion(tiny_model, tmp_path
         prepare_training(tiny_job(tiny_model, path, tmp_path, method={"name": "grpo", "rewards": ["exact_match"]}))
 
 
-@pytest.mark.parametrize(("method", "old"), [("kto", "marked"), ("grpo", "questions")])
-def test_a_plugin_may_give_its_data_kind_by_the_old_value(tiny_model, tmp_path, monkeypatch, method, old):
-    job = tiny_job(tiny_model, tmp_path / "rows.jsonl", tmp_path, method={"name": method, **SETTINGS.get(method, {})})
-    job = job.changed({"data.eval": None})
-    kinds = ["good"] * 8 + ["empty"]
-    write_jsonl(tmp_path / "rows.jsonl", [make_row(kind, at, job.method.data_kind) for at, kind in enumerate(kinds)])
-    expected = make_plan(job).data
-    monkeypatch.setattr(type(job.method), "data_kind", old)
-    assert make_plan(job).data == expected
+def test_a_method_with_an_unknown_data_kind_is_refused(tiny_model, tmp_path, monkeypatch):
+    monkeypatch.setattr(Kto, "data_kind", "labeled")
+    with pytest.raises(ConfigError, match=r"`data_kind` `labeled`.*answers, pairs, unpaired, prompts"):
+        tiny_job(tiny_model, tmp_path / "rows.jsonl", tmp_path, method="kto")
