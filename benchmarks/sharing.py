@@ -23,7 +23,7 @@ from autoscaling import Simulation, Trace, drive_ray_serve
 
 from lmray.config.search import SearchConfig
 from lmray.job import SweepJob, TrainJob, load
-from lmray.scheduling.admission import QueuedJob, QueueState, find_wait
+from lmray.scheduling.admission import QueuedJob, QueueState, find_turn
 from lmray.scheduling.allocation import allocate
 from lmray.scheduling.endpoints import NODE_ID_LABEL, Endpoint, Replica
 from lmray.scheduling.preemption import Lease, PendingClaim, PendingReplica, PendingWorkers, Rank, Usage
@@ -402,8 +402,8 @@ def time_decisions(num_nodes: int = 125, num_jobs: int = 5000) -> dict[str, floa
     pending = [PendingReplica("chat", ResourceRequest(1, 1, CORES_PER_GPU, 4), 0.0)] * 4
     usage = Usage(pending, list_leases(started), nodes.describe_free(), now_s=1e4)
     decisions = {
-        "admit the first waiting job": lambda: find_wait(jobs[len(started)].queued, state),
-        "place the last job in line": lambda: find_wait(jobs[-1].queued, state),
+        "admit the first waiting job": lambda: find_turn(jobs[len(started)].queued, state),
+        "place the last job in line": lambda: find_turn(jobs[-1].queued, state),
         "share the idle GPUs among sweeps": lambda: allocate(state, wanted_trials=wanted),
         "preempt for four replicas of 4 GPUs": lambda: allocate(state, usage),
     }

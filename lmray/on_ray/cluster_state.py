@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from itertools import takewhile
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -88,8 +87,8 @@ def fetch_is_fixed(nodes: Mapping[str, Any], fetch: Fetch) -> bool:
 
 
 def fetch_record(submission_id: str, node_id: str | None, fetch: Fetch) -> JobRecord | None:
-    """The record that a submission has published. None if the submission has not started, is not lmray's or is an
-    earlier release's, or if its node is gone."""
+    """The record that a submission has published. None if the submission has not started or is not lmray's, or if
+    its node is gone."""
     if node_id is None:
         return None
     query = urlencode({"node_id": node_id, "filename": RECORD_FILE.format(submission_id), "lines": -1})
@@ -123,14 +122,6 @@ def list_unfinished(records: Iterable[Mapping[str, Any]]) -> list[Mapping[str, A
     """The unfinished submissions in a response to JOBS_PATH, oldest first."""
     jobs = [record for record in records if record["submission_id"] and record["status"] not in TERMINAL_STATUSES]
     return sorted(jobs, key=lambda job: (job["start_time"] or 0, job["submission_id"]))
-
-
-def list_requests_ahead(
-    submission_id: str, records: Iterable[Mapping[str, Any]], *, now_ms: float
-) -> list[ResourceRequest | None]:
-    """`read_request` of the unfinished submissions before `submission_id`, oldest first."""
-    earlier = takewhile(lambda job: job["submission_id"] != submission_id, list_unfinished(records))
-    return [read_request(job, now_ms) for job in earlier]
 
 
 def read_request(record: Mapping[str, Any], now_ms: float) -> ResourceRequest | None:

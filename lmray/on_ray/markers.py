@@ -21,11 +21,9 @@ STARTED_FILE = "job-started-{}"
 """Marks a submission that has left the queue, by its id."""
 PREEMPTED_FILE = STARTED_FILE + ".preempted"
 """Marks a submission that has been preempted, and waits at the front of its priority."""
-RECLAIMS_FILE = STARTED_FILE + ".reclaims"
-"""Marks a submission whose release knows backfill, and takes its resources back from the jobs that have passed it."""
 _WORKERS = "workers"
 _PASSED = "passed"
-_SUFFIX = re.compile(rf"\.(preempted|reclaims|{_WORKERS}-\d+|{_PASSED}-[0-9a-f]+)$")
+_SUFFIX = re.compile(rf"\.(preempted|{_WORKERS}-\d+|{_PASSED}-[0-9a-f]+)$")
 logger = get_logger(__name__)
 
 

@@ -22,18 +22,15 @@ from lmray.on_ray.cluster_state import (
     UNFINISHED_JOBS_PATH,
     Fetch,
     add_published_metadata,
-    fetch_record,
     get_rows,
     list_unfinished,
     parse_nodes,
     read_request,
 )
-from lmray.on_ray.markers import PREEMPTED_FILE as PREEMPTED_FILE
-from lmray.on_ray.markers import RECLAIMS_FILE, MarkerListing
-from lmray.on_ray.markers import STARTED_FILE as STARTED_FILE
+from lmray.on_ray.markers import PREEMPTED_FILE, STARTED_FILE, MarkerListing
 from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.endpoints import LASTING_S, Endpoint, Replica
-from lmray.scheduling.queue import HAD_TURN_KEY, PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest, parse_request
+from lmray.scheduling.queue import HAD_TURN_KEY, SHARED_VARIABLE, Cluster, ResourceRequest, parse_request
 
 GROUPS_PATH = (
     "/api/v0/placement_groups?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=CREATED"
@@ -67,7 +64,6 @@ class QueueReader:
         self._fetch = fetch
         self._autoscaler = autoscaler
         self._metadata: dict[str, Any] = {}
-        self._started_fifo_jobs = set[str]()
         self._passed: dict[str, frozenset[str]] = {}
         """The content of each marker that lists passed jobs, by its name."""
         self._deployed: tuple[Endpoint, ...] = ()
@@ -101,11 +97,8 @@ class QueueReader:
         metadata = submission["metadata"]
         request = read_request(submission, time.time() * 1000)
         is_published = parse_request(metadata) is not None
-        is_fifo = is_published and PRIORITY_KEY not in metadata
 
         has_started = markers.has(STARTED_FILE, id)
-        if is_fifo and request is not None and request.workers:
-            has_started = self._has_driver(submission)
         if has_started and not is_published and LMRAY_ENTRYPOINT.search(submission["entrypoint"] or ""):
             request = None  # it holds something, and its record will say what
 
@@ -119,11 +112,9 @@ class QueueReader:
             request,
             metadata.get("lmray.name", ""),
             has_started,
-            is_fifo=is_fifo,
             is_shared=SHARED_VARIABLE in variables,
             had_turn=HAD_TURN_KEY in metadata,
             was_preempted=PREEMPTED_KEY in metadata or markers.has(PREEMPTED_FILE, id),
-            can_reclaim=markers.has(RECLAIMS_FILE, id),
             passed=self._read_passed(submission, markers) if has_started else frozenset(),
         )
 
@@ -136,15 +127,6 @@ class QueueReader:
             content = self._fetch(f"/api/v0/logs/file?{query}")
             self._passed[name] = frozenset(json.loads(content) if isinstance(content, str) else content)
         return self._passed[name]
-
-    def _has_driver(self, submission: Mapping[str, Any]) -> bool:
-        """Whether the record of a job that leaves no marker shows that it has started."""
-        id = submission["submission_id"]
-        if id not in self._started_fifo_jobs:
-            record = fetch_record(id, submission["driver_node_id"], self._fetch)
-            if record is not None and record.attempts:
-                self._started_fifo_jobs.add(id)
-        return id in self._started_fifo_jobs
 
     def _read_deployed(self) -> tuple[Endpoint, ...]:
         details = self._fetch(SERVE_PATH)

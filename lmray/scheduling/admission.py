@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from lmray.scheduling.allocation import DRIVER_BYTES as DRIVER_BYTES
-from lmray.scheduling.allocation import HEAD_RESERVE_BYTES as HEAD_RESERVE_BYTES
 from lmray.scheduling.allocation import allocate
 from lmray.scheduling.allocation import count_max_drivers as count_max_drivers
 from lmray.scheduling.endpoints import BLOCKED_PREFIX, Blockage
@@ -61,12 +60,6 @@ def find_turn(job: QueuedJob, state: QueueState) -> Turn | WaitReason | Blockage
         if any(id not in after.waits or after.waits[id] is not None for id in ahead):
             return WaitReason("its turn", len(ahead))
     return Turn(passed)
-
-
-def find_wait(job: QueuedJob, state: QueueState) -> WaitReason | Blockage | None:
-    """Returns why the waiting `job` must go on waiting, or None if it may start; see `find_turn`."""
-    decision = find_turn(job, state)
-    return None if isinstance(decision, Turn) else decision
 
 
 def share_idle_room(state: QueueState, wanted: Mapping[str, int]) -> dict[str, int]:

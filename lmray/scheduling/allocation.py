@@ -237,7 +237,7 @@ class _Admission:
         """Returns why `job` waits, or else takes its resources."""
         shortage = self._find_shortage(job, request)
         is_next = not self._ahead
-        backfills = shortage is None and not is_next and self._may_pass and job.can_give_way and job.knows_backfill
+        backfills = shortage is None and not is_next and self._may_pass and job.can_give_way
         reclaims = shortage is not None and is_next and self._fits_without_passers(job, request)
 
         # With unknown node types a job starts even if it does not fit: only its request makes the autoscaler act.
@@ -338,10 +338,8 @@ class _Admission:
 
 
 def _can_be_passed(job: QueuedJob) -> bool:
-    """Whether `job` takes its resources back. The endpoints of every release take those of preemptible jobs."""
-    if job.is_shared:  # it asks Ray for nothing
-        return False
-    return job.knows_backfill or (job.is_endpoint and not job.is_fifo)
+    """Whether `job` takes its resources back from the jobs that pass it. A shared job asks Ray for nothing."""
+    return job.request is not None and not job.is_shared
 
 
 def _set_aside(free: FreeResources, request: ResourceRequest) -> None:

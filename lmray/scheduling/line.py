@@ -3,10 +3,6 @@
 New endpoints lead the line. The jobs follow by priority, then by age. A job that cannot fit until an endpoint ends or a
 node joins is not in the line. A job that was lost after its turn had come stands ahead of every priority when it is
 resumed: no priority stops a running job, and neither does a head's restart.
-
-Every job decides for itself, by the rules of its own release. So no rule here may move a job behind a job of an earlier
-release that waits for it. A FIFO job comes from a release without priorities. It does not say whether it has started,
-and waits for every older job. So its decision is repeated here, and no priority moves a job past a FIFO job.
 """
 
 from __future__ import annotations
@@ -15,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from lmray.scheduling.endpoints import Capacity, Endpoint
-from lmray.scheduling.queue import Cluster, ResourceRequest, count_cores, find_wait_reason
+from lmray.scheduling.queue import Cluster, ResourceRequest, count_cores
 
 
 @dataclass(frozen=True)
@@ -27,26 +23,18 @@ class QueuedJob:
     """The job's resource request; None until the job has published it."""
     name: str = ""
     has_started: bool = False
-    is_fifo: bool = False
-    """Whether the job comes from a release without priorities, and so decides by `find_wait_reason`."""
     is_shared: bool = False
     """Whether the job runs beside the endpoints without reserving anything; see `SHARED_VARIABLE`."""
     had_turn: bool = False
     """Whether the job resumes a lost job that had already left the queue."""
     was_preempted: bool = False
     """Whether the job has given its resources to an endpoint after its turn had come."""
-    can_reclaim: bool = True
-    """Whether the job's release knows backfill. A job of an earlier release would wait for the jobs that pass it."""
     passed: frozenset[str] = frozenset()
     """The ids of the jobs that this started job has passed by backfill, and gives way to."""
 
     @property
     def is_endpoint(self) -> bool:
         return self.request is not None and self.request.parts > 0
-
-    @property
-    def knows_backfill(self) -> bool:
-        return self.can_reclaim and not self.is_fifo and self.request is not None
 
     @property
     def can_give_way(self) -> bool:
@@ -118,25 +106,15 @@ def is_coming_back(job: QueuedJob, state: QueueState) -> bool:
 
 
 def infer_starts(state: QueueState) -> QueueState:
-    """Returns `state` with each optional GPU resolved, and with the jobs that must have started marked as started. A
-    FIFO job, or the job of a deployed endpoint, may have started without saying so."""
+    """Returns `state` with each optional GPU resolved, and with the job of each deployed endpoint marked as started,
+    which it may have done without saying so."""
     jobs = []
-    for index, job in enumerate(state.jobs):
+    for job in state.jobs:
         job = resolve_gpus(job, state)
-        if not job.has_started:
-            has_left_queue = job.is_fifo and _passes_fifo_rule(job, state.jobs[:index], state)
-            if has_left_queue or is_deployed(job, state):
-                job = replace(job, has_started=True)
+        if is_deployed(job, state):
+            job = replace(job, has_started=True)
         jobs.append(job)
     return replace(state, jobs=tuple(jobs))
-
-
-def _passes_fifo_rule(job: QueuedJob, older: Sequence[QueuedJob], state: QueueState) -> bool:
-    """Whether `job`, from a release without priorities, decides to start while the `older` jobs are unfinished."""
-    if job.is_shared:
-        older = [other for other in older if not other.is_endpoint]
-    requests = [other.request for other in older]
-    return job.request is not None and find_wait_reason(job.request, requests, state.get_cluster(job)) is None
 
 
 def make_capacity(state: QueueState, job: QueuedJob) -> Capacity:
@@ -153,8 +131,8 @@ def resolve_cores(job: QueuedJob, capacity: Capacity) -> ResourceRequest:
     if request.cpus is not None:
         return request
 
-    # Replicas, and the jobs of older releases, take their share of whole nodes, whatever else runs there.
-    if job.is_endpoint or job.is_fifo:
+    # Replicas take their share of whole nodes, whatever else runs there.
+    if job.is_endpoint:
         return replace(request, cpus=count_cores(request, capacity.nodes))
     return replace(request, cpus=capacity.choose_cores(request))
 
@@ -162,26 +140,23 @@ def resolve_cores(job: QueuedJob, capacity: Capacity) -> ResourceRequest:
 def line_up(state: QueueState) -> list[QueuedJob]:
     """Returns the waiting jobs that will get their turn, in the order of their turns."""
     reserved = Capacity(state.cluster, list_endpoints(state))
-    permanent: list[QueuedJob] = []  # the jobs so far that do not end by themselves
     endpoints: list[QueuedJob] = []
     line: list[QueuedJob] = []
     movable: list[QueuedJob] = []  # the jobs behind the last job whose place is fixed
 
     for job in state.jobs:
         if job.has_started:
-            if job.is_endpoint:
-                permanent.append(job)
             continue
         if job.request is not None and not job.request.workers:  # it needs nothing, so nobody waits for it
             continue
 
         capacity = Capacity(state.get_cluster(job)) if job.is_shared else reserved
-        waits_for_good = job.is_fifo and not _passes_fifo_rule(job, permanent, state)
-        if waits_for_good or not capacity.can_fit(resolve_cores(job, capacity)):
-            permanent.append(job)
-        elif job.is_endpoint and job.knows_backfill:  # that of an earlier release waits for the jobs before it
+        if not capacity.can_fit(resolve_cores(job, capacity)):
+            continue
+
+        if job.is_endpoint:
             endpoints.append(job)
-        elif job.is_fifo or job.request is None:  # it waits for all older jobs, or its priority is not known yet
+        elif job.request is None:  # its priority is not known yet, so no job may move past it
             line += [*_sort_by_priority(movable), job]
             movable = []
         else:
@@ -197,8 +172,7 @@ def _sort_by_priority(jobs: Sequence[QueuedJob]) -> list[QueuedJob]:
     """
 
     def rank(job: QueuedJob) -> tuple[int, ...]:
-        # A preemption must never move a job back. Earlier releases would still see the job in its old place, and would
-        # wait for it while it waits for them.
+        # A job that has had its turn keeps that rank after a preemption, which must never move a job back.
         if job.had_turn:
             return 0, not job.is_endpoint
         priority = job.request.priority if job.request else 0

@@ -194,19 +194,6 @@ def grant_claims(usage: Usage, cluster: Cluster) -> Grants:
     return grants
 
 
-def choose_preemptions(
-    pending: Sequence[PendingReplica],
-    leases: Sequence[Lease],
-    free: Mapping[str, NodeSpec],
-    cluster: Cluster,
-    *,
-    now_s: float,
-) -> list[Preemption]:
-    """The leases that must end now for the waiting replicas alone, as `grant_claims` chooses them."""
-    in_order = sorted(pending, key=lambda replica: (replica.rank, replica.since_s, replica.endpoint))
-    return grant_claims(Usage(in_order, leases, free, now_s), cluster).preemptions
-
-
 def may_take(claim: PendingClaim, lease: Lease) -> bool:
     """Whether `lease` gives way to `claim`. A job takes only borrowed trials, and the jobs that have passed it."""
     if claim.rank == Rank.JOB:

@@ -19,9 +19,8 @@ SHARED = "shared"
 has nothing to do with the `Placement` of that name."""
 _METADATA_KEYS = {"workers": "workers", "max_workers": "most", "cpus": "cpus", "gpus": "gpus", "parts": "parts"}
 """The fields of a request that have a metadata key of their own, with that key. The others share the key `hardware`.
-Job records store the keys and other releases read them, so a key stays when its field is renamed."""
+Job records store the keys, so a key stays when its field is renamed."""
 PRIORITY_KEY = PREFIX + "priority"
-"""This key is always written. A request without it comes from a release whose jobs wait first in, first out."""
 HAD_TURN_KEY = PREFIX + "had_turn"
 """Marks a submission that resumes a job which had left the queue when it was lost."""
 OPTIONAL_GPU_KEY = PREFIX + "optional_gpu"
@@ -313,7 +312,7 @@ def find_wait_reason(
 ) -> WaitReason | None:
     """Returns why `request` must wait in a first-in, first-out queue, or None if it may start.
 
-    Jobs of releases without priorities decide by this rule, and the queue relies on knowing what they will do.
+    An endpoint uses this rule to find which of its models' replicas fit together.
 
     Args:
         request: The request of the waiting job.

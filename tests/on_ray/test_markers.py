@@ -9,7 +9,7 @@ import pytest
 
 from lmray.launcher.records import PREEMPTED_KEY
 from lmray.on_ray.jobs import queue
-from lmray.on_ray.markers import PREEMPTED_FILE, RECLAIMS_FILE, STARTED_FILE, JobMarkers
+from lmray.on_ray.markers import PREEMPTED_FILE, STARTED_FILE, JobMarkers
 from lmray.on_ray.queue_state import QueueReader
 from lmray.scheduling.admission import QueuedJob
 from lmray.scheduling.queue import Cluster, ResourceRequest
@@ -39,9 +39,6 @@ def test_a_job_that_backfills_is_seen_with_the_jobs_that_it_passed(tmp_path):
     position = queue.QueuePosition(
         QueuedJob("small", small), read, lambda is_set: markers.set(STARTED_FILE, is_set), markers=markers
     )
-    assert position.check() is not None, "`large` is of an earlier release"
-
-    JobMarkers("large", tmp_path).set(RECLAIMS_FILE, True)
     JobMarkers("running", tmp_path).set_workers(1)
     assert position.check() is None
     assert [(job.request.workers, job.passed) for job in read().jobs] == [(1, set()), (4, set()), (1, {"large"})]

@@ -39,10 +39,9 @@ from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.on_ray.cluster_state import LOG_FILE, RECORD_FILE
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
-from lmray.on_ray.markers import PREEMPTED_FILE, RECLAIMS_FILE, STARTED_FILE, JobMarkers
+from lmray.on_ray.markers import PREEMPTED_FILE, STARTED_FILE, JobMarkers
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch
-from lmray.on_ray.queue_state import RESPONSE_TIMEOUT_S as RESPONSE_TIMEOUT_S
 from lmray.on_ray.worker_logs import WORKERS_FILE, WORKERS_VARIABLE
 from lmray.scheduling.admission import NO_NODES_PREFIX, QueuedJob, QueueState, Turn, find_turn
 from lmray.scheduling.queue import (
@@ -180,7 +179,6 @@ def wait_in_queue(
     has_had_front = markers.has(PREEMPTED_FILE)
     is_at_front = has_had_front or (PREEMPTED_KEY in current.metadata and not markers.has_passed())
     markers.set(PREEMPTED_FILE, is_at_front)
-    markers.set(RECLAIMS_FILE, True)
     markers.set(STARTED_FILE, False)
     markers.set_passed(())
 

@@ -8,9 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lmray.on_ray.jobs.queue import QueuePosition
-from lmray.scheduling.admission import QueuedJob, QueueState, find_wait
+from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.endpoints import Blockage, Endpoint, Replica
-from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, find_wait_reason
+from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
+from tests.unit.scheduling.waits import find_wait
 
 CLUSTER = Cluster((NodeSpec(4),))
 CHAT = Endpoint("chat", (Replica(ResourceRequest(1, 1, 1)),), spare=ResourceRequest(1, 1, 1))
@@ -55,11 +56,7 @@ class World:
             self.jobs[job.id] = replace(job, has_started=has_started)
 
         self._deciding.add(job.id)
-        if job.is_fifo:  # as released, so without a mark
-            older = [other.request for other in poll().jobs if int(other.id) < int(job.id)]
-            may_start = find_wait_reason(job.request, older, CLUSTER) is None
-        else:
-            may_start = QueuePosition(job, poll, mark).check() is None
+        may_start = QueuePosition(job, poll, mark).check() is None
         self._deciding.remove(job.id)
 
         if may_start:
@@ -97,9 +94,8 @@ class World:
 
 
 def to_job(cpus, priority=0, kind="job", had_turn=False):
-    request = ResourceRequest(1, 1, cpus, parts=2 * ("endpoint" in kind), priority=0 if "old" in kind else priority)
-    is_fifo = "old" in kind
-    return QueuedJob("", request, is_fifo=is_fifo, is_shared=kind == "shared", had_turn=had_turn and not is_fifo)
+    request = ResourceRequest(1, 1, cpus, parts=2 * ("endpoint" in kind), priority=priority)
+    return QueuedJob("", request, is_shared=kind == "shared", had_turn=had_turn)
 
 
 JOBS = st.lists(st.builds(to_job, st.integers(1, 4), PRIORITIES, had_turn=st.booleans()), min_size=2, max_size=5)
@@ -127,13 +123,13 @@ def test_jobs_that_wait_together_start_by_priority_and_then_by_age(priorities):
     assert [int(id) for id in world.order] == sorted(range(len(priorities)), key=lambda index: -priorities[index])
 
 
-KINDS = st.sampled_from(["job", "job", "job", "old", "old", "endpoint", "old endpoint", "shared"])
+KINDS = st.sampled_from(["job", "job", "job", "endpoint", "shared"])
 MIXED_JOBS = st.builds(to_job, st.none() | st.integers(1, 4), PRIORITIES, KINDS, st.booleans())
 
 
 @settings(max_examples=150)
 @given(st.lists(MIXED_JOBS, min_size=2, max_size=6), CHOICES)
-def test_no_mix_of_releases_and_kinds_leaves_a_job_waiting_for_another(jobs, choices):
+def test_no_mix_of_kinds_leaves_a_job_waiting_for_another(jobs, choices):
     world = World(jobs, choices).run()
     for job in world.list_waiting():
-        assert job.is_fifo or isinstance(find_wait(job, world.get_state()), Blockage)
+        assert isinstance(find_wait(job, world.get_state()), Blockage)

@@ -13,11 +13,10 @@ from lmray.on_ray.cluster_state import NODES_PATH, UNFINISHED_JOBS_PATH
 from lmray.on_ray.jobs import ray_queue
 from lmray.on_ray.queue_state import GROUPS_PATH, MODELS_KEY, SERVE_PATH, QueueReader, parse_endpoints
 from lmray.scheduling.endpoints import Blockage
-from lmray.scheduling.queue import HAD_TURN_KEY, PRIORITY_KEY, SHARED_VARIABLE, Cluster, ResourceRequest
+from lmray.scheduling.queue import HAD_TURN_KEY, SHARED_VARIABLE, Cluster, ResourceRequest
 
 ONE = ResourceRequest(1, 1, 1)
 URGENT = ResourceRequest(1, 1, 1, priority=3)
-RELEASED = {key: value for key, value in ONE.to_metadata().items() if key != PRIORITY_KEY}
 
 
 def to_response(rows):
@@ -58,22 +57,17 @@ def test_each_job_is_known_with_its_priority_and_whether_it_runs():
     dashboard = Dashboard()
     dashboard.submit("running", ONE.to_metadata())
     dashboard.submit("plain", {})
-    dashboard.submit("old", RELEASED)
-    dashboard.submit("old-waiting", RELEASED)
     dashboard.submit("unread", {})
     dashboard.submit("lost", ONE.to_metadata(), driver_node_id="gone", runtime_env={"env_vars": {SHARED_VARIABLE: "1"}})
     dashboard.submit(None, {})
     dashboard.markers = ["running", "unread"]
     dashboard.records["plain"] = JobRecord("plain", 0.0, resources=URGENT.to_metadata())
-    dashboard.records["old"] = JobRecord("old", 0.0, attempts=(DriverAttempt(1.0),))
 
-    assert [(job.id, job.request, job.has_started, job.is_fifo, job.is_shared) for job in dashboard.read().jobs] == [
-        ("running", ONE, True, False, False),
-        ("plain", URGENT, False, False, False),
-        ("old", ONE, True, True, False),
-        ("old-waiting", ONE, False, True, False),
-        ("unread", None, True, False, False),
-        ("lost", ONE, False, False, True),
+    assert [(job.id, job.request, job.has_started, job.is_shared) for job in dashboard.read().jobs] == [
+        ("running", ONE, True, False),
+        ("plain", URGENT, False, False),
+        ("unread", None, True, False),
+        ("lost", ONE, False, True),
     ]
 
 

@@ -17,7 +17,7 @@ from lmray.launcher.records import encode_record
 from lmray.launcher.state import JobRecord, Waiting
 from lmray.launcher.supervisor import ChildOutcome, _Monitor
 from lmray.launcher.tracker import JobTracker
-from lmray.on_ray.cluster_state import add_published_metadata, is_autoscaled, list_requests_ahead, parse_nodes
+from lmray.on_ray.cluster_state import add_published_metadata, is_autoscaled, list_unfinished, parse_nodes, read_request
 from lmray.on_ray.jobs import queue
 from lmray.on_ray.jobs.queue import MAX_PAUSE_S, NODE_TIMEOUT_S, QueuePosition, await_turn, get_current_submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
@@ -98,7 +98,11 @@ def record(id, at_ms=0, status="RUNNING", needs=ONE, entrypoint="exec python -m 
     return facts | {"entrypoint": entrypoint}
 
 
-def test_jobs_ahead_are_earlier_and_unfinished():
+def read_requests(records, now_ms):
+    return [read_request(job, now_ms) for job in list_unfinished(records)]
+
+
+def test_the_queue_has_the_unfinished_submissions_oldest_first():
     records = [
         record("later", 30),
         record("b", 20, needs=TWO),
@@ -107,8 +111,7 @@ def test_jobs_ahead_are_earlier_and_unfinished():
         record("own", 20),
         {"submission_id": None, "start_time": 5, "status": "RUNNING", "metadata": {}, "entrypoint": ""},
     ]
-    assert list_requests_ahead("own", records, now_ms=100) == [ONE, TWO]
-    assert list_requests_ahead("a", records, now_ms=100) == []
+    assert [job["submission_id"] for job in list_unfinished(records)] == ["a", "b", "own", "later"]
 
 
 def test_job_beside_an_endpoint_is_told_so_and_waits_without_limit(wait):
@@ -155,9 +158,9 @@ def test_only_a_single_machine_without_gpus_to_share_out_is_shared_by_default():
 
 def test_plain_submission_has_time_to_publish_its_request():
     plain = {"needs": None, "entrypoint": "python jobs/run.py configs/train/demo.yaml"}
-    records = [record("plain", **plain), record("other", needs=None, entrypoint="python x.py"), record("own", 1)]
-    assert list_requests_ahead("own", records, now_ms=1000) == [ResourceRequest(), None]
-    assert list_requests_ahead("own", records, now_ms=10**6) == [ResourceRequest(), ResourceRequest()]
+    records = [record("plain", **plain), record("other", needs=None, entrypoint="python x.py")]
+    assert read_requests(records, now_ms=1000) == [ResourceRequest(), None]
+    assert read_requests(records, now_ms=10**6) == [ResourceRequest(), ResourceRequest()]
 
 
 def test_published_records_complete_plain_jobs_and_updated_endpoints():
@@ -173,9 +176,9 @@ def test_published_records_complete_plain_jobs_and_updated_endpoints():
         return encode_record(JobRecord(id, 0.0, kind=kind, name="n", resources=TWO.to_metadata()))
 
     for _ in range(2):
-        assert list_requests_ahead("own", add_published_metadata(jobs, fetch, known), now_ms=1) == [TWO, TWO, ONE]
+        assert read_requests(add_published_metadata(jobs, fetch, known), now_ms=1) == [TWO, TWO, ONE]
     assert fetched == ["plain", "endpoint", "endpoint"], "only an endpoint's request can change"
-    assert list_requests_ahead("own", add_published_metadata(jobs, lambda path: "404"), now_ms=1) == [ONE, None, ONE]
+    assert read_requests(add_published_metadata(jobs, lambda path: "404"), now_ms=1) == [ONE, None, ONE]
 
 
 def test_wait_reaches_the_record():

@@ -11,10 +11,11 @@ from lmray.errors import CapacityError
 from lmray.job import load
 from lmray.on_ray.cluster_state import to_node_spec
 from lmray.on_ray.jobs.queue import check_fits
-from lmray.scheduling.admission import QueuedJob, QueueState, count_max_drivers, find_wait
+from lmray.scheduling.admission import QueuedJob, QueueState, count_max_drivers
 from lmray.scheduling.queue import Cluster, ResourceRequest
 from tests.architecture.source import ROOT
 from tests.unit.cluster.manifests import KUBERAY, WITH_RAY, bytes_of, clusters, composed
+from tests.unit.scheduling.waits import find_wait
 
 
 def to_node(group):

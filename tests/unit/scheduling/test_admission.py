@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.scheduling.admission import QueuedJob, QueueState, find_wait, is_skipped
+from lmray.scheduling.admission import QueuedJob, QueueState, is_skipped
 from lmray.scheduling.endpoints import NODE_ID_LABEL, Blockage, Capacity, Endpoint, Replica
 from lmray.scheduling.queue import Cluster, FreeResources, NodeSpec, ResourceRequest, count_cores
+from tests.unit.scheduling.waits import find_wait
 
 FOUR = Cluster((NodeSpec(4),))
 
@@ -129,20 +130,6 @@ def test_priority_does_not_pass_a_job_whose_own_is_not_known_yet():
     jobs = job("first", 1), QueuedJob("plain", None), job("urgent", 1, priority=1)
     assert find_wait(jobs[2], QueueState(jobs, FOUR)) is not None
     assert find_wait(jobs[0], QueueState(jobs, FOUR)) is None
-
-
-def test_jobs_of_older_releases_are_understood():
-    urgent = job("urgent", 4, priority=1)
-    old = job("old", 4, is_fifo=True)
-    assert find_wait(urgent, QueueState((old, urgent), FOUR)) is not None, "nothing was ahead of it, so it runs"
-
-    first = job("first", 4, priority=-1)
-    state = QueueState((first, old, urgent), FOUR)
-    assert find_wait(first, state) is None and find_wait(urgent, state) is not None, "it waits for `first`"
-
-    chat, small = job("chat", 1, parts=1, is_fifo=True), job("small", 3)
-    stuck = job("whole", None, is_fifo=True), job("behind", 1, is_fifo=True)
-    assert find_wait(small, QueueState((chat, *stuck, small), FOUR)) is None, "they wait for the endpoint to end"
 
 
 def test_shared_job_waits_for_jobs_but_not_for_endpoints_or_jobs_that_they_block():

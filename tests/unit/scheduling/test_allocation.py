@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from lmray.scheduling.admission import Turn, find_turn, find_wait
+from lmray.scheduling.admission import Turn, find_turn
 from lmray.scheduling.allocation import DRIVER_BYTES, HEAD_RESERVE_BYTES, allocate
 from lmray.scheduling.endpoints import Endpoint, Replica
 from lmray.scheduling.line import QueueState
@@ -20,6 +20,7 @@ from lmray.scheduling.preemption import (
 )
 from lmray.scheduling.queue import Cluster, NodeSpec
 from tests.unit.scheduling.test_preemption import NODE, NOW_S, ONE_NODE, choose, job, lease, make_state, worker
+from tests.unit.scheduling.waits import find_wait
 
 AWAKE = [Replica(worker(), "a")]
 
@@ -73,20 +74,17 @@ def test_only_a_minimum_ends_an_exemption_and_does_so_before_it_stops_a_replica(
     assert list_victims(decide([replica(Rank.FIRST)], leases[:1])) == []
 
 
-def test_a_new_endpoint_leads_the_line_unless_it_is_of_an_earlier_release():
+def test_a_new_endpoint_leads_the_line():
     jobs = job("small", 1, has_started=True), job("large", 8, priority=9)
     endpoint = job("new", 1, parts=1)
     assert find_wait(endpoint, make_state(*jobs)) is None
-
-    old = replace(endpoint, can_reclaim=False)
-    assert find_wait(job("next", 7), make_state(jobs[0], job("next", 7), old)) is None, "`old` waits for it"
 
 
 def test_only_a_preemptible_job_backfills_and_only_past_jobs_that_take_their_room_back():
     large, small = job("large", 8), job("small", 1, is_preemptible=True)
     assert find_turn(small, make_state(large, extra=AWAKE)) == Turn(frozenset({"large"}))
     assert "behind job large" in str(find_wait(job("small", 1), make_state(large, extra=AWAKE)))
-    assert find_wait(small, make_state(replace(large, can_reclaim=False), extra=AWAKE)) is not None
+    assert find_wait(small, make_state(replace(large, request=None), extra=AWAKE)) is not None
 
 
 def test_no_job_backfills_past_a_shared_job_which_would_start_on_the_same_gpus():

@@ -16,11 +16,12 @@ from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray import auto_gpus
 from lmray.on_ray.cluster_state import to_node_spec
 from lmray.on_ray.jobs.queue import QueuePosition
-from lmray.scheduling.admission import QueuedJob, QueueState, find_wait
+from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.endpoints import Endpoint, Replica
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, explain_misfit, parse_request
 from lmray.scheduling.resources.capacity import choose_cpus_per_worker
 from tests.architecture.source import ROOT
+from tests.unit.scheduling.waits import find_wait
 
 GIB = 2**30
 NODE = NodeSpec(96, 8, 1000 * GIB, "H100")

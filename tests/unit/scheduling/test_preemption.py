@@ -7,10 +7,11 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.scheduling.admission import QueuedJob, QueueState, find_wait, share_idle_room
+from lmray.scheduling.admission import QueuedJob, QueueState, share_idle_room
 from lmray.scheduling.endpoints import NODE_ID_LABEL, Endpoint, Replica
-from lmray.scheduling.preemption import NODE_WAIT_S, Lease, PendingReplica, choose_preemptions, compute_save_deadline_s
+from lmray.scheduling.preemption import NODE_WAIT_S, Lease, PendingReplica, Usage, compute_save_deadline_s, grant_claims
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, parse_request
+from tests.unit.scheduling.waits import find_wait
 
 NOW_S = 10_000.0
 NODE = NodeSpec(64, 8)
@@ -29,7 +30,7 @@ def lease(id, kind, node_ids, *, job_id=None, start_cost_s=60.0, **facts):
 def choose(leases, *requests, free=None, cluster=None, waited_s=0.0):
     free = {"a": NodeSpec(8), "b": NodeSpec(8)} | (free or {})
     pending = [PendingReplica("chat", request, NOW_S - waited_s) for request in requests]
-    chosen = choose_preemptions(pending, leases, free, cluster or Cluster((NODE, NODE)), now_s=NOW_S)
+    chosen = grant_claims(Usage(pending, leases, free, NOW_S), cluster or Cluster((NODE, NODE))).preemptions
     return sorted(preemption.lease.id for preemption in chosen)
 
 
@@ -164,10 +165,10 @@ def test_preempted_job_waits_at_the_front_of_its_priority():
     assert list_startable(preempted, job("urgent", 8, priority=1)) == ["urgent"]
 
 
-def test_preempted_job_never_waits_for_a_job_of_an_earlier_release_that_waits_for_it():
+def test_a_preemption_never_moves_a_resumed_job_back():
     resumed = replace(job("resumed", 8), had_turn=True)
     for other in (job("other", 8, priority=1), replace(job("other", 8), had_turn=True)):
-        assert list_startable(resumed, other) == ["resumed"], "as an earlier release sees the line"
+        assert list_startable(resumed, other) == ["resumed"]
         assert list_startable(replace(resumed, was_preempted=True), other) == ["resumed"]
 
 
