@@ -2,7 +2,7 @@
 
 The command line prints an error and exits with its `exit_code`: 1 if the job failed, 2 if the input is invalid. Errors
 cross process boundaries (Ray pickles them), so each can be rebuilt from its fields. Between a cluster and its client,
-which may have different releases, they travel as JSON: see `encode_error`.
+and in a job's record, they are JSON: see `encode_error`.
 """
 
 from __future__ import annotations
@@ -198,7 +198,7 @@ def _rebuild_forwarded(cls: type[LmrayError], fields: dict) -> LmrayError:
 
 
 def encode_error(error: LmrayError) -> dict[str, Any]:
-    """Returns `error` as JSON. Other releases read these keys, so a key may be added, and none may change."""
+    """Returns `error` as JSON. Job records store these keys, so a key may be added, and none may change."""
     names = [cls.__name__ for cls in type(error).__mro__ if _is_own_class(cls)]
     encoded: dict[str, Any] = {
         "type": names[0],

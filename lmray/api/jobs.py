@@ -184,8 +184,6 @@ def run(
     reload_job: Callable[[], Job] | None = None,
     restart: bool = False,
     download: bool = True,
-    again: Callable[[], Job] | None = None,
-    anew: bool = False,
 ) -> JobResult:
     """Runs a job to its end, on the cluster at `RAY_ADDRESS` or else on this machine.
 
@@ -198,8 +196,6 @@ def run(
         restart: Archive an earlier run of this name, and start from scratch.
         download: If the store is a bucket, fetch the trained weights, so that the folder named in the result's
             `details` is complete on this machine.
-        again: The former name of `reload_job`.
-        anew: The former name of `restart`.
 
     Returns:
         The job's result. An interrupted training saves a checkpoint and returns the status `stopped`. The same call
@@ -214,9 +210,7 @@ def run(
     job, tables = _read_job_with_tables(job)
     location = Location.here(job.storage)
     with suspend_event_loop(), reword_errors(partial(_name_rows, tables=tables)):
-        result = run_job(
-            job, progress=progress, reload_job=reload_job or again, restart=restart or anew, download=download
-        )
+        result = run_job(job, progress=progress, reload_job=reload_job, restart=restart, download=download)
     return JobResult.from_result(result, location)
 
 
@@ -228,7 +222,6 @@ def submit(
     retries: int = DEFAULT_RETRIES,
     upload: bool = False,
     runtime_env: RuntimeEnvSource | None = None,
-    anew: bool = False,
 ) -> SubmittedJob:
     """Queues a job on a cluster, without waiting for the job to run.
 
@@ -242,7 +235,6 @@ def submit(
             are sent even without `upload`.
         runtime_env: A Ray runtime environment with the packages or the image to run in, or the path of its YAML file.
             The default is `$LMRAY_RUNTIME_ENV`, else the environment that `lmray connect` saved.
-        anew: The former name of `restart`.
 
     Returns:
         The new submission or, if the same job is already waiting or running, its active submission.
@@ -260,7 +252,7 @@ def submit(
     address = find_target("cluster", address=address).address
     with suspend_event_loop():
         queued = submit_job(
-            job, address=address, restart=restart or anew, retries=retries, upload=upload, runtime_env=runtime_env
+            job, address=address, restart=restart, retries=retries, upload=upload, runtime_env=runtime_env
         )
         warn_of_other_version(queued.client)
     location = Location(queued.client.get_address(), make_absolute(job.storage) if job.storage else None)

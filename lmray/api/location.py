@@ -101,8 +101,7 @@ class Location:
             return f"{found}, which cannot be compared with the saved cluster's: {error.found}; {hint}"
 
         shown = json.loads(reply["stdout"])
-        # A cluster with an earlier release knows only the first registration.
-        if shown["id"] == local.id or registered <= shown.get("registered", shown["created"]):
+        if shown["id"] == local.id or registered <= shown["registered"]:
             return None
         return f"{found}, which is newer than the saved cluster's {name}@{shown['id'][:12]}; {hint}"
 

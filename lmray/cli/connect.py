@@ -159,8 +159,7 @@ def _print_cluster(cluster: SavedCluster, facts: Mapping[str, Any], *, as_json: 
         lines["GPUs"] = f"{facts['gpus']:g}"
         if facts["may_have_gpus"] and not facts["gpus"]:
             lines["GPUs"] += ", until the autoscaler adds some"
-        if "is_autoscaled" in facts:  # an earlier release on the cluster does not say
-            lines["size"] = "autoscaled" if facts["is_autoscaled"] else "fixed"
+        lines["size"] = "autoscaled" if facts["is_autoscaled"] else "fixed"
     lines["token file"] = cluster.token_file or "-"
     lines["runtime env"] = cluster.runtime_env or "-"
     if cluster.ca_bundle:

@@ -149,7 +149,7 @@ def logs(
 
     text = read_log(_open_store(store), job)
     if text is None:
-        found = "has no log in the store: it has printed nothing yet, or an earlier release ran it"
+        found = "has no log in the store: it has printed nothing yet, or its log was not stored"
         raise ConfigError(f"job `{job.id}`", found, hint=f"`lmray jobs status {job.id}` shows its state")
     typer.echo(text, nl=False, err=follow)
     if not job.has_ended:
@@ -344,7 +344,7 @@ def _print_worker_logs(job: Run | JobRecord) -> None:
     node_id = job.info().driver_node_id
     places = [] if node_id is None else fetch_workers(job.id, node_id, fetch)
     if places is None:
-        raise RemoteError(where, "its workers are unknown: its node is gone, or an earlier release ran it", hint=hint)
+        raise RemoteError(where, "its workers are unknown: its node is gone, or it has not listed them", hint=hint)
     if not places:
         print_stderr(f"note: job {job.id} has started no worker; `lmray endpoints logs` shows an endpoint's replicas")
 
@@ -467,7 +467,7 @@ def _format_status(row: dict[str, Any]) -> str:
     if row["state"] != "failed" or has_error:
         hidden.add("message")
     if row["waits"]:
-        hidden.add("waits" if row.get("preempted_by") else "why")  # a cluster with an earlier release has no such key
+        hidden.add("waits" if row["preempted_by"] else "why")
 
     facts = {"id": row["id"], "state": row["state"]} | row | {"lmray": row["lmray_version"]}
     facts["gpus"] = _format_gpus(row["gpus"])
@@ -481,6 +481,6 @@ def _format_status(row: dict[str, Any]) -> str:
 def _format_attempt(number: int, attempt: dict[str, Any]) -> str:
     start = "" if attempt["resumed_step"] is None else f", from step {attempt['resumed_step']}"
     end = attempt["cause"] or ("is running" if attempt["ended_at"] is None else "has ended")
-    if failure := attempt.get("worker_failure"):  # a cluster with an earlier release has no such key
+    if failure := attempt["worker_failure"]:
         end += f"; last failure of a worker: {failure}"
     return f"attempt  {number}{start}: {end}"

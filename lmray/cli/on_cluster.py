@@ -3,7 +3,6 @@ reply into the job's log. `lmray.on_ray.jobs.command` reads it there."""
 
 from __future__ import annotations
 
-import base64
 import io
 import json
 import os
@@ -27,15 +26,12 @@ Reply = dict[str, Any]
 
 
 def answer(arguments: Sequence[str], send: Callable[[Reply], None] = lambda reply: None) -> Reply:
-    """Runs the command, and passes its reply to `send`. The reply has its exit code, its stdout, the files that the
-    client expects, and the error or the question at which it ended, if any."""
+    """Runs the command, and passes its reply to `send`. The reply has its exit code, its stdout, a parcel of the files
+    that the client expects, and the error or the question at which it ended, if any."""
     if DESTINATION_VARIABLE in os.environ:
         return _answer_with_parcel(arguments, send)
 
     reply = _run(arguments)
-    for path in _list_outputs():  # for a client of an earlier release
-        reply["files"][path.name] = base64.b64encode(path.read_bytes()).decode()
-        path.unlink()
     send(reply)
     return reply
 
@@ -100,7 +96,6 @@ def _run(arguments: Sequence[str]) -> Reply:
         "exit_code": exit_code,
         "stdout": stdout.getvalue(),
         "error": encoded_error,
-        "files": {},
         "question": client.question,
         "declined": client.declined,
     }

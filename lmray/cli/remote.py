@@ -5,7 +5,6 @@ So a laptop needs neither the store's file system nor its credentials, and a com
 
 from __future__ import annotations
 
-import base64
 import functools
 import inspect
 import json
@@ -232,7 +231,7 @@ def _execute_confirmed(
     reply = _execute(arguments, address, transfer, confirmed=None)
     # A command that needs a confirmation ends at its question. Run again, it goes on if the question is the same.
     while reply["question"] is not None:
-        confirm(reply["question"], declined=reply.get("declined", "nothing was removed"))
+        confirm(reply["question"], declined=reply["declined"])
         reply = _execute(arguments, address, transfer, confirmed=reply["question"])
     return reply
 
@@ -245,12 +244,9 @@ def _write_outputs(reply: Mapping[str, Any], address: str | None, outputs: Mappi
         if "parcel" in reply:
             receive_files(reply["parcel"], address, Path(folder))
         for name, path in outputs.items():
-            if Path(folder, name).is_file():
-                write_atomic(path, Path(folder, name).read_bytes())
-            elif name in reply["files"]:  # from an image with an earlier release
-                write_atomic(path, base64.b64decode(reply["files"][name]))
-            else:
+            if not Path(folder, name).is_file():
                 continue
+            write_atomic(path, Path(folder, name).read_bytes())
             if str(path) != name:  # the command's own messages have only the name
                 print_stderr(f"note: {name} was downloaded to {path}")
 
@@ -321,7 +317,7 @@ def _place_files(values: Mapping[str, Any], paths: Paths, transfer: Transfer) ->
         transfer.folder = values[paths.downloaded]
         transfer.overwrites = values["force"]
     if paths.exported is not None and values[paths.exported] is not None:
-        # The option is not sent along: the cluster has no use for it, and an earlier release would refuse it.
+        # The option is not sent along: the cluster has no use for it.
         transfer.folder = _choose_export_folder(values[paths.exported], download=placed.pop("download"))
     return placed
 

@@ -47,9 +47,7 @@ if TYPE_CHECKING:
     from lmray.on_ray.jobs.queue import Submission
 
 ConfigArgument = Annotated[str, typer.Argument(metavar="CONFIG", help="A job file.")]
-RestartOption = Annotated[
-    bool, typer.Option("--restart", "--anew", help="Start from scratch and archive the earlier run.")
-]
+RestartOption = Annotated[bool, typer.Option("--restart", help="Start from scratch and archive the earlier run.")]
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by Ray in the entrypoint of a submission."""
 EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
@@ -256,10 +254,9 @@ def run_to_completion(job: Job, *, reload_job: Callable[[], Job] | None = None, 
     """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result. The result has the warnings of the run."""
     from lmray.api.runner.run import run as launch
 
-    options: dict[str, Any] = {"restart": True} if restart else {}
     try:
         with _collect_warnings() as warnings:
-            result = launch(job, reload_job=reload_job, download=False, **options)
+            result = launch(job, reload_job=reload_job, restart=restart, download=False)
     except KeyboardInterrupt:
         return make_stopped_result(job)
     except RuntimeError as error:

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 from lmray.errors import ConfigError
 from lmray.launcher.records import list_record_keys, mark_lost, read_records, select_record_keys
-from lmray.launcher.resumption import select_lost, skip_abandoned_copy
+from lmray.launcher.resumption import skip_abandoned_copy
 from lmray.launcher.state import JobRecord, explain
 from lmray.scheduling.queue import parse_request
 from lmray.store.audit.log import ACTOR_VARIABLE
@@ -62,15 +62,6 @@ def read_stored_jobs(store: Store, *, limit: int | None) -> tuple[list[JobRecord
     keys = list_record_keys(store)
     num_older = max(0, len(keys) - limit) if limit else 0
     return read_records(store, keys[num_older:]), num_older
-
-
-def list_resumable(store: Store) -> list[JobRecord]:
-    """Reads all records, and returns the jobs that `lmray jobs resume --lost` would resume.
-
-    The records and files of these jobs must stay. Delete other records oldest first: without its successor's record, a
-    lost job would be resumed twice.
-    """
-    return select_lost(read_records(store, list_record_keys(store)))
 
 
 def find_stored_job(store: Store, id: str, *, since: float | None = None) -> JobRecord | None:
@@ -207,7 +198,7 @@ def _get_submitter(info: SubmissionInfo | None) -> str | None:
 def _make_row(record: JobRecord | None, info: SubmissionInfo | None) -> dict[str, Any]:
     """Builds a job's row in the list, with None for each unknown value.
 
-    `state` is the word that people read. `status` is Ray's coarser word, which released programs read.
+    `state` is the word that people read. `status` is Ray's coarser word, for scripts.
     """
     if info is None:
         assert record is not None

@@ -107,9 +107,9 @@ def get_record_key(record: JobRecord) -> str:
     return f"{FOLDER}/{get_record_name(record)}.json"
 
 
-def list_record_keys(store: Store, id_prefix: str = "") -> list[str]:
-    """Returns the keys of the records whose job id may start with `id_prefix`, oldest first."""
-    return select_record_keys(store.list(FOLDER), id_prefix)
+def list_record_keys(store: Store) -> list[str]:
+    """Returns the keys of the records, oldest first."""
+    return list(store.list(FOLDER))
 
 
 def select_record_keys(keys: Sequence[str], id_prefix: str, *, is_exact: bool = False) -> list[str]:

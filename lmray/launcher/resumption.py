@@ -37,9 +37,7 @@ def get_work(kind: str, name: str) -> ResumeKey:
     return ResumeKey(is_endpoint=kind == "serve", name=name)
 
 
-def find_successor(
-    record: JobRecord, others: Iterable[JobRecord], *, skip_failed: bool = False, passes_failed: bool = False
-) -> JobRecord | None:
+def find_successor(record: JobRecord, others: Iterable[JobRecord], *, skip_failed: bool = False) -> JobRecord | None:
     """Returns the job that has taken over the work of `record`, or None.
 
     A successor either resumed the job, or is a new job of the same name that is active or was started after the job had
@@ -50,9 +48,7 @@ def find_successor(
         record: The job whose successor is wanted.
         others: The records to search.
         skip_failed: Ignore failed successors, but follow the jobs that resumed them.
-        passes_failed: The former name of `skip_failed`.
     """
-    skip_failed = skip_failed or passes_failed
     name = get_record_name(record)
     work = get_work(record.kind, record.name)
     lineage = {name}
@@ -112,20 +108,6 @@ def select_lost(records: Sequence[JobRecord]) -> list[JobRecord]:
     """
     orphans = [record for record, successor in _pair_lost(records) if record.has_job_file and successor is None]
     return sorted(orphans, key=_get_queue_position)
-
-
-def select_displaced(records: Sequence[JobRecord]) -> list[JobRecord]:
-    """Returns the lost jobs that `--lost` skips only because a new job of the same name was started and failed.
-
-    `lmray jobs resume ID` still resumes them.
-    """
-    displaced = []
-    for record, successor in _pair_lost(records):
-        if successor is None or successor.state != "failed" or successor.resumes or not record.has_job_file:
-            continue
-        if find_successor(record, records, skip_failed=True) is None:
-            displaced.append(record)
-    return displaced
 
 
 def explain_skips(records: Sequence[JobRecord]) -> Iterator[str]:

@@ -20,8 +20,7 @@ Origin = Literal["", "local", "submission", "pipeline", "managed"]
 """What started a job, which decides who resumes it.
 
 A `local` job is resumed by its own command, a `submission` by `lmray jobs resume`, and a step by its `pipeline`. A
-`managed` job is resumed by its manager, such as the team service or KubeRay. Records of earlier releases have an empty
-origin.
+`managed` job is resumed by its manager, such as the team service or KubeRay. Empty: not recorded.
 """
 
 
@@ -97,7 +96,7 @@ class JobRecord:
     """
     resumed_at: float = 0.0
     lmray_version: str = ""
-    """The version of lmray that runs the job. Empty in the record of an earlier release."""
+    """The version of lmray that runs the job. Empty: not recorded."""
     preempted_by: str = ""
     """The endpoint or `job:ID` to which the job gives way, from the notice until its next driver starts."""
     failures: Mapping[str, int] = field(default_factory=dict)
@@ -401,7 +400,7 @@ def _is_giving_way(record: JobRecord) -> bool:
 
 def _end_preempted_attempt(record: JobRecord, death: str, now: float) -> JobRecord:
     """Ends the attempt of a preempted driver, and marks the job as waiting. The attempt gets a `cause` even if its
-    driver has saved, since earlier releases show only that field."""
+    driver has saved, since the list of attempts shows that field."""
     cause = f"was preempted by {describe_claimant(record.preempted_by)}"
     if death:
         cause += f" and {death}"

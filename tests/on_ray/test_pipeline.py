@@ -37,8 +37,8 @@ def release(tiny_model, tmp_path, store):
 
 
 def test_pipeline_runs_resumes_and_restarts(release, capsys):
-    results = [run(release), run(release), run(release, restart=True), run(release, anew=True)]
-    assert [result.status for result in results] == ["succeeded", "already-done", "succeeded", "succeeded"]
+    results = [run(release), run(release), run(release, restart=True)]
+    assert [result.status for result in results] == ["succeeded", "already-done", "succeeded"]
     assert "promote: start" in capsys.readouterr().err
     assert run_folder(release).with_name("release.1").is_dir()
     assert run(release, progress=False).status == "already-done" and capsys.readouterr().err == ""

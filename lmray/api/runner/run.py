@@ -42,8 +42,6 @@ def run(
     reload_job: Callable[[], Job] | None = None,
     restart: bool = False,
     download: bool = True,
-    again: Callable[[], Job] | None = None,
-    anew: bool = False,
 ) -> Result:
     """Runs `job` on the cluster at RAY_ADDRESS, or else on this machine.
 
@@ -56,8 +54,6 @@ def run(
         restart: Archive an earlier run of this name, and start from scratch.
         download: If the store is a bucket, fetch the trained weights, so that the folder named in the result's
             `details` is complete on this machine.
-        again: The former name of `reload_job`.
-        anew: The former name of `restart`.
 
     Raises:
         LmrayError: The error that stopped the job, even if a worker raised it.
@@ -77,10 +73,10 @@ def run(
 
         if job.kind == "serve":
             launch = load_launcher(job)
-            reload_job = reload_job or again or (lambda: job)
+            reload_job = reload_job or (lambda: job)
             result = launch(job, reload_job=reload_job)
         else:
-            with _prepare_launch(job, report, restart=restart or anew) as launch:
+            with _prepare_launch(job, report, restart=restart) as launch:
                 result = launch(keep_resolved_versions(job), progress=progress)
 
         report(Returned(result.to_json()))

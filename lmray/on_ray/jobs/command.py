@@ -3,8 +3,7 @@
 The reply comes back through the job's log. `lmray.cli.on_cluster` writes the submission's id on a line of its own, then
 the command's messages, then the id again with the reply as JSON.
 
-The command runs the client's own lmray, unless the runtime environment names an image. An image may have another
-release, so each side ignores the keys and variables that it does not know, and does without those that are missing.
+The command runs the client's own lmray, unless the runtime environment names an image.
 """
 
 from __future__ import annotations
@@ -57,11 +56,12 @@ logger = get_logger(__name__)
 
 def call_command(
     arguments: Sequence[str],
-    address: str,
+    address: str | None,
     *,
     show: Callable[[str], None],
     files: Mapping[str, Path | bytes] | None = None,
     variables: Mapping[str, str] | None = None,
+    on_poll: Callable[[], None] = lambda: None,
 ) -> dict[str, Any]:
     """Like `send_command`, but raises the command's error, which is then not among its messages.
 
@@ -75,17 +75,17 @@ def call_command(
         show(line)
 
     variables = {**(variables or {}), RAISES_VARIABLE: "1"}
-    reply = send_command(arguments, address, show=show_and_keep, files=files, variables=variables)
+    reply = send_command(arguments, address, show=show_and_keep, files=files, variables=variables, on_poll=on_poll)
     if not reply["exit_code"]:
         return reply
     if reply.get("error"):
         raise decode_remote_error(reply["error"], address)
 
-    # The command has crashed, or its image has an earlier release. Only its last messages can tell why it failed.
+    # The command has crashed. Only its last messages can tell why it failed.
     found = f"`lmray {arguments[0]}` ended with exit code {reply['exit_code']}"
     if messages:
         found += ":\n" + indent("\n".join(messages)[-MAX_QUOTED_CHARS:], "    ")
-    raise RemoteError(address, found)
+    raise RemoteError(address or "the cluster", found)
 
 
 def send_command(

@@ -14,7 +14,7 @@ import psutil
 from lmray.common.logs import get_logger
 from lmray.on_ray.jobs.submission import STOP_WAIT_S
 
-PROGRAMS = "lmray.api_jobs."
+PROGRAMS = "lmray.cli.team_jobs."
 """The prefix of the modules that the team service's jobs run with `python -m`."""
 logger = get_logger(__name__)
 

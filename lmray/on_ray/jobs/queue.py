@@ -191,7 +191,6 @@ def wait_in_queue(
         else:
             if entry.description is not None:
                 report(entry.description)  # the other jobs may have only the record to learn its request
-                check_installed_ray(entry.description.kind, warn=False)
             if not entry.holds_resources:  # an endpoint that runs already has its resources
                 position = _take_position(current, entry, markers, report, is_at_front=is_at_front)
                 await_turn(position, report=report, check=_make_early_check(current, config, overrides, report))

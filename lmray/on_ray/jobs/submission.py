@@ -6,17 +6,15 @@ finished job is resubmitted under the next number and resumes from its last chec
 
 from __future__ import annotations
 
-import json
 import re
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 
@@ -39,8 +37,6 @@ from lmray.on_ray.cluster_state import (
     is_autoscaled,
     parse_nodes,
 )
-from lmray.on_ray.compatibility import MIN_VERSIONS as MIN_VERSIONS
-from lmray.on_ray.compatibility import NEWEST_RAY as NEWEST_RAY
 from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
 from lmray.on_ray.jobs.client import connect, convert_api_errors, is_unknown_job, query_dashboard, query_jobs, start_job
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
@@ -168,7 +164,7 @@ class Run:
         also keeps its own class, such as DataError."""
         status = self.wait()
         record = self.read_record()
-        printed = (record.outcome if record else last_result(self.logs())) or {}
+        printed = (record and record.outcome) or {}
         if printed and printed["status"] != "failed":
             return Result(**printed)
         if status == "stopped":
@@ -179,7 +175,7 @@ class Run:
         hint = f"`lmray jobs logs {self.id}` shows its output"
         if "ModuleNotFoundError" in str(found):
             hint = f"{MISSING_PACKAGE_HINT}; {hint}"
-        if "raised" not in printed:  # a crash, a gate, or a job of an earlier release
+        if "raised" not in printed:  # a crash, or a gate
             raise RemoteError(f"job `{self.id}`", str(found), hint=hint)
 
         error = decode_remote_error(printed["raised"], f"job `{self.id}`", hint=hint)
@@ -201,7 +197,6 @@ def submit(
     retries: int = DEFAULT_RETRIES,
     upload: bool = False,
     runtime_env: RuntimeEnvSource | None = None,
-    anew: bool = False,
 ) -> Run:
     """Queues `job` on the cluster at `address`. If the same job is pending or running, returns that submission.
 
@@ -213,7 +208,6 @@ def submit(
         upload: Whether to send the job's local data files along, up to 90 MiB.
         runtime_env: A Ray runtime environment with the packages or the image to run in, or the path of its YAML file.
             The default is `$LMRAY_RUNTIME_ENV`, else the environment that `lmray connect` saved for `address`.
-        anew: The former name of `restart`.
 
     Raises:
         RemoteError: If the cluster is unreachable or outdated.
@@ -253,7 +247,7 @@ def submit(
         check_endpoint(client, job)
         warn_of_local_variables()
     warn_of_local_uri(dump(job))
-    command = f"{ENTRYPOINT} --restart" if restart or anew else ENTRYPOINT
+    command = f"{ENTRYPOINT} --restart" if restart else ENTRYPOINT
     metadata = _make_metadata(job, retries)
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / JOB_FILE).write_text(format_job(job), encoding="utf-8")
@@ -348,16 +342,6 @@ def submission_stem(job: Job) -> str:
     """The id of the job's first submission: ASCII, from its name and content."""
     slug = re.sub(r"[^A-Za-z0-9.\-]+", "-", job.name).strip("-.")[:40] or job.kind
     return f"{slug}-{sha256_json(dump_for_hash(job))[:10]}"
-
-
-def last_result(logs: str) -> dict[str, Any] | None:
-    """The last JSON object with a `status` and a `run` in a job's output. Jobs of earlier releases have no record, so
-    their result is read from their log."""
-    for line in reversed(logs.splitlines()):
-        with suppress(ValueError):
-            if line.startswith("{") and {"status", "run"} <= (printed := json.loads(line)).keys():
-                return printed
-    return None
 
 
 def _make_metadata(job: Job, retries: int) -> dict[str, str]:

@@ -21,7 +21,7 @@ from lmray.launcher.records import PREEMPTED_KEY, RESUMES_KEY
 from lmray.launcher.signals import find_session_starter, watch_sigterm
 from lmray.launcher.spawn import call_in_subprocess
 from lmray.launcher.state import Described, Event, Interrupted, Resolved, StopRequested
-from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, STOP_WAIT_VARIABLE, StopDeadline
+from lmray.launcher.stop_deadline import StopDeadline
 from lmray.launcher.tracker import JobTracker, report_job
 from lmray.on_ray.jobs.queue import Submission
 from lmray.on_ray.runtime_env import read_own_runtime_env, select_inherited, strip_node_variables
@@ -152,10 +152,6 @@ def select_runtime_env(runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in (runtime_env.get("env_vars") or {}).items():
         is_reference = bool(value) and not strip_node_variables(value)
         variables[name] = value if is_reference or is_harmless_variable(name, value) else None
-
-    # An earlier release may resume the job. Its supervisor sets no deadline, so a stop could take all that time.
-    if variables.get(STOP_WAIT_VARIABLE) == str(MAX_STOP_WAIT_S):
-        del variables[STOP_WAIT_VARIABLE]
     return selected
 
 

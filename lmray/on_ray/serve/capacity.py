@@ -11,7 +11,6 @@ from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.on_ray.cluster import is_local_ray, read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.queue import check_fits
 from lmray.on_ray.placement import count_workers
-from lmray.on_ray.private import FREE_RESOURCES
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.serve.preemptor import MINIMUM_RESERVATION, can_free
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest, count_cores, find_wait_reason
@@ -99,7 +98,7 @@ def has_spare_capacity(request: ResourceRequest) -> bool:
     """Whether `request` fits into what is free now and the nodes that an autoscaler may add, or jobs give way to it."""
     cluster = read_cluster()
     added = sum(map(request.count_workers, cluster.list_possible_nodes()[len(cluster.nodes) :]))
-    num_free = count_workers(request) if FREE_RESOURCES.is_available() else 0
+    num_free = count_workers(request)
     return cluster.has_unknown_node_types or num_free + added >= request.workers or can_free(request)
 
 

@@ -1,23 +1,21 @@
 """The cluster's side of `lmray endpoints update` and `stop`: the hidden command `lmray endpoints control ACTION NAME`.
 
-It passes a command to the endpoint's driver and prints the outcome, or stops an endpoint that has no driver itself.
+It passes a command to the endpoint's driver and raises its error, or stops an endpoint that has no driver itself.
 """
 
 from __future__ import annotations
 
-import json
-import sys
 import time
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from lmray.errors import LmrayError, RemoteError
+from lmray.errors import RemoteError
 from lmray.launcher.job_files import JOB_FILE
 from lmray.launcher.resumption import give_up_endpoint
 from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.claims import Claim
-from lmray.on_ray.serve.mailbox import DriverCommand, encode_outcome, raise_outcome
+from lmray.on_ray.serve.mailbox import DriverCommand, raise_outcome
 from lmray.on_ray.serve.records import EndpointRecord
 from lmray.store.audit.log import record as record_action
 from lmray.store.storage.store import open_store
@@ -28,19 +26,16 @@ DRIVER_TIMEOUT_S = 180.0
 
 
 def main(action: Any, name: str) -> None:
-    error = None
-    try:
-        with connect_ray():
-            text = Path(JOB_FILE).read_text(encoding="utf-8") if action == "update" else ""
-            command = DriverCommand(name, action, text)
-            try:
-                stop(command) if action == "stop" else call(command)
-            finally:
-                command.withdraw()
-    except LmrayError as failure:
-        error = failure
-    print(json.dumps(encode_outcome(error)), flush=True)
-    sys.exit(0 if error is None else error.exit_code)
+    with connect_ray():
+        text = Path(JOB_FILE).read_text(encoding="utf-8") if action == "update" else ""
+        command = DriverCommand(name, action, text)
+        try:
+            if action == "stop":
+                stop(command)
+            else:
+                call(command)
+        finally:
+            command.withdraw()
 
 
 def call(command: DriverCommand) -> None:
@@ -87,7 +82,3 @@ def _pause(command: DriverCommand, deadline: float) -> None:
         hint = "`lmray jobs list` shows its job; an endpoint that a Python program serves is changed by that program"
         raise RemoteError(f"endpoint `{command.endpoint}`", found, hint=hint)
     time.sleep(POLL_S)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

@@ -27,11 +27,9 @@ from lmray.launcher.supervised import SupervisedProcess
 from lmray.on_ray.cluster import get_job_api
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.driver_log import relay_replica_logs
-from lmray.on_ray.serve.applications import START_TIMEOUT_S as START_TIMEOUT_S
 from lmray.on_ray.serve.applications import ServeApplications, remove_endpoint
 from lmray.on_ray.serve.capacity import await_nodes, resolve_gpus, size_replicas
 from lmray.on_ray.serve.claims import Claim, get_driver_id
-from lmray.on_ray.serve.instance import POLL_S as POLL_S
 from lmray.on_ray.serve.instance import (
     READY_TIMEOUT_S,
     STOP_TIMEOUT_S,
@@ -245,7 +243,7 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False, plan: Fut
     Raises as `check_address` and `prepare_models` before any replica starts, CapacityError if `min_replicas` do not fit
     or the endpoint has a driver, and RemoteError if it does not start. What ran before keeps running.
     """
-    check_installed_ray("serve")
+    check_installed_ray()
     job = resolve_gpus(job)
     claim = Claim.of_endpoint(job.name)
     if not claim.acquire(wait_s=RESTART_TIMEOUT_S if SupervisedProcess.is_restarted() else 0.0):

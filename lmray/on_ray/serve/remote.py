@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 import time
 from collections.abc import Callable, Mapping
@@ -17,14 +16,14 @@ from ray.job_submission import JobSubmissionClient
 
 from lmray.common.logs import get_logger
 from lmray.config import dump
-from lmray.errors import ConfigError, LmrayError, RemoteError, decode_remote_error, did_you_mean
+from lmray.errors import ConfigError, LmrayError, RemoteError, did_you_mean
 from lmray.job import ServeJob
 from lmray.launcher.job_files import JOB_FILE
 from lmray.on_ray import serve_state
 from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.client import connect, query_dashboard
-from lmray.on_ray.jobs.command import send_command
+from lmray.on_ray.jobs.command import call_command
 from lmray.on_ray.jobs.submission import ENDED, POLL_S, Run, submit
 from lmray.on_ray.serve_logs import ProcessLog, read_logs
 from lmray.on_ray.serve_state import SERVE_PATH, EndpointStatus
@@ -168,16 +167,7 @@ def _send_action(
     files = {}
     if job is not None:
         files[JOB_FILE] = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False).encode()
-    messages: list[str] = []
-    reply = send_command(arguments, address, show=messages.append, files=files, on_poll=on_poll)
-
-    # The outcome is the command's result on stdout, where the clients of earlier releases also read it.
-    outcomes = [line for line in reply["stdout"].splitlines() if line.startswith('{"error": ')]
-    if not outcomes:
-        cause = indent("\n".join(messages)[-2000:], "    ")
-        raise RemoteError(f"endpoint `{name}`", f"the command that should {action} it has failed:\n{cause}")
-    if (error := json.loads(outcomes[-1])["error"]) is not None:
-        raise decode_remote_error(error)
+    call_command(arguments, address, show=logger.debug, files=files, on_poll=on_poll)
 
 
 def _await_driver(address: str | None, name: str, driver: Run, log_phase: Callable[[], None]) -> None:

@@ -10,10 +10,11 @@ import pytest
 
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray.cluster_state import FIXED_FILE
+from lmray.on_ray.compatibility import MIN_VERSIONS, NEWEST_RAY, OLDEST_RAY, check_versions
 from lmray.on_ray.jobs import client as job_client
 from lmray.on_ray.jobs import submission
 from lmray.on_ray.jobs.client import connect
-from lmray.on_ray.jobs.submission import MIN_VERSIONS, NEWEST_RAY, check_cluster, check_versions
+from lmray.on_ray.jobs.submission import check_cluster
 from lmray.on_ray.private import HEAD_NODE_RESOURCE
 from lmray.scheduling.queue import ResourceRequest
 
@@ -81,13 +82,13 @@ def test_versions_may_differ_from_the_clients(responses):
 def test_untested_ray_version_warns(capfd):
     check_versions(WHERE, {"rayVersion": f"{NEWEST_RAY}.3"})
     check_versions(WHERE, {"rayVersion": "2.99.0"})
-    assert capfd.readouterr().err == f"warning: {WHERE} runs Ray 2.99.0; lmray is tested with 2.58 to {NEWEST_RAY}\n"
+    tested = f"lmray is tested with {OLDEST_RAY} to {NEWEST_RAY}"
+    assert capfd.readouterr().err == f"warning: {WHERE} runs Ray 2.99.0; {tested}\n"
 
 
 def test_minimum_versions_match_pyproject():
     project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert project["requires-python"] == f">={MIN_VERSIONS['Python'][1]}"
-    assert any(one.startswith("ray[") and f">={MIN_VERSIONS['Ray'][1]}," in one for one in project["dependencies"])
 
 
 def test_unresponsive_address_times_out_quickly(monkeypatch):

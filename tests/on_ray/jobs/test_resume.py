@@ -12,9 +12,9 @@ from ray.job_submission import JobStatus
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.job_files import INPUTS_FOLDER, save_job_files
-from lmray.launcher.listing import find_stored_job, list_resumable
+from lmray.launcher.listing import find_stored_job, read_stored_jobs
 from lmray.launcher.records import LOST_AFTER_S, PREEMPTED_KEY, encode_record, get_record_key, get_record_name
-from lmray.launcher.resumption import give_up, give_up_endpoint
+from lmray.launcher.resumption import give_up, give_up_endpoint, select_lost
 from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
 from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, STOP_WAIT_VARIABLE
 from lmray.on_ray.jobs import resume
@@ -175,7 +175,8 @@ def test_a_job_that_a_user_has_submitted_again_stays(world):
 def test_after_two_losses_only_the_latest_comes_back(world):
     first = world.add("job", resumed_as="job-2", resumed_at=LONG_AGO + 200)
     second = world.add("job-2", name="job", resumes=get_record_name(first), has_job_file=False)
-    assert [record.id for record in list_resumable(world.store)] == ["job"], "the second had no time to store its files"
+    records, _ = read_stored_jobs(world.store, limit=None)
+    assert [record.id for record in select_lost(records)] == ["job"], "the second had no time to store its files"
     world.write(replace(second, has_job_file=True))
     assert world.resume_lost() == ["job-3"]
 
@@ -325,7 +326,7 @@ def test_a_job_whose_resumption_was_stopped_while_pending_stays_stopped(world):
     world.resume_lost()
     world.infos[0].status = JobStatus.STOPPED
     world.slept_s += 1000
-    assert world.resume_lost() == [] and list_resumable(world.store) == []
+    assert world.resume_lost() == [] and select_lost(read_stored_jobs(world.store, limit=None)[0]) == []
     assert resume_job("a", world.store, allows_stopped=True).id == "a-3"
 
 
@@ -405,7 +406,7 @@ def test_of_an_endpoint_and_its_copy_the_one_that_served_last_comes_back(
     monkeypatch.setattr("lmray.launcher.listing.PAGE_SIZE", 1)  # other jobs may lie between the two records
     add_endpoint_and_copy(world, state, copy_state, copy_lead_s=copy_lead_s)
     is_lost = (state if expected == "original" else copy_state) == "lost"
-    assert len(list_resumable(world.store)) == int(is_lost)
+    assert len(select_lost(read_stored_jobs(world.store, limit=None)[0])) == int(is_lost)
 
     resume_job("chat", world.store)
     assert [job.files["job.yaml"] for job in world.submitted] == [f"name: {expected}"]

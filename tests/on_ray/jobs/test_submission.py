@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import subprocess
@@ -29,7 +28,7 @@ from lmray.launcher.listing import find_stored_job
 from lmray.launcher.state import explain
 from lmray.on_ray.jobs import client as job_client
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_jobs, resolve_api_url
-from lmray.on_ray.jobs.submission import Run, find, last_result, list_jobs, submission_stem, submit
+from lmray.on_ray.jobs.submission import Run, find, list_jobs, submission_stem, submit
 from lmray.scheduling.queue import ResourceRequest, parse_request
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.events import read_events
@@ -380,13 +379,6 @@ def test_ids_are_ascii_and_follow_name_and_content(job):
     assert stem.isascii() and stem.startswith("v2-") and submission_stem(job(name="関数-v2")) == stem
     assert submission_stem(job(name="関数")).startswith("train-")
     assert submission_stem(job(name="関数-v2", train__max_steps=7)) != stem
-
-
-def test_the_result_is_the_last_object_a_job_printed():
-    first, last = ({"status": status, "run": "/r"} for status in ("stopped", "succeeded"))
-    logs = f'step 1\n{json.dumps(first)}\n{json.dumps(last)}\n{{broken\n{{"other": 1}}\nRay says bye\n'
-    assert last_result(logs) == last
-    assert last_result("nothing\n") is None
 
 
 class Client:

@@ -115,7 +115,7 @@ def test_update_logs_each_phase_while_it_waits(dashboard, capsys, caplog, monkey
         for phase in ("downloading", "downloading", "loading"):
             report(dashboard, phase=phase, model="a")
             on_poll()
-        return {"stdout": '{"error": null}'}
+        return {"exit_code": 0}
 
     monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", execute)
     monkeypatch.setattr(remote, "PHASE_INTERVAL_S", 0.0)
@@ -164,7 +164,7 @@ def test_update_logs_why_a_replica_waits(dashboard, capsys, caplog, monkeypatch)
         for waits in ({}, {"old:a": make_wait()}, {"old:a": make_wait()}):
             report(dashboard, phase="waiting for a node", model="a", waits=waits)
             on_poll()
-        return {"stdout": '{"error": null}'}
+        return {"exit_code": 0}
 
     monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", execute)
     monkeypatch.setattr(remote, "PHASE_INTERVAL_S", 0.0)
@@ -217,7 +217,7 @@ def test_dashboard_without_ray_serve_is_reported(dashboard, capsys):
 def test_control_job_that_crashes_is_reported_with_its_log(dashboard, capsys, monkeypatch):
     def crash(arguments, address, *, show, **options):
         show("error: unexpected KeyError")
-        return {"stdout": ""}
+        return {"exit_code": 1}
 
     monkeypatch.setattr("lmray.on_ray.jobs.command.execute_command", crash)
     assert "KeyError" in run(capsys, "stop", "old", exits=1)[-1]

@@ -16,8 +16,9 @@ import lmray.on_ray.jobs.submission
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError
 from lmray.launcher.job_files import save_log
-from lmray.launcher.listing import list_resumable
+from lmray.launcher.listing import read_stored_jobs
 from lmray.launcher.records import RESUMES_KEY, get_record_name, make_record, save_record
+from lmray.launcher.resumption import select_lost
 from lmray.launcher.state import DriverAttempt, JobRecord
 from lmray.store.metrics.progress_state import ProgressState
 from lmray.store.storage.file_store import FileStore
@@ -292,9 +293,9 @@ def test_a_lost_job_has_one_word_and_a_hint(cli, store):
 def test_stopping_a_lost_job_keeps_it_from_being_resumed(cli, store, tmp_path):
     store("gone", **LOST)
     store("elsewhere", host="other", origin="submission")
-    assert len(list_resumable(FileStore(tmp_path / "store"))) == 1
+    assert len(select_lost(read_stored_jobs(FileStore(tmp_path / "store"), limit=None)[0])) == 1
     assert cli("jobs", "stop", "gone").out == "stopped\n"
-    assert list_resumable(FileStore(tmp_path / "store")) == []
+    assert select_lost(read_stored_jobs(FileStore(tmp_path / "store"), limit=None)[0]) == []
     assert cli("jobs", "stop", "elsewhere").code == 2
 
 
@@ -351,14 +352,14 @@ def test_stopping_a_pending_resumption_gives_up_the_lost_job(cli, cluster, tmp_p
     save_record(lost, str(tmp_path / "store"), creates_store=True)
     cluster.run.info = lambda: record(metadata={RESUMES_KEY: get_record_name(lost)})
     assert cli("jobs", "stop", "run-1").out == "stopped\n"
-    assert list_resumable(FileStore(tmp_path / "store")) == []
+    assert select_lost(read_stored_jobs(FileStore(tmp_path / "store"), limit=None)[0]) == []
 
 
 def test_a_job_can_be_stopped_if_what_resumed_it_exists_nowhere(cli, store, tmp_path):
     long_ago = time.time() - 1000
     store("a", resumed_as="a-2", resumed_at=long_ago, **LOST)
     assert cli("jobs", "stop", "a").out == "stopped\n"
-    assert list_resumable(FileStore(tmp_path / "store")) == []
+    assert select_lost(read_stored_jobs(FileStore(tmp_path / "store"), limit=None)[0]) == []
 
     store("claimed", resumed_as="claimed-2", resumed_at=time.time(), **LOST)
     first = store("b", resumed_as="b-2", resumed_at=long_ago, **LOST)

@@ -53,19 +53,12 @@ def test_a_plain_attribute_travels():
     assert vars(send(local))["micro_batch"] == 2
 
 
-def test_a_class_of_a_later_release_becomes_its_nearest_base():
+def test_a_class_that_the_client_lacks_becomes_its_nearest_base():
     remote = send(TWO_ROWS, type="LaterError", later_key=1)
 
     assert isinstance(remote, DataError)
     assert "2 of 9 rows" in str(remote)
     assert isinstance(send(TWO_ROWS, type="SystemExit", bases=[]), RemoteError)
-
-
-def test_the_fields_that_an_earlier_release_sends_for_an_endpoint_suffice():
-    remote = decode_remote_error({"type": "ConfigError", "where": "a", "found": "b", "allowed": None, "hint": "c"})
-
-    assert isinstance(remote, ConfigError)
-    assert str(remote) == "a: b\n  hint: c"
 
 
 def test_python_gets_the_clusters_error_once_and_the_command_line_its_exit_code(cli, cluster, capsys):
@@ -84,7 +77,7 @@ def test_python_gets_the_clusters_error_once_and_the_command_line_its_exit_code(
     assert shown.err.count(remote.value.found) == 1
 
 
-def test_an_image_of_an_earlier_release_fails_with_its_messages(cluster, monkeypatch, capsys):
+def test_a_command_that_replies_without_its_error_fails_with_its_messages(cluster, monkeypatch, capsys):
     def execute(arguments, address, *, show, variables, **options):
         del variables[RAISES_VARIABLE]
         reply = cluster.execute(arguments, address, show=show, variables=variables)

@@ -55,7 +55,7 @@ def test_the_service_runs_as_its_own_user_with_a_token():
     [
         ("python -m lmray run job.yaml --json", True),
         ("python jobs/run.py job.yaml", True),
-        ("python -m lmray.api_jobs.fine_tune /store studio support ftjob-1 1", True),
+        ("python -m lmray.cli.team_jobs.fine_tune /store studio support ftjob-1 1", True),
         ("/opt/lmray/.venv/bin/python3.11 -u /opt/lmray/jobs/run.py job.yaml", True),
         ("/opt/lmray/.venv/bin/python /opt/lmray/.venv/bin/lmray run job.yaml", True),
         ("/bin/sh -c python jobs/run.py job.yaml", False),  # once it has ended, Ray kills the job while it saves

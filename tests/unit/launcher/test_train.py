@@ -87,8 +87,8 @@ def test_command_survives_a_kill_saves_on_stop_and_resumes(job, tmp_path, capfd)
     assert "step 9/9" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize(("flags", "expected"), [([], False), (["--restart"], True), (["--anew"], True)])
-def test_command_accepts_restart_and_its_old_name(job, tmp_path, monkeypatch, flags, expected):
+@pytest.mark.parametrize(("flags", "expected"), [([], False), (["--restart"], True)])
+def test_command_accepts_restart(job, tmp_path, monkeypatch, flags, expected):
     restarts = []
 
     def launch(job, *, restart=False, **options):
