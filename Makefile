@@ -216,8 +216,8 @@ test-newest: install-newest  ## the quick and the costly tests, sharding and Ray
 	@$(NEWEST)/python -m pytest -m "not gpu" $(addprefix tests/distributed/test_,ddp.py fsdp2.py deepspeed.py \
 	  equivalences.py loading.py sharded_io.py)
 	@$(NEWEST)/python -m pytest -m "not gpu and not slow" tests/on_ray/jobs/test_submission.py
-	@$(NEWEST)/python -m pytest -m "not gpu and not slow" $(addprefix tests/on_ray/,test_private.py test_autoscaler.py \
-	  test_fallbacks.py jobs/test_enqueue.py train serve/test_routing.py serve/test_haproxy.py serve/test_endpoint.py)
+	@$(NEWEST)/python -m pytest -m "not gpu and not slow" $(addprefix tests/on_ray/,test_private.py test_private_names.py \
+	  test_autoscaler.py jobs/test_enqueue.py train serve/test_routing.py serve/test_haproxy.py serve/test_endpoint.py)
 
 # What is newest changes without this repository, so every run upgrades.
 .PHONY: install-newest
@@ -230,15 +230,15 @@ install-newest: | $(READY)
 test-oldest: $(OLDEST)/.ready  ## the quick and the costly tests on the lowest versions that pyproject.toml allows
 	@$(OLDEST)/python $(QUICK) $(IN_TWO) --ignore-costs
 	@$(OLDEST)/python -m pytest -m "not gpu and not slow" tests/e2e/test_workflow.py
-	@PYTHONPATH=$(CURDIR)/.venv/oldest/training $(OLDEST)/python -m pytest tests/e2e/test_other_rays.py -k "not edited"
+	@PYTHONPATH=$(CURDIR)/.venv/oldest/commands $(OLDEST)/python -m pytest tests/e2e/test_other_rays.py -k "not edited"
 
-# The workflow starts an endpoint, so the tests get the oldest Ray that can. The oldest that can train lies beside it.
+# The tests get the oldest Ray that runs jobs. The oldest on which the other commands run lies beside it.
 $(OLDEST)/.ready: pyproject.toml | $(READY)
 	@$(BIN)/python -m venv --clear .venv/oldest
 	@$(OLDEST)/python -m pip --disable-pip-version-check install --quiet uv
 	@PATH="$(CURDIR)/$(OLDEST):$$PATH" $(OLDEST)/python .ci/uv.py install --quiet --resolution lowest-direct \
 	  --editable ".[dev]" "ray>=2.60"
-	@$(OLDEST)/python -m pip --disable-pip-version-check install --quiet --no-deps --target .venv/oldest/training ray==2.58.0
+	@$(OLDEST)/python -m pip --disable-pip-version-check install --quiet --no-deps --target .venv/oldest/commands ray==2.58.0
 	@touch $@
 
 llama-cpp: .venv/llama-cpp/bin/llama-server  ## installs llama.cpp, without which the tests of its engine are skipped

@@ -66,11 +66,12 @@ def _run_probe(probe: Callable[[], str]) -> tuple[bool, str]:
 
 
 def _check_package(package: str) -> tuple[bool, str]:
+    from lmray.config.installation import is_client_only
     from lmray.on_ray.compatibility import check_installed_ray
 
     try:
         if package == "ray":
-            check_installed_ray()
+            check_installed_ray(is_command=is_client_only())  # the client runs no job itself
         return True, version(package)
     except LmrayError as error:
         return False, str(error).replace("\n", ";")

@@ -38,7 +38,7 @@ def endpoint(args: dict[str, Any]) -> Application:
     `args` holds the path of the job's file under `job`, and overrides under their dotted keys. Raises ConfigError for
     features that need `lmray run`, and raises the errors of `prepare_models`.
     """
-    check_installed_ray("serve")
+    check_installed_ray()
     job = resolve_gpus(_load_job(args))
     check_tracing()
     initialize_stages(job)

@@ -37,7 +37,7 @@ def resolve_auto_gpus(job: JobT, *, on_cluster: bool) -> JobT:
     if not on_cluster:
         return job.resolve_gpus(Cluster((NodeSpec(cpus=1, gpus=count_local_gpus()),)))
 
-    check_installed_ray(job.kind, warn=False)  # before an import can fail on an old Ray
+    check_installed_ray(warn=False)  # before an import can fail on an old Ray
     cluster = _read_cluster()
     if any(node.gpus for node in cluster.list_possible_nodes()):
         return job.resolve_gpus(cluster)

@@ -161,7 +161,7 @@ class WorkerClaim:
 
     def _claim(self) -> None:
         # A trial's driver, a short command and `lmray run` have had no turn in the queue.
-        if not self._job_id or not private.LEASES.is_available():
+        if not self._job_id:
             return
         own = next((job for job in self._claimant.read_queue().jobs if job.id == self._job_id), None)
         if own is None or own.request is None or not own.request.workers:

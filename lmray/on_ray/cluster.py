@@ -28,6 +28,7 @@ import ray
 from ray.exceptions import AuthenticationError
 from ray.job_config import JobConfig
 
+import lmray
 from lmray.common.logs import get_logger
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Job, Resources
@@ -141,7 +142,7 @@ def connect_ray(
     `num_cpus`, `num_gpus`: logical resources of a local Ray. `runtime_env`: for a joined cluster; by default it uploads
     this package and the plug-ins of `job`. `job_api`: a local Ray gets a Jobs API, as it does for an endpoint with
     `fine_tuning`. Raises RemoteError for an unreachable or outdated Ray, ConfigError for an unsupported address."""
-    check_installed_ray(getattr(job, "kind", None))
+    check_installed_ray(is_command=job is None)
     if ray.is_initialized():
         yield read_cluster_resources()
         return
@@ -264,14 +265,17 @@ def _preserve_sigterm_handler() -> Iterator[None]:
 
 
 def _make_job_config(job: Job | None) -> JobConfig:
-    """Labels an endpoint's driver like a submission, so that `lmray endpoints` finds it through the Jobs API."""
-    if job is None or job.kind != "serve":
+    """Labels a job's driver like a submission, so that `lmray endpoints` and other jobs find it through the Jobs
+    API."""
+    if job is None:
         return JobConfig()
-    return JobConfig(metadata={"lmray.kind": job.kind, "lmray.name": job.name})
+    return JobConfig(metadata={"lmray.kind": job.kind, "lmray.name": job.name, "lmray.version": lmray.__version__})
 
 
 def _start_local(num_cpus: int | None, num_gpus: int | None, job: Job | None = None, *, job_api: bool = False) -> None:
     """Starts Ray on this machine. Raises RemoteError if its startup times out twice."""
+    private.check_local_ray_names()
+
     # Ray Serve's actors cannot use the idle workers that Ray starts, which lack its environment variables.
     prestarts = getattr(job, "kind", None) != "serve"
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")

@@ -1,15 +1,15 @@
-"""Whether a Ray can do what a job needs: by its version, and by the private names that it has.
+"""Whether a Ray can do what lmray needs: by its version, and by the private names that it has.
 
 Importing this module imports no Ray, so a version is checked before any import can fail on it.
 """
 
 from __future__ import annotations
 
+import dis
 import inspect
 import re
 import sys
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
 from functools import cache
 from importlib import metadata
 from pkgutil import resolve_name
@@ -18,11 +18,15 @@ from typing import Any
 from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
 
-OLDEST_RAY = "2.58"
-OLDEST_RAY_BY_KIND = {"serve": "2.60"}
-"""The kinds of job that need a later one. Ray Serve's `max_surge_percent` came with 2.60."""
+OLDEST_RAY = "2.60"
+"""The oldest Ray that runs a job."""
+OLDEST_RAY_FOR_COMMANDS = "2.58"
+"""The oldest Ray on which jobs can be listed and stopped, and the store's commands run, as before a cluster's upgrade.
+It is the lower bound in `pyproject.toml`, or pip would replace the Ray of a running cluster to install lmray there."""
 NEWEST_RAY = "2.61"
 """The newest that is tested. A later one gets a warning."""
+COMMAND_KIND = "command"
+"""The `lmray.kind` in the metadata of a remote command's submission."""
 VERSIONS_PATH = "/api/v0/cluster_metadata"
 MIN_VERSIONS = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", OLDEST_RAY)}
 """Minimum versions on the cluster, where the job runs; they need not match this machine's."""
@@ -35,37 +39,40 @@ def get_installed_version() -> str:
     return getattr(sys.modules.get("ray"), "__version__", None) or metadata.version("ray")
 
 
-def check_installed_ray(kind: str | None = None, *, warn: bool = True) -> None:
-    """Raises RemoteError if this machine's Ray is too old for a job of `kind`, or for any job. A driver can join only a
-    cluster of its own version, so this checks the cluster too. `warn`: of an untested Ray."""
+def check_installed_ray(*, is_command: bool = False, warn: bool = True) -> None:
+    """Raises RemoteError if this machine's Ray is too old. A driver can join only a cluster of its own version, so this
+    checks the cluster too.
+
+    Args:
+        is_command: Whether Ray is needed only for a command, and not for a job.
+        warn: Whether to warn of an untested Ray.
+    """
     version = get_installed_version()
-    _refuse_old_ray("this machine", version, kind, hint=INSTALL_HINT)
+    _refuse_old_ray("this machine", version, is_command=is_command, hint=INSTALL_HINT)
     if warn:
         _warn_of_new_ray("this machine", version)
 
 
 def check_versions(where: str, versions: Mapping[str, Any], kind: str | None = None) -> None:
-    """Raises RemoteError if the `versions` that a cluster reports at VERSIONS_PATH are too old for a job of `kind`, or
-    for any job. Warns of an untested Ray."""
-    hint = "the job runs there with the cluster's own Python and Ray: update them, or submit to another cluster"
+    """Raises RemoteError if the `versions` that a cluster reports at VERSIONS_PATH are too old for a job, or for a
+    command if `kind` is COMMAND_KIND. Warns of an untested Ray."""
     key, oldest = MIN_VERSIONS["Python"]
     if _parse_version(versions.get(key, oldest)) < _parse_version(oldest):
+        hint = "the job runs there with the cluster's own Python: update it, or submit to another cluster"
         raise RemoteError(where, f"runs Python {versions[key]}", allowed=f"Python {oldest} or later", hint=hint)
 
     key, _ = MIN_VERSIONS["Ray"]
     if key in versions:
-        _refuse_old_ray(where, versions[key], kind, hint=hint)
+        hint = f"run `pip install 'ray=={NEWEST_RAY}.*'` on every node and restart Ray, or use another cluster"
+        _refuse_old_ray(where, versions[key], is_command=kind == COMMAND_KIND, hint=hint)
         _warn_of_new_ray(where, versions[key])
 
 
-def _refuse_old_ray(where: str, version: str, kind: str | None, *, hint: str) -> None:
-    oldest = OLDEST_RAY_BY_KIND.get(kind or "", OLDEST_RAY)
-    if _parse_version(version) >= _parse_version(oldest):
-        return
-    allowed = f"Ray {oldest} or later"
-    if kind in OLDEST_RAY_BY_KIND:
-        allowed += f" for a job of kind `{kind}`"
-    raise RemoteError(where, f"runs Ray {version}", allowed=allowed, hint=hint)
+def _refuse_old_ray(where: str, version: str, *, is_command: bool, hint: str) -> None:
+    oldest = OLDEST_RAY_FOR_COMMANDS if is_command else OLDEST_RAY
+    if _parse_version(version) < _parse_version(oldest):
+        allowed = f"Ray {OLDEST_RAY} or later for jobs, and {OLDEST_RAY_FOR_COMMANDS} or later for other commands"
+        raise RemoteError(where, f"runs Ray {version}", allowed=allowed, hint=hint)
 
 
 def _warn_of_new_ray(where: str, version: str) -> None:
@@ -82,40 +89,25 @@ def warn_once(text: str) -> None:
     logger.warning(text)
 
 
-@dataclass(frozen=True)
-class Feature:
-    """Something that lmray does through private names of Ray."""
+def require_names(names: Iterable[str], consequence: str, *, hint: str = INSTALL_HINT) -> None:
+    """Raises RemoteError unless this Ray has all the private `names`.
 
-    names: tuple[str, ...]
-    """Each is `module:attribute.attribute`. The last part may also be a dataclass's field or a function's parameter."""
-    loss: str
-    """What happens without them. It completes the sentence "Ray lacks NAME, so ..."."""
-
-    def is_available(self) -> bool:
-        """Whether this Ray has all the names. If not, warns once in each process."""
-        missing = self._find_missing()
-        if missing is not None:
-            warn_of_missing(missing, self.loss)
-        return missing is None
-
-    def require(self) -> None:
-        """Raises RemoteError unless this Ray has all the names. For a feature without a safe fallback."""
-        missing = self._find_missing()
-        if missing is not None:
+    Args:
+        names: In the form of `has_name`.
+        consequence: Completes the sentence "Ray lacks NAME, so ...".
+    """
+    for name in names:
+        if not has_name(name):
+            found = f"lacks `{name}`, so {consequence}"
             allowed = f"Ray {OLDEST_RAY} to {NEWEST_RAY}"
-            found = f"lacks `{missing}`, so {self.loss}"
-            raise RemoteError(f"Ray {get_installed_version()}", found, allowed=allowed, hint=INSTALL_HINT)
-
-    def _find_missing(self) -> str | None:
-        return next((name for name in self.names if not has_name(name)), None)
-
-
-def warn_of_missing(name: str, loss: str) -> None:
-    warn_once(f"Ray {get_installed_version()} lacks `{name}`, so {loss}")
+            raise RemoteError(f"Ray {get_installed_version()}", found, allowed=allowed, hint=hint)
 
 
 def has_name(name: str) -> bool:
-    """Whether a name in the form of `Feature.names` exists. Imports its module."""
+    """Whether `module:attribute.attribute` exists. Imports the module.
+
+    The last part may also be a function's parameter, a class's field, or an attribute that its `__init__` sets.
+    """
     module, _, path = name.partition(":")
     owner_path, _, last = path.rpartition(".")
     try:
@@ -125,4 +117,16 @@ def has_name(name: str) -> bool:
 
     if inspect.isfunction(owner):
         return last in inspect.signature(owner).parameters
-    return hasattr(owner, last) or last in getattr(owner, "__dataclass_fields__", ())
+    if hasattr(owner, last):
+        return True
+    return inspect.isclass(owner) and last in _list_instance_attributes(owner)
+
+
+def _list_instance_attributes(cls: type) -> set[str]:
+    """The attributes that only an instance of `cls` has. They are read from the class, since Ray's objects cannot be
+    made outside of the process that they belong to."""
+    names = {*getattr(cls, "__dataclass_fields__", ()), *getattr(cls, "model_fields", ())}
+    if inspect.isfunction(cls.__init__):
+        instructions = dis.get_instructions(cls.__init__)
+        names.update(one.argval for one in instructions if one.opname == "STORE_ATTR")
+    return names

@@ -77,7 +77,7 @@ def relay_to_driver(name: str, *, is_subject: bool = False) -> None:
         is_subject: Whether the name precedes each message, as that of a trial or a site does.
     """
     ray = sys.modules.get("ray")
-    if ray is None or not ray.is_initialized() or not private.WORKER_NOTICES.is_available():
+    if ray is None or not ray.is_initialized():
         return
 
     context = ray.get_runtime_context()
@@ -91,7 +91,7 @@ def relay_to_endpoint(endpoint: str, name: str) -> None:
     """From now on, this replica's messages also reach the driver of `endpoint`, whenever it has one. `name` precedes
     each message. Logging never waits for the head."""
     ray = sys.modules.get("ray")
-    if ray is not None and ray.is_initialized() and private.WORKER_NOTICES.is_available():
+    if ray is not None and ray.is_initialized():
         _install(_ReplicaHandler(endpoint, subject=name))
 
 
@@ -301,7 +301,7 @@ def relay_worker_logs() -> Iterator[None]:
     """
     import ray
 
-    if not private.WORKER_NOTICES.is_available() or not ray.is_initialized():
+    if not ray.is_initialized():
         yield
         return
 
@@ -347,7 +347,7 @@ def relay_replica_logs(endpoint: str, driver: str) -> Iterator[None]:
     """
     import ray
 
-    if not private.WORKER_NOTICES.is_available() or not ray.is_initialized():
+    if not ray.is_initialized():
         yield
         return
 

@@ -33,7 +33,7 @@ _borrowers: list[CountGpus] = []
 @contextmanager
 def report_held_gpus(endpoint: str | None = None) -> Iterator[None]:
     """Keeps the GPUs in the job's record up to date within the block. `endpoint` is the job's name if it serves."""
-    if not has_reporter() or not private.LEASES.is_available():  # a trial's driver has no record; its sweep counts
+    if not has_reporter():  # a trial's driver has no record; its sweep counts
         yield
         return
     report = get_reporter()
@@ -100,7 +100,7 @@ def count_as_borrowed(count: CountGpus) -> Iterator[None]:
 @contextmanager
 def post_task_gpus() -> Iterator[None]:
     """Call this in a Ray task. It tells the driver of the task's GPUs, since Ray lists only actors and groups."""
-    if not ray.is_initialized() or not private.LEASES.is_available() or get_current_placement_group() is not None:
+    if not ray.is_initialized() or get_current_placement_group() is not None:
         yield
         return
     context = ray.get_runtime_context()

@@ -151,8 +151,6 @@ def read_notices(post_id: str = "") -> dict[str, Notice]:
 
 def _read_all(prefix: str) -> Iterator[tuple[str, bytes]]:
     """The values below `prefix`, each with the rest of its key."""
-    if not private.LEASES.is_available():
-        return
     for key in private.list_keys(NAMESPACE, prefix):
         content = private.read_value(NAMESPACE, key)
         if content is not None:  # else it was removed since it was listed

@@ -138,9 +138,6 @@ def hold_leases(priority: int, *, update: Callable[[LeaseHolder], None] = lambda
 @contextmanager
 def keep_posting(post_id: str, poll: Callable[[], None], *, interval_s: float, loss: str) -> Iterator[None]:
     """Calls `poll` in a thread within the block, and then removes the post. `loss`: what it means if `poll` fails."""
-    if not private.LEASES.is_available():
-        yield
-        return
     has_warned = False
     has_ended = False
 

@@ -30,9 +30,6 @@ DEVICE_VARIABLES = ("CUDA_", "NVIDIA_", "HIP_", "ROCR_", "ATEN_", "ONEDNN_", "LD
 
 def probe_node(speed_in: str | None, on_gpu: bool, num_gpus: float) -> Machine:
     """This node, which offers `num_gpus` to Ray. A CPU's speed depends on its load, so it is measured each time."""
-    if not private.WORKER_NOTICES.is_available():  # they use the same key-value store
-        return inspect_machine(speed_in, on_gpu)
-
     key = _compute_key(on_gpu)
     kept = private.read_value(NAMESPACE, key)
     if kept is not None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from lmray.on_ray.compatibility import check_installed_ray
+
 if TYPE_CHECKING:
     from lmray.job import Resources, ServeJob
     from lmray.scheduling.queue import NodeSpec
@@ -15,6 +17,7 @@ def find_cluster_nodes() -> tuple[NodeSpec, ...]:
     """The nodes that the cluster at RAY_ADDRESS has or may add."""
     from lmray.on_ray.cluster import connect_ray, read_cluster
 
+    check_installed_ray()
     with connect_ray():
         return read_cluster().list_possible_nodes()
 
@@ -26,6 +29,7 @@ def plan_cluster_endpoint(job: ServeJob) -> dict[str, ServePlan]:
     from lmray.on_ray.serve.preflight import prepare_on_cluster
     from lmray.on_ray.serve_state import check_address
 
+    check_installed_ray()
     with connect_ray():
         details = inspect_ray_serve()  # if Ray Serve runs, it holds the port for all endpoints
         check_address(job, details)
@@ -37,6 +41,7 @@ def find_cluster_machines(*, on_gpu: bool, speed_in: str | None, resources: Reso
     from lmray.on_ray.cluster import connect_ray
     from lmray.on_ray.resources import probe_machines, survey_machines
 
+    check_installed_ray()
     with connect_ray():
         if resources is not None:
             return survey_machines(resources, speed_in=speed_in)

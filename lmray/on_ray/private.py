@@ -1,11 +1,10 @@
 """Every private or experimental part of Ray that lmray uses, because Ray has no public API for it.
 
-Each is imported where it is called, so a Ray release that drops one breaks that feature only, and importing this module
-imports no Ray. `tests/on_ray/test_private.py` has a test for each: run it first when Ray is upgraded.
+Each is imported where it is called, so importing this module imports no Ray. `tests/on_ray/test_private_names.py` lists
+all of them, and `test_private.py` tests what they do: run both first when Ray is upgraded.
 
-Names that only buy speed or comfort form a `Feature`, without which lmray warns once and falls back. No fallback may
-open a port or contact a host that the usual way does not: there, the feature is required.
-`tests/on_ray/test_fallbacks.py` removes the names of every feature in turn.
+Nothing here has a fallback. Names that keep a port closed or a host uncontacted, and those that patch Ray Serve's
+shared controller, are checked before anything starts or is patched.
 """
 
 from __future__ import annotations
@@ -22,14 +21,13 @@ import signal
 import tempfile
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial, wraps
-from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from lmray.on_ray.compatibility import Feature, check_installed_ray, has_name, warn_of_missing
+from lmray.on_ray.compatibility import INSTALL_HINT, check_installed_ray, require_names
 from lmray.on_ray.environment import read_user_token
 
 if TYPE_CHECKING:
@@ -90,40 +88,22 @@ UNUSED_TRAIN_CALLBACKS = {"DatasetsCallback", "PlacementGroupCleanerCallback", "
 
 # Ray Core
 
-NO_API_SERVER = Feature(
-    ("ray._private.services:start_api_server",), "a local Ray would query the clouds' metadata addresses"
+LOCAL_RAY_NAMES = (
+    "ray:_config.initialize",
+    "ray._private.node:Node.start_log_monitor",
+    "ray._private.node:Node.start_monitor",
+    "ray._private.ray_constants:PROCESS_TYPE_DASHBOARD",
+    "ray._private.services:start_api_server",
+    "ray._private.services:start_ray_process",
+    "ray._private.services:start_raylet.dashboard_agent_listen_port",
 )
-JOB_API_ONLY = Feature(
-    ("ray._private.services:start_ray_process", "ray._private.ray_constants:PROCESS_TYPE_DASHBOARD"), NO_API_SERVER.loss
-)
-FREE_AGENT_PORT = Feature(
-    ("ray._private.services:start_raylet.dashboard_agent_listen_port",),
-    "the job agent of a local Ray may collide with that of another Ray on this machine",
-)
-NO_MONITOR = Feature(("ray._private.node:Node.start_monitor",), "a local Ray would open a port for metrics")
-NO_LOG_MONITOR = Feature(("ray._private.node:Node.start_log_monitor",), "a local Ray starts one more process")
-AUTH_MODE_RELOAD = Feature(("ray:_config.initialize",), "a token is used only if you set RAY_AUTH_MODE=token")
-AUTH_HEADERS = Feature(
-    ("ray._private.authentication.http_token_authentication:get_auth_headers_if_auth_enabled",),
-    "the queue knows only the token in RAY_AUTH_TOKEN, RAY_AUTH_TOKEN_PATH or ~/.ray/auth_token",
-)
-FREE_RESOURCES = Feature(("ray._private.state:available_resources_per_node",), "lmray cannot tell which nodes are free")
-WORKER_NOTICES = Feature(
-    tuple(f"ray.experimental.internal_kv:_internal_kv_{verb}" for verb in ("put", "get", "list", "del")),
-    "the workers' notices appear only in their own logs",
-)
-LEASES = Feature(
-    (
-        *WORKER_NOTICES.names,
-        *FREE_RESOURCES.names,
-        "ray._private.state:GlobalState._connect_and_get_accessor",
-        "ray.experimental.internal_kv:internal_kv_get_gcs_client",
-        "ray.core.generated.gcs_pb2:ActorTableData",
-    ),
-    "jobs do not give way to endpoints",
-)
-RAYLET_MESSAGES = Feature(("ray._private.worker:print_to_stdstream",), "Ray's own notices appear in full")
 _TOKEN_SETUP = "ray._private.authentication.authentication_token_setup"
+
+
+def check_local_ray_names() -> None:
+    """Raises RemoteError unless this Ray has what lmray changes in a Ray that it starts."""
+    consequence = "a local Ray might query the clouds' metadata addresses, open another port or require no token"
+    require_names(LOCAL_RAY_NAMES, consequence)
 
 
 @contextmanager
@@ -141,7 +121,6 @@ def disable_api_server() -> Iterator[None]:
     """Keeps Ray from starting its API server within the block. Without a dashboard, that server runs only the usage
     statistics module, which queries the clouds' metadata addresses even when statistics are off. Ray has no switch for
     that, and works without the process."""
-    NO_API_SERVER.require()
     from ray._private import services
 
     with _patch(services, "start_api_server", lambda *_, **__: ("", None)):
@@ -152,7 +131,6 @@ def disable_api_server() -> Iterator[None]:
 def limit_to_job_api() -> Iterator[None]:
     """Starts a dashboard with `JOB_API_MODULES` only, so without usage statistics and half a dozen processes, and a job
     agent on a free port, where Ray's fixed one would collide with another Ray on this machine."""
-    JOB_API_ONLY.require()
     from ray._private import ray_constants, services
 
     start_process = services.start_ray_process
@@ -165,10 +143,10 @@ def limit_to_job_api() -> Iterator[None]:
     def start_with_free_port(start_raylet: Callable[..., object], *arguments: object, **options: object) -> object:
         return start_raylet(*arguments, **options | {"dashboard_agent_listen_port": 0})
 
-    with ExitStack() as stack:
-        stack.enter_context(_patch(services, "start_ray_process", start))
-        if FREE_AGENT_PORT.is_available():
-            stack.enter_context(_patch(services, "start_raylet", partial(start_with_free_port, services.start_raylet)))
+    with (
+        _patch(services, "start_ray_process", start),
+        _patch(services, "start_raylet", partial(start_with_free_port, services.start_raylet)),
+    ):
         yield
 
 
@@ -176,13 +154,9 @@ def limit_to_job_api() -> Iterator[None]:
 def disable_monitors() -> Iterator[None]:
     """Starts a head without the autoscaler's monitor and the log monitor, which forwards workers' output to drivers.
     `ray start` has switches for both, `ray.init` has none."""
-    NO_MONITOR.require()
     from ray._private.node import Node
 
-    with ExitStack() as stack:
-        stack.enter_context(_patch(Node, "start_monitor", lambda self: None))
-        if NO_LOG_MONITOR.is_available():
-            stack.enter_context(_patch(Node, "start_log_monitor", lambda self: None))
+    with _patch(Node, "start_monitor", lambda self: None), _patch(Node, "start_log_monitor", lambda self: None):
         yield
 
 
@@ -190,9 +164,6 @@ def disable_monitors() -> Iterator[None]:
 def intercept_raylet_messages(handle: Callable[[str], bool]) -> Iterator[None]:
     """Passes `handle` each message that Ray would print as `(raylet) ...`, even with `log_to_driver=False`. Ray prints
     the message only if `handle` returns False."""
-    if not RAYLET_MESSAGES.is_available():
-        yield
-        return
     from ray._private import worker
 
     print_lines = worker.print_to_stdstream
@@ -207,19 +178,16 @@ def intercept_raylet_messages(handle: Callable[[str], bool]) -> Iterator[None]:
 
 
 def require_token_auth() -> None:
-    """Makes the Ray that this process starts require a token, unless RAY_AUTH_MODE is set. Ray does that by itself from
-    2.59 on."""
-    if "RAY_AUTH_MODE" not in os.environ and not has_name(f"{_TOKEN_SETUP}:enable_token_auth_by_default"):
-        AUTH_MODE_RELOAD.require()
+    """Makes the Ray that this process starts require a token, unless RAY_AUTH_MODE is set. That is not left to Ray's
+    default, which no check could see."""
+    if "RAY_AUTH_MODE" not in os.environ:
         _switch_to_token_mode()
 
 
 def enable_token_auth() -> None:
     """Makes a driver that joins a cluster send the user's token, which Ray does by itself from 2.61 on."""
     logging.getLogger(_TOKEN_SETUP).setLevel(logging.ERROR)
-    if has_name(f"{_TOKEN_SETUP}:maybe_enable_token_auth_if_token_available.warn_if_disabled"):
-        importlib.import_module(_TOKEN_SETUP).maybe_enable_token_auth_if_token_available(warn_if_disabled=False)
-    elif "RAY_AUTH_MODE" not in os.environ and read_user_token() and AUTH_MODE_RELOAD.is_available():
+    if "RAY_AUTH_MODE" not in os.environ and read_user_token():
         _switch_to_token_mode()
 
 
@@ -230,14 +198,7 @@ def _switch_to_token_mode() -> None:
     ray._config.initialize("")  # Ray has read its variables on import
 
 
-def _make_user_headers() -> dict[str, str]:
-    token = read_user_token()
-    return {} if token is None else {"Authorization": f"Bearer {token}"}
-
-
 def get_auth_headers() -> dict[str, str]:
-    if not AUTH_HEADERS.is_available():
-        return _make_user_headers() if os.environ.get("RAY_AUTH_MODE") == "token" else {}
     from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 
     return get_auth_headers_if_auth_enabled({})
@@ -245,7 +206,6 @@ def get_auth_headers() -> dict[str, str]:
 
 def get_available_resources() -> dict[str, dict[str, float]]:
     """Free resources by node id. `ray.available_resources` gives the cluster's sum only."""
-    FREE_RESOURCES.require()
     from ray._private.state import available_resources_per_node
 
     return available_resources_per_node()
@@ -342,21 +302,6 @@ def is_driver_alive(job_id: str) -> bool:
 
 # The GCS, the Jobs API and the autoscaler
 
-AUTOSCALER_REPORT = Feature(
-    ("ray._private.ray_constants:DEBUG_AUTOSCALING_STATUS",),
-    "a job that is too large for the cluster waits for nodes instead of being refused",
-)
-KUBERAY_CONFIG = Feature(
-    (
-        "ray.autoscaler._private.kuberay.autoscaling_config:AutoscalingConfigProducer",
-        "ray.autoscaler._private.kuberay.autoscaling_config:MAX_RAYCLUSTER_FETCH_TRIES",
-    ),
-    "the node types that KubeRay can add are unknown: a job waits for any node, and `auto` sees only running GPUs",
-)
-CLIENT_REQUESTS = Feature(
-    ("ray.job_submission:JobSubmissionClient._do_request",),
-    "the dashboard is asked with your token only, without other headers, cookies or a CA bundle",
-)
 SECOND_TOKEN_HEADER = "X-Ray-Authorization"
 """Where Ray looks for its token if a request has no header `Authorization`."""
 
@@ -391,8 +336,6 @@ def read_dashboard_address(gcs: Gcs) -> str | None:
 
 def read_autoscaler_report(gcs: Gcs) -> dict[str, Any] | None:
     """The report behind `ray status`; None until Ray's monitor has written one."""
-    if not AUTOSCALER_REPORT.is_available():
-        return None
     from ray._private.ray_constants import DEBUG_AUTOSCALING_STATUS
 
     return json.loads(gcs.internal_kv_get(DEBUG_AUTOSCALING_STATUS.encode(), None) or b"{}").get("autoscaler_report")
@@ -400,15 +343,11 @@ def read_autoscaler_report(gcs: Gcs) -> dict[str, Any] | None:
 
 def read_session_name(gcs: Gcs) -> str | None:
     """The name of the cluster's session, which the command lines of its processes contain."""
-    if not AUTOSCALER_REPORT.is_available():
-        return None
     return (gcs.internal_kv_get(b"session_name", b"session") or b"").decode() or None
 
 
 def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:
     """The autoscaler config that Ray derives from a RayCluster resource."""
-    if not KUBERAY_CONFIG.is_available():
-        return {"available_node_types": {}}
     from ray.autoscaler._private.kuberay import autoscaling_config
 
     with _patch(autoscaling_config, "MAX_RAYCLUSTER_FETCH_TRIES", 1):  # Ray would retry a refusal for 20 s
@@ -424,53 +363,23 @@ def make_job_client(
     """
     from ray.job_submission import JobSubmissionClient
 
+    require_names(["ray.job_submission:JobSubmissionClient._do_request"], "a redirect could lead to another host")
     client = JobSubmissionClient.__new__(JobSubmissionClient)  # `__init__` already makes requests
-    if CLIENT_REQUESTS.is_available():
-        client._do_request = partial(send, partial(JobSubmissionClient._do_request, client))
+    client._do_request = partial(send, partial(JobSubmissionClient._do_request, client))
     client.__init__(url, headers=headers, verify=verify)
     return client
 
 
 def request_dashboard(client: JobSubmissionClient, path: str, *, timeout_s: float) -> Response:
     """A GET with the address, headers, cookies and certificates of a `JobSubmissionClient`."""
-    if CLIENT_REQUESTS.is_available():
-        return client._do_request("GET", path, timeout=timeout_s)
-    import requests
-
-    url = client.get_address() + path
-    response = requests.get(url, timeout=timeout_s)
-    if response.status_code == HTTPStatus.UNAUTHORIZED:  # only a cluster that asks for the token gets it
-        response = requests.get(url, headers=_make_user_headers(), timeout=timeout_s)
-    return response
+    return client._do_request("GET", path, timeout=timeout_s)
 
 
 # Ray Train
 
-PREEMPTION_NOTICES = Feature(
-    (
-        "ray.train.v2._internal.execution.context:get_train_context",
-        "ray.train.v2._internal.execution.context:TrainContext.preemption_context",
-        "ray.train.v2._internal.execution.preemption:PreemptionContext.preemption_info",
-    ),
-    "a run does not save when a node is about to be preempted, and resumes from its last checkpoint",
-)
-LEAN_TRAINER = Feature(
-    ("ray.train.torch:TorchTrainer._create_default_callbacks",), "training starts a few seconds later"
-)
-ELASTIC_POLICY = Feature(
-    (
-        "ray.train.torch:TorchTrainer._initialize_and_run_controller",
-        "ray.train.v2._internal.execution.scaling_policy.elastic:ElasticScalingPolicy._count_possible_workers",
-        *FREE_RESOURCES.names,
-    ),
-    "`resources.workers` must be one number, not a range",
-)
-
 
 def get_preemption_info() -> PreemptionInfo | None:
     """Reads this worker's local copy. `ray.train.get_preemption_info` synchronizes all workers on every call."""
-    if not PREEMPTION_NOTICES.is_available():
-        return None
     from ray.train.v2._internal.execution.context import get_train_context
 
     return get_train_context().preemption_context.preemption_info
@@ -483,8 +392,6 @@ def make_trainer(train_fn: Callable[[], object], *, count_workers: Callable[[], 
 
     # Found through its public subclass, since the path of its own module has a version in it.
     DataParallelTrainer: Any = TorchTrainer.__base__
-    if not LEAN_TRAINER.is_available():
-        os.environ["RAY_CHDIR_TO_TRIAL_DIR"] = "0"  # relative paths must resolve in the uploaded working directory
 
     class LeanTrainer(DataParallelTrainer):
         def _create_default_callbacks(self) -> list[Any]:
@@ -512,67 +419,58 @@ def make_elastic_policy(scaling_config: ScalingConfig, count_workers: Callable[[
 
 # Ray Tune
 
-IDLE_ACTORS = Feature(
-    ("ray.tune.execution.tune_controller:TuneController._cleanup_cached_actors.force_all",),
-    "each trial of this sweep starts a new process",
-)
-
 
 def end_idle_actors(controller: TuneController) -> None:
-    """Frees the resources of the actors that Tune keeps for later trials. Without the feature, do not reuse actors."""
-    if IDLE_ACTORS.is_available():
-        controller._cleanup_cached_actors(force_all=True)
+    """Frees the resources of the actors that Tune keeps for later trials."""
+    controller._cleanup_cached_actors(force_all=True)
 
 
 # Ray Serve
 
-QUICK_DELETE = Feature(("ray.serve:delete._blocking",), "an update waits for the old replicas to drain")
-QUICK_STATUS = Feature(
-    (
-        "ray.serve._private.common:DeploymentStatusInfo.from_proto",
-        "ray.serve.generated.serve_pb2:DeploymentStatusInfo",
-        "ray.serve._private.controller:ServeController.get_deployment_status",
-    ),
-    "an overloaded gateway takes longer to learn whether replicas are starting",
+_STATES = "ray.serve._private.deployment_state"
+CONTROLLER_NAMES = (
+    # Without the controller's callback, HAProxy would start from Ray's template, with all of its ports.
+    f"ray.serve._private.constants:{CONTROLLER_CALLBACK_VARIABLE}",
+    f"ray.serve._private.constants:{PROXY_CALLBACK_VARIABLE}",
+    "ray.serve.autoscaling_policy:_get_cold_start_scale_up_replicas",
+    f"{_STATES}:DeploymentState._get_upscale_replicas.to_add",
+    f"{_STATES}:DeploymentState._replicas",
+    f"{_STATES}:DeploymentState._stop_replica.graceful_stop",
+    f"{_STATES}:DeploymentState.app_name",
+    f"{_STATES}:DeploymentState.scale_deployment_replicas",
+    f"{_STATES}:DeploymentState.target_info",
+    f"{_STATES}:DeploymentState.target_num_replicas",
+    f"{_STATES}:DeploymentReplica.actor_details",
+    f"{_STATES}:DeploymentReplica.actor_node_id",
+    f"{_STATES}:DeploymentReplica.replica_id",
+    f"{_STATES}:ReplicaStateContainer.get",
+    f"{_STATES}:ReplicaStateContainer.remove.replica_ids",
+    "ray.serve._private.deployment_info:DeploymentInfo.deployment_config",
+    "ray.serve._private.config:DeploymentConfig.autoscaling_config",
+    "ray.serve.schema:ReplicaDetails.actor_name",
+    "ray.serve.schema:ReplicaDetails.state",
 )
-QUIET_STOP = Feature(
-    (
-        "ray.serve.context:_get_global_client",
-        "ray.serve._private.client:ServeControllerClient.shutdown_cached_handles",
-        "ray.serve._private.controller:ServeController.graceful_shutdown",
-    ),
-    "Ray may log harmless failures while the last endpoint stops",
+"""The hooks of lmray's patches in Ray Serve, and all that the patches read when the controller calls them."""
+HAPROXY_NAMES = (
+    "ray.serve._private.controller:HAProxyManager",
+    "ray.serve._private.haproxy:HAPROXY_CONFIG_TEMPLATE",
+    "ray.serve._private.haproxy:HAProxyApi.__init__.cfg",
+    "ray.serve._private.haproxy:HAProxyApi.__init__.config_file_path",
+    "ray.serve._private.haproxy:HAProxyConfig.metrics_socket_path",
+    "ray.serve._private.haproxy:HAProxyConfig.server_state_base",
+    "ray.serve._private.haproxy:HAProxyConfig.server_state_file",
+    "ray.serve._private.haproxy:HAProxyConfig.socket_path",
+    "ray.serve._private.haproxy:HAProxyManager.__ray_actor_class__.shutdown",
 )
-PROXY_MIDDLEWARE = Feature(
-    (f"ray.serve._private.constants:{PROXY_CALLBACK_VARIABLE}",),
-    "Ray Serve's own proxy has neither `http.limits.send_timeout_s` nor failover between gateways",
-)
-HAPROXY = Feature(
-    (
-        # Without this callback, HAProxy would start from Ray's template, with all of its ports.
-        f"ray.serve._private.constants:{CONTROLLER_CALLBACK_VARIABLE}",
-        "ray.serve._private.controller:HAProxyManager",
-        "ray.serve._private.haproxy:HAProxyManager.__ray_actor_class__",
-        "ray.serve._private.haproxy:HAPROXY_CONFIG_TEMPLATE",
-        "ray.serve._private.haproxy:HAProxyApi.__init__.cfg",
-        "ray.serve._private.haproxy:HAProxyApi.__init__.config_file_path",
-        "ray.serve._private.haproxy:HAProxyConfig.socket_path",
-    ),
-    "endpoints can use only Ray Serve's own, slower proxy, as with RAY_SERVE_ENABLE_HA_PROXY=0",
-)
-COLD_START = Feature(
-    ("ray.serve.autoscaling_policy:_get_cold_start_scale_up_replicas",),
-    "a model at zero replicas starts with one, however many requests wait",
-)
-_DEPLOYMENT_STATE = "ray.serve._private.deployment_state:DeploymentState"
-REPLICA_HOLDS = Feature(
-    (
-        f"{_DEPLOYMENT_STATE}.scale_deployment_replicas",
-        f"{_DEPLOYMENT_STATE}._get_upscale_replicas.to_add",
-        f"{_DEPLOYMENT_STATE}._stop_replica.graceful_stop",
-    ),
-    "no replica gives way to the minimum or the first replica of another endpoint",
-)
+
+
+def check_serve_names(*, with_haproxy: bool) -> None:
+    """Raises RemoteError unless this Ray has all that the functions `customize_*` use. Call it before any of them: a
+    patch that failed later would stop the controller's loop, for every application of the cluster."""
+    require_names(CONTROLLER_NAMES, "lmray cannot run endpoints on it")
+    if with_haproxy:
+        hint = f"set RAY_SERVE_ENABLE_HA_PROXY=0 to serve without HAProxy, or {INSTALL_HINT}"
+        require_names(HAPROXY_NAMES, "its HAProxy would open further ports", hint=hint)
 
 
 def set_deployment_version(deployment: Any, version: str) -> Deployment:
@@ -584,11 +482,7 @@ def delete_application(name: str) -> None:
     """Returns at once; `serve.delete` waits, and fails after a minute."""
     from ray import serve
 
-    if QUICK_DELETE.is_available():
-        serve.delete(name, _blocking=False)
-    else:
-        with suppress(TimeoutError):  # the controller goes on deleting it
-            serve.delete(name)
+    serve.delete(name, _blocking=False)
 
 
 def get_serve_controller() -> Any:
@@ -615,11 +509,6 @@ def read_serve_details() -> dict[str, Any]:
 async def read_deployment_status(application: str, deployment: str) -> str:
     """Such as `UPSCALING`. `serve.status` builds the details of all applications, which takes the controller and the
     caller a tenth of a second."""
-    from ray import serve
-
-    if not QUICK_STATUS.is_available():
-        status = await asyncio.to_thread(serve.status)
-        return status.applications[application].deployments[deployment].status.value
     from ray.serve._private.common import DeploymentStatusInfo
     from ray.serve.generated import serve_pb2
 
@@ -632,8 +521,6 @@ def stop_serve_controller(*, timeout_s: float) -> None:
     """Stops Ray Serve's controller as `serve.shutdown` does, but without retries: Ray would log a failure for each, as
     the controller's exit is the answer. Call `serve.shutdown` afterwards. Raises ValueError, RayActorError or
     GetTimeoutError."""
-    if not QUIET_STOP.is_available():
-        return
     import ray
     from ray.serve.context import _get_global_client
 
@@ -652,7 +539,6 @@ def get_haproxy_template() -> str:
 def customize_haproxy(edit_template: Callable[[str], str]) -> None:
     """Call this in Ray Serve's controller. Each node's HAProxy then gets a configuration from the edited template,
     keeps its files where only this user can reach them, and ends with the actor that started it."""
-    HAPROXY.require()
     import ray
     from ray.serve._private import controller, haproxy
 
@@ -699,8 +585,6 @@ def _prepare_haproxy(edit_template: Callable[[str], str]) -> Path:
 def customize_cold_start(count_replicas: Callable[[AutoscalingContext], int]) -> None:
     """Call this in Ray Serve's controller. While requests wait and no replica runs, Ray Serve calls no policy, and
     starts one replica. It then starts as many as `count_replicas` says for the `AutoscalingContext`, if more."""
-    if not COLD_START.is_available():
-        return
     from ray.serve import autoscaling_policy
 
     count_by_ray = autoscaling_policy._get_cold_start_scale_up_replicas
@@ -715,8 +599,6 @@ def customize_cold_start(count_replicas: Callable[[AutoscalingContext], int]) ->
 def customize_scaling(get_holds: Callable[[], Mapping[str, Collection[str]]]) -> None:
     """Call this in Ray Serve's controller. The applications of `get_holds` start no replica above their minimum, and
     stop the actors that it names. Ray Serve itself can neither scale down at once, nor stop a chosen replica."""
-    if not REPLICA_HOLDS.is_available():
-        return
     from ray.serve._private import deployment_state
 
     cls: Any = deployment_state.DeploymentState
@@ -797,7 +679,7 @@ def make_router_base() -> Any:
     try:
         from ray.serve.experimental.consistent_hash_router import ConsistentHashRouter
     except ImportError:
-        check_installed_ray("serve")  # a Serve config gets here on importing its builder, before that can check
+        check_installed_ray()  # a Serve config gets here on importing its builder, before that can check
         raise
 
     class OrderedRouter(ConsistentHashRouter):
@@ -815,15 +697,8 @@ def make_router_base() -> Any:
             super().update_replicas(replicas)
 
         def _watch(self, replica: RunningReplica) -> None:
-            try:
-                channel = replica._channel
-                loop = self._event_loop
-            except AttributeError as error:
-                warn_of_missing(str(error.name), "calls to a replica whose node has vanished take minutes to fail")
-                return
-
-            if channel is not None:
-                watcher = loop.create_task(close_channel_when_dead(replica))
+            if replica._channel is not None:
+                watcher = self._event_loop.create_task(close_channel_when_dead(replica))
                 self._watchers.add(watcher)
                 watcher.add_done_callback(self._watchers.discard)
 

@@ -1,23 +1,23 @@
-"""Jobs on a real Ray that differs from the pinned one. `make test-oldest` runs the first three tests on the oldest Ray
-that can train; the others edit a copy of the installed one."""
+"""lmray on a real Ray that differs from the pinned one. `make test-oldest` runs these tests on the oldest Ray for
+commands, but those that edit a copy of the installed Ray."""
 
 from __future__ import annotations
 
+import json
 import shutil
-import signal
 from pathlib import Path
 
-import httpx
-import psutil
 import pytest
 import ray
 import yaml
+from packaging.version import Version
+from ray.job_submission import JobStatus, JobSubmissionClient
 
-from lmray.sweep.record import read_trials
+from lmray.on_ray.compatibility import OLDEST_RAY
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
-from tests.e2e.conftest import last_step, one_json
-from tests.e2e.test_workflow import responds
+from tests.on_ray.heads import head  # noqa: F401
+from tests.on_ray.local import TOKEN
 
 pytestmark = pytest.mark.slow
 JOIN_LOCAL_RAY = """
@@ -53,29 +53,39 @@ def edit_ray(shell, tmp_path):
     return edit
 
 
-def train_on_two_workers(shell) -> str:
-    """Returns the command's messages."""
-    done = shell.lmray("run", "train.yaml", "resources.workers=2", "sharding=ddp", "train.max_steps=3", "--json")
+@pytest.fixture
+def on_head(shell, head):  # noqa: F811
+    """`on_head(ARGUMENTS)` runs `lmray ARGUMENTS --address HEAD`."""
+    shell.env["RAY_AUTH_TOKEN"] = TOKEN
+    return lambda *arguments: shell.lmray(*arguments, "--address", head.url)
+
+
+def test_a_job_is_listed_read_and_stopped(head, on_head):  # noqa: F811
+    client = JobSubmissionClient(head.url, headers={"Authorization": f"Bearer {TOKEN}"})
+    metadata = {"lmray.kind": "train", "lmray.name": "router"}
+    client.submit_job(entrypoint="echo step $((1 + 1)); exec sleep 600", submission_id="router-1", metadata=metadata)
+    wait_until(lambda: client.get_job_status("router-1") == JobStatus.RUNNING, "the job")
+    wait_until(lambda: "step 2" in client.get_job_logs("router-1"), "the job's output")
+
+    assert "router-1" in on_head("jobs", "list").stdout
+    assert "step 2" in on_head("jobs", "logs", "router-1").stdout
+    done = on_head("jobs", "stop", "router-1")
     assert done.returncode == 0, done.stderr
-    result = one_json(done.stdout)
-    assert result["status"] == "succeeded" and last_step(Path(result["run"])) == 3
-    return done.stderr
+    wait_until(lambda: client.get_job_status("router-1") == JobStatus.STOPPED, "the job's end")
 
 
-def test_two_workers_train(shell, train_file):
-    assert "warning: Ray" not in train_on_two_workers(shell)
-
-
-def test_a_sweep_finishes_its_trials(shell, train_file):
-    job = yaml.safe_load(train_file.read_text(encoding="utf-8"))
-    sweep = {"kind": "sweep", "name": "search", "job": job, "objectives": {"eval.loss": "min"}}
-    sweep["space"] = {"train.learning_rate": {"uniform": [0.001, 0.01]}}
-    sweep["search"] = {"name": "random", "num_trials": 2}
-    (shell.folder / "sweep.yaml").write_text(yaml.safe_dump(sweep), encoding="utf-8")
-
-    done = shell.lmray("run", "sweep.yaml", "--json")
+@pytest.mark.parametrize("command", ["artifacts list", "runs list", "endpoints list", "gc --yes"])
+def test_a_command_runs_on_the_cluster(on_head, command):
+    done = on_head(*command.split(), "--json")
     assert done.returncode == 0, done.stderr
-    assert [trial.state for trial in read_trials(Path(one_json(done.stdout)["run"]))] == ["finished"] * 2
+    json.loads(done.stdout)
+
+
+@pytest.mark.skipif(Version(ray.__version__) >= Version(OLDEST_RAY), reason="needs an older Ray: make test-oldest")
+def test_a_job_is_refused_with_the_remedy(shell, train_file, on_head):
+    for done in (on_head("submit", "train.yaml"), shell.lmray("run", "train.yaml", "resources.workers=2")):
+        assert done.returncode != 0
+        assert f"Ray {OLDEST_RAY} or later" in done.stderr and "pip install" in done.stderr, done.stderr
 
 
 def test_a_local_ray_requires_its_token(shell):
@@ -83,34 +93,13 @@ def test_a_local_ray_requires_its_token(shell):
     assert done.stdout.split() == ["0", "1"] and "RAY_AUTH_TOKEN_PATH" in done.stderr, done.stderr
 
 
-def test_training_on_an_edited_ray(shell, train_file, edit_ray):
-    renamed = {"_create_default_callbacks": "train", "preemption_context": "train", "start_log_monitor": "_private"}
-    for name, package in renamed.items():
-        edit_ray(package, name, f"{name}_renamed")
-    messages = train_on_two_workers(shell)
-    assert [messages.count(name) for name in renamed] == [1, 1, 1], messages
-
-
-def test_an_endpoint_on_an_edited_ray(shell, tiny_model, edit_ray):
-    renamed = ("listen stats", "_get_cold_start_scale_up_replicas", "shutdown_cached_handles")
-    for name in renamed:
-        edit_ray("serve", name, f"{name}_renamed")
-    port = free_port()
-    job = {"kind": "serve", "name": "endpoint", "model": {"source": str(tiny_model)}, "http": {"port": port}}
+@pytest.mark.parametrize("name", ["listen stats", "actor_node_id"])
+def test_an_endpoint_on_an_edited_ray_is_refused_with_what_has_changed(shell, tiny_model, edit_ray, name):
+    edit_ray("serve", name, f"{name}_renamed")
+    job = {"kind": "serve", "name": "endpoint", "model": {"source": str(tiny_model)}, "http": {"port": free_port()}}
     job |= {"engine": {"name": "native", "max_length": 256}, "resources": {"cpus_per_worker": 1}}
     (shell.folder / "serve.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
 
-    process = shell.start("run", "serve.yaml")
-    url = f"http://127.0.0.1:{port}"
-    wait_until(lambda: process.poll() is not None or responds(f"{url}/ready"), "the endpoint", timeout_s=400)
-    assert process.poll() is None, process.communicate()[1]
-    model = httpx.get(f"{url}/v1/models", timeout=60).json()["data"][0]["id"]
-    response = httpx.post(f"{url}/v1/completions", json={"model": model, "prompt": "red", "max_tokens": 1}, timeout=120)
-    assert response.json()["usage"]["completion_tokens"] == 1
-
-    listeners = [one for one in psutil.net_connections() if one.status == "LISTEN" and one.laddr.port == port]
-    assert [(one.laddr.ip, psutil.Process(one.pid).name()[:10]) for one in listeners] == [("127.0.0.1", "ray::Proxy")]
-
-    process.send_signal(signal.SIGINT)
-    messages = process.communicate(timeout=200)[1]
-    assert [messages.count(name) for name in renamed] == [1, 1, 1], messages
+    done = shell.lmray("run", "serve.yaml")
+    assert done.returncode != 0
+    assert name in done.stderr and "Traceback" not in done.stderr, done.stderr

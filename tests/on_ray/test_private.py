@@ -1,4 +1,4 @@
-"""One test for each private part of Ray that lmray uses: a failure after an upgrade names what has moved."""
+"""What the private parts of Ray do for lmray. `test_private_names.py` checks that each of them exists."""
 
 from __future__ import annotations
 
@@ -163,8 +163,9 @@ def test_serve_has_the_calls_for_a_quiet_shutdown(ray_cluster):
         private.stop_serve_controller(timeout_s=1)
 
 
-def test_replica_file_handlers_are_distinguished(monkeypatch):
-    file = logging.handlers.MemoryHandler(1)
+@pytest.mark.parametrize("has_buffer", [True, False])
+def test_replica_file_handlers_are_distinguished(monkeypatch, tmp_path, has_buffer):
+    file = logging.handlers.MemoryHandler(1) if has_buffer else logging.FileHandler(tmp_path / "log", delay=True)
     monkeypatch.setattr(logging.getLogger("ray.serve"), "handlers", [logging.StreamHandler(), file])
     assert private.get_replica_log_handlers() == [file]
 

@@ -25,7 +25,7 @@ def load_launcher(job: Job) -> Launcher:
     is_connected = "ray" in sys.modules and sys.modules["ray"].is_initialized()
     if kind.load_local_launcher is not None and not is_connected and can_run_locally(job):
         return kind.load_local_launcher()
-    check_installed_ray(job.kind)  # before the launcher's imports can fail on an old Ray
+    check_installed_ray()  # before the launcher's imports can fail on an old Ray
     return kind.load_ray_launcher()
 
 

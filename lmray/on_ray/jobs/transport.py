@@ -167,12 +167,9 @@ def make_transport(url: str, saved: SavedCluster | None, *, connect_timeout_s: f
         ca_bundle = _find_shell_ca_bundle()
 
     shell_headers = parse_headers(os.environ.get(HEADERS_VARIABLE, ""), HEADERS_VARIABLE)
-    transport = Transport(
+    return Transport(
         url, saved=saved, shell_headers=shell_headers, ca_bundle=ca_bundle, connect_timeout_s=connect_timeout_s
     )
-    if transport.headers:
-        private.CLIENT_REQUESTS.require()
-    return transport
 
 
 def _find_shell_ca_bundle() -> str | None:

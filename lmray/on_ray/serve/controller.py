@@ -18,12 +18,15 @@ HOLDS_POLL_S = 0.5
 
 
 def customize() -> None:
-    """Called by Ray Serve when its controller starts, before any proxy."""
-    if os.environ.get(HAPROXY_VARIABLE) != "0":
+    """Called by Ray Serve when its controller starts, before any proxy. Makes all changes, or raises RemoteError and
+    makes none."""
+    with_haproxy = os.environ.get(HAPROXY_VARIABLE) != "0"
+    private.check_serve_names(with_haproxy=with_haproxy)
+
+    if with_haproxy:
         private.customize_haproxy(edit_template_for_node)
     private.customize_cold_start(count_cold_start_replicas)
-    if private.LEASES.is_available():
-        private.customize_scaling(_Holds().get)
+    private.customize_scaling(_Holds().get)
 
 
 class _Holds:

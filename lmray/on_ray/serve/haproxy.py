@@ -9,7 +9,6 @@ import re
 
 from lmray.errors import ConfigError
 from lmray.on_ray import private
-from lmray.on_ray.compatibility import warn_once
 from lmray.on_ray.serve.proxy import HAPROXY_VARIABLE, REPEATED_POSTS, SEND_TIMEOUT_VARIABLE
 
 BUFFER_BYTES = 2**16
@@ -21,16 +20,9 @@ MAX_FILES = 2**16
 """A connection takes two file descriptors. HAProxy takes fewer connections where the process may have fewer."""
 
 
-def can_customize_haproxy() -> bool:
-    """Whether lmray's changes apply to this Ray's HAProxy, which must not run without them. If not, warns once."""
-    if not private.HAPROXY.is_available():
-        return False
-    try:
-        edit_template(private.get_haproxy_template(), send_timeout_s=1, num_threads=1)
-    except ConfigError as error:
-        warn_once(f"{str(error).splitlines()[0]}, so {private.HAPROXY.loss}")
-        return False
-    return True
+def check_template() -> None:
+    """Raises ConfigError unless lmray's changes apply to this Ray's HAProxy, which must not run without them."""
+    edit_template(private.get_haproxy_template(), send_timeout_s=1, num_threads=1)
 
 
 def edit_template_for_node(template: str) -> str:

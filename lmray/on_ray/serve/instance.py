@@ -24,7 +24,7 @@ from lmray.on_ray import private
 from lmray.on_ray.cluster import is_local_ray, read_cluster
 from lmray.on_ray.driver_log import NAMESPACE
 from lmray.on_ray.serve.claims import Claim, has_endpoint_drivers
-from lmray.on_ray.serve.haproxy import can_customize_haproxy
+from lmray.on_ray.serve.haproxy import check_template
 from lmray.on_ray.serve.proxy import build_controller_environment, should_use_haproxy
 from lmray.on_ray.serve_state import check_address
 from lmray.serve.access import check_port
@@ -85,13 +85,14 @@ def _lock() -> AbstractContextManager[None]:
 
 
 def _start_ray_serve(job: ServeJob) -> None:
-    # These warn here, since the user sees neither the controller's log nor the proxies'.
-    private.COLD_START.is_available()
-    private.PROXY_MIDDLEWARE.is_available()
+    use_haproxy = should_use_haproxy(job.http.host, is_local=is_local_ray(), has_one_node=read_cluster().has_one_node)
+
+    # The controller and the proxies check again, but the user sees none of their logs.
+    private.check_serve_names(with_haproxy=use_haproxy)
+    if use_haproxy:
+        check_template()
 
     http = {"host": job.http.host, "port": job.http.port}
-    use_haproxy = should_use_haproxy(job.http.host, is_local=is_local_ray(), has_one_node=read_cluster().has_one_node)
-    use_haproxy = use_haproxy and can_customize_haproxy()
     variables = _CONTROLLER_ENV | build_controller_environment(job.http, use_haproxy=use_haproxy)
     controller = {"runtime_env": {"env_vars": variables}}
     try:

@@ -38,7 +38,7 @@ from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_rep
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.on_ray.job_leases import count_scoring_progress, offer_workers
 from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
-from lmray.on_ray.private import ELASTIC_POLICY, PREEMPTION_NOTICES, make_trainer
+from lmray.on_ray.private import make_trainer
 from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.train.context import RayContext
@@ -87,10 +87,6 @@ def train(
     a local Ray is started, CapacityError for missing resources, and a worker's error once `resources.max_failures` is
     exceeded. `place`: the run's key in its store. `until`: an optimizer step to stop after, unless `promote` names a
     later one."""
-    if job.resources.workers.elastic:
-        ELASTIC_POLICY.require()
-    PREEMPTION_NOTICES.is_available()  # warns before any worker starts
-
     preamble = TrainPreamble(job, place)  # prepares the data, and reads what an earlier attempt left
     if preamble.result is not None:  # the run has finished already
         return preamble.result

@@ -92,7 +92,7 @@ class Borrower:
         job = search.job
         self._uses_ray_train = needs_ray_train(job.job.resources) or "resources.workers" in job.space
         is_preemptible = job.preemptible or find_inbox() is not None  # the latter in a preemptible pipeline
-        self.ends_idle_actors = room is not None or is_preemptible or self._uses_ray_train
+        self._ends_idle_actors = room is not None or is_preemptible or self._uses_ray_train
         """Tune keeps an idle actor for a later trial. That actor would hold resources which are in no lease, or the
         workers of a trial that was stopped at a rung."""
 
@@ -127,7 +127,7 @@ class Borrower:
         self._withdraw_surplus(controller)
         self._forget_ended()
 
-        if self.ends_idle_actors and all(trial.tune_trial.status != TuneTrial.PENDING for trial in self._live):
+        if self._ends_idle_actors and all(trial.tune_trial.status != TuneTrial.PENDING for trial in self._live):
             private.end_idle_actors(controller)
 
     def refresh_room(self) -> None:

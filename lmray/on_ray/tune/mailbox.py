@@ -25,7 +25,7 @@ Topic = Literal["group", "driver", "workers", "actors", "has_stepped", "save_cos
 
 @dataclass(frozen=True)
 class Mailbox:
-    """One JSON value for each topic. On a Ray without the key-value store it stays empty."""
+    """One JSON value for each topic."""
 
     prefix: str
 
@@ -35,12 +35,9 @@ class Mailbox:
         return cls(f"trials/{ray.get_runtime_context().get_job_id()}/{trial_id}/")
 
     def write(self, topic: Topic, value: object) -> None:
-        if private.WORKER_NOTICES.is_available():
-            private.write_value(NAMESPACE, self.prefix + topic, json.dumps(value).encode())
+        private.write_value(NAMESPACE, self.prefix + topic, json.dumps(value).encode())
 
     def read(self, topic: Topic) -> Any:
-        if not private.WORKER_NOTICES.is_available():
-            return None
         return json.loads(private.read_value(NAMESPACE, self.prefix + topic) or b"null")
 
     def read_workers(self, topic: Literal["workers", "actors"]) -> list[Replica]:
@@ -55,5 +52,4 @@ class Mailbox:
         self.write("workers", workers)
 
     def clear(self) -> None:
-        if private.WORKER_NOTICES.is_available():
-            private.delete_values(NAMESPACE, self.prefix)
+        private.delete_values(NAMESPACE, self.prefix)

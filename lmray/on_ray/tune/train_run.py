@@ -89,9 +89,7 @@ class TrainRun:
     def _can_wait_at_rungs(self, job: TrainJob) -> bool:
         # At a rung the sweep resets its node's mirror of a bucket, which would discard rollouts that arrive meanwhile.
         rollouts = job.method.rollout_config
-        if rollouts is not None and rollouts.max_staleness and not self._storage.is_shared:
-            return False
-        return private.WORKER_NOTICES.is_available()
+        return rollouts is None or not rollouts.max_staleness or self._storage.is_shared
 
 
 def ask_for_promotion(rungs: Mailbox, reached: int) -> int | None:
@@ -137,6 +135,6 @@ def _post_workers(job: TrainJob, mailbox: Mailbox) -> None:
         if mailbox.read("driver") is None:  # the sweep has ended the trial, and cleared its mailbox
             return
         mailbox.write_groups(list(get_own_groups().values()))
-        if job.resources.rollout_workers and private.LEASES.is_available():
+        if job.resources.rollout_workers:
             actors = private.list_own_actors()
             mailbox.write("actors", [(held, node_id) for held, node_id in actors if held.get("CPU")])

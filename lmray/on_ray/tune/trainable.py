@@ -236,7 +236,7 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
         raise ConfigError("lmray.trainable", problem, allowed="a job of kind `train`", hint=hint)
     if report_steps is not None and report_steps < 1:
         raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
-    check_installed_ray(job.kind)
+    check_installed_ray()
     job = resolve_auto_gpus(job, on_cluster=joins_existing_cluster())
     resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
     fields = {"job": resolved, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}

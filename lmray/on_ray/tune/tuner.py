@@ -30,7 +30,7 @@ from ray.util.placement_group import placement_group_table
 from lmray.job import SweepJob
 from lmray.launcher.failures import is_death, log_failure, split_traceback
 from lmray.on_ray.placement import remove_leaked_groups
-from lmray.on_ray.private import IDLE_ACTORS, OUT_OF_MEMORY_TEXTS
+from lmray.on_ray.private import OUT_OF_MEMORY_TEXTS
 from lmray.on_ray.tune.borrowing import Borrower, borrow
 from lmray.on_ray.tune.schedulers import SizeScheduler
 from lmray.on_ray.tune.trainable import TRIAL_KEY, request_driver_node
@@ -255,7 +255,6 @@ def fit(
     searcher = TrialSearcher(next_trial, lambda: search.is_idle)
     config = _make_config(job, searcher, max_concurrent_trials=job.concurrency_limit)
     config.scheduler = BorrowingScheduler(search, borrower)
-    config.reuse_actors = not borrower.ends_idle_actors or IDLE_ACTORS.is_available()
     retries = tune.FailureConfig(max_failures=job.job.resources.max_failures)
     future = Future[tune.ResultGrid]()
     existing_groups = set(placement_group_table())
