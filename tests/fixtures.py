@@ -33,6 +33,7 @@ from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
 from tests.support.base_model import base_model_folder
 from tests.support.forks import fork_server, forks, module_forks  # noqa: F401  fixtures
+from tests.support.interrupts import NEVER_S
 from tests.support.pictures import disable_plots
 
 # The same examples everywhere, however long they take: what fails is a change, not a machine.
@@ -72,7 +73,7 @@ def _skip_slow_side_work(tmp_path_factory):
         patch.setattr(os, "fsync", lambda descriptor: None)
         for module in (precision, scaffold):
             patch.setattr(module, "measure_flops", partial(measure_flops, seconds=0.01, size=256))
-        patch.setattr(interrupts, "FIRST_POLL_S", interrupts.NEVER_S)
+        patch.setattr(interrupts, "FIRST_POLL_S", NEVER_S)
         patch.setenv("LMRAY_REHEARSAL", "0")  # some tests plan for large models, or stop a run of endless steps
         for name, value in NO_CLOUD.items():  # no test asks a cloud, nor one's machines for credentials
             patch.setenv(name, value)

@@ -26,8 +26,6 @@ from lmray.torch_internals import get_current_call, replace_calls
 FIRST_POLL_S = 2.0
 """Time from the start of a step to the first poll. Shorter steps are not worth aborting."""
 POLL_INTERVAL_S = 0.5
-NEVER_S = 1e9
-"""A time to the first poll that is so long that no step is ever aborted."""
 STOP_SIGNALS: Sequence[StopSignal] = ("continue", "save", "stop")
 """The signals, in order of increasing priority."""
 

@@ -341,11 +341,6 @@ class Policy:
         finally:
             model.train(was_training)
 
-    def evaluate_batch(self, batch: Batch) -> Mapping[str, float]:
-        """The sums of `evaluate_items`, with their denominator as `count`."""
-        sums = {name: float(values.sum()) for name, values in self.evaluate_items(batch).items()}
-        return sums | {"count": float(self.objective.count(batch))}
-
     @torch.no_grad()
     def evaluate_items(self, batch: Batch) -> Mapping[str, torch.Tensor]:
         """The objective's evaluation metrics of a held-out `batch`, on the host: a value for each counted item."""

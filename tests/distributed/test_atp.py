@@ -18,11 +18,11 @@ from lmray.job import TrainJob
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from tests.support.matrix import GLOBAL_BATCH_SIZE, split_over_workers
 from tests.support.pruned import TINY_ATP
 from tests.support.ranks import RankDiedError, run_ranks, train_ranks, train_until_killed
+from tests.support.torchrun import torchrun_context
 
 
 def atp_job(model: Path, rows: Path, folder: Path, strategy: str, workers: int, **changes: Any) -> TrainJob:

@@ -16,10 +16,10 @@ from lmray.store.storage.bucket_store import BucketStore
 from lmray.store.storage.retry import Retry
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from tests.buckets import NO_CLOUD
 from tests.support.ranks import collect_outcomes, run_ranks
+from tests.support.torchrun import torchrun_context
 
 pytestmark = pytest.mark.slow
 

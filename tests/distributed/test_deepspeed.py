@@ -23,8 +23,8 @@ from lmray.errors import CheckpointError, ConfigError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.sharded_load import DeferredModel
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.group import torchrun_context
 from tests.support.ranks import run_ranks
+from tests.support.torchrun import torchrun_context
 
 STEPS, SAVED_AT, ROWS = 4, 2, 8
 DATA = torch.randint(3, 250, (ROWS, 12), generator=torch.Generator().manual_seed(1))

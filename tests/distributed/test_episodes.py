@@ -6,9 +6,9 @@ import pytest
 
 from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import curve, run_here
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from tests.support.ranks import run_ranks
+from tests.support.torchrun import torchrun_context
 from tests.unit.inference.episodes.drawers import make_job, save_warm_model
 
 

@@ -8,11 +8,11 @@ import pytest
 
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.group import torchrun_context
 from lmray.train.policy import Policy
 from lmray.train.program import train
 from tests.support.matrix import split_over_workers
 from tests.support.ranks import run_ranks
+from tests.support.torchrun import torchrun_context
 
 
 def train_with_overflow(rank: int, job) -> None:

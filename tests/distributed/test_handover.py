@@ -5,10 +5,10 @@ import pytest
 from lmray.context import LocalContext
 from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from lmray.train.trained import TrainedModel
 from tests.support.ranks import run_ranks, train_ranks
+from tests.support.torchrun import torchrun_context
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,10 @@ from lmray.store.metrics.events import read_events
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.group import torchrun_context
 from lmray.train.policy import Policy
 from lmray.train.program import train
 from tests.support.ranks import collect_outcomes, run_ranks
+from tests.support.torchrun import torchrun_context
 
 ROOM_BYTES = 200 * 2**20
 """Several times the memory of one row of the wide model, and less than that of eight."""

@@ -11,10 +11,10 @@ from lmray.errors import RemoteError
 from lmray.store.runs.storage import open_run_storage
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from tests.rollout_workers import LocalRolloutWorker
 from tests.support.ranks import run_ranks
+from tests.support.torchrun import torchrun_context
 
 REWARDS = [{"name": "python", "function": "tests.distributed.test_rollout_workers:count_vowels"}]
 METHOD = {"name": "grpo", "num_prompts": 5, "num_generations": 3, "max_completion_length": 6, "rewards": REWARDS}

@@ -29,10 +29,10 @@ from lmray.testing.jobs import tiny_job
 from lmray.train import save_check
 from lmray.train.callbacks.base import TrainerState
 from lmray.train.checkpoint import load_checkpoint, save_checkpoint, save_weights
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from lmray.train.save_check import check_save
 from tests.support.ranks import run_ranks
+from tests.support.torchrun import torchrun_context
 
 IDS = torch.randint(3, 250, (1, 12), generator=torch.Generator().manual_seed(0))
 TIED = Lora(r=4, modules_to_save=("embed_tokens", "lm_head"))

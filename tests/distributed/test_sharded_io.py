@@ -25,11 +25,11 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import model as models
 from lmray.train import trainer as trainers
-from lmray.train.group import torchrun_context
 from lmray.train.planning.plan import make_plan
 from lmray.train.program import train
 from tests.support.matrix import ADAPTERS, sharding, split_over_workers
 from tests.support.ranks import collect_outcomes, run_ranks, train_ranks
+from tests.support.torchrun import torchrun_context
 
 
 @pytest.fixture

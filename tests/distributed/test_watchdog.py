@@ -17,9 +17,9 @@ from lmray.store.runs.checkpoints import list_committed
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import watchdog as hang
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from tests.support.ranks import collect_outcomes, train_ranks
+from tests.support.torchrun import torchrun_context
 
 sft_loss = sft.sft_loss
 

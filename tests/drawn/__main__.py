@@ -23,6 +23,7 @@ from lmray.models import precision
 from lmray.train import interrupts
 from tests.drawn.draw import Draw, draw_jobs
 from tests.drawn.stages import walk
+from tests.support.interrupts import NEVER_S
 from tests.support.pictures import disable_plots
 
 TIMEOUT_S = 900
@@ -78,7 +79,7 @@ def set_up() -> None:
     disable_plots()
     os.fsync = lambda descriptor: None
     precision.measure_flops = partial(precision.measure_flops, seconds=0.01, size=256)
-    interrupts.FIRST_POLL_S = interrupts.NEVER_S
+    interrupts.FIRST_POLL_S = NEVER_S
 
 
 def main() -> int:

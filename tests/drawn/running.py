@@ -25,8 +25,8 @@ from lmray.serve.scaffold import scaffold_serve_job
 from lmray.store.runs.storage import open_run_storage
 from lmray.teams.app import build_gateway_app
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
-from lmray.train.group import torchrun_context
 from tests.support.ranks import run_ranks
+from tests.support.torchrun import torchrun_context
 
 
 @dataclass

@@ -93,7 +93,7 @@ def run_scenario(args, meter: Meter, folder: Path) -> dict[str, Any]:
             return {"phases": {"peer": _describe(run_peer(job, prepared, meter))}}
 
     # A merge on disk uses no GPU, and would write the whole model. The matrix runs it on a small one.
-    stops = plan.sharding["name"] == "fsdp2" or merges_on_disk(job, plan.loading)
+    stops = plan.sharding["name"] == "fsdp2" or merges_on_disk(job)
     shipped_nodes = make_nodes(GPUS[shipped.resources.accelerator_type or "H100"])
     shipped_plan = make_plan(shipped.changed({"train.max_steps": 100}), machines=shipped_nodes)
 

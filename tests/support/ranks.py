@@ -23,9 +23,10 @@ from lmray.job import TrainJob
 from lmray.store.runs.storage import open_run_storage
 from lmray.testing.listening import free_port
 from lmray.train import interrupts
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
+from tests.support.interrupts import NEVER_S
 from tests.support.pictures import disable_plots
+from tests.support.torchrun import torchrun_context
 
 _PROCESSES = get_context("forkserver")
 # DeepSpeed imports MLflow, which is most of the time that a new rank needs to import DeepSpeed.
@@ -130,7 +131,7 @@ def _serve(pipe: Connection) -> None:
     torch.set_num_threads(1)
     disable_plots()
     os.fsync = lambda descriptor: None  # no test simulates a power loss
-    interrupts.FIRST_POLL_S = interrupts.NEVER_S  # stop requests are polled only between steps
+    interrupts.FIRST_POLL_S = NEVER_S  # stop requests are polled only between steps
     while True:
         try:
             (rank, count, port), function, args = pipe.recv()

@@ -30,9 +30,8 @@ from lmray.train.planning.schedule import compute_schedule
 from lmray.train.planning.shape import read_job_shape
 
 
-def merges_on_disk(job: TrainJob, loading: str) -> bool:
-    """Whether the job's adapter is merged into its base model's files a weight at a time, on no GPU. That holds for
-    any `loading`."""
+def merges_on_disk(job: TrainJob) -> bool:
+    """Whether the job's adapter is merged into its base model's files a weight at a time, on no GPU."""
     return job.merges_adapter and not job.method.has_own_conversion
 
 
@@ -147,7 +146,7 @@ def check_evaluation_fits(
         return
     allowed = f"{human_bytes(capacity)} per GPU"
     size = f"the unsharded weights take {human_bytes(shape.loaded_bytes)}"
-    if job.merges_adapter and not merges_on_disk(job, loading):
+    if job.merges_adapter and not merges_on_disk(job):
         found = f"`{job.method.name}` merges its adapter on one GPU after training, and {size}"
         raise CapacityError("method", found, allowed=allowed, hint="use a smaller model, or larger GPUs")
     if tasks := list_unsharded_tasks(job, loading):

@@ -394,16 +394,3 @@ def _rollouts_section(rollouts: Sequence[Mapping[str, Any]], run: Path) -> Itera
         by_reward = sorted(scored, key=lambda sample: -sample["reward"])
         ranked = [replace(prompt, answer=sample["answer"], scores={"reward": sample["reward"]}) for sample in by_reward]
         yield render_completions(prompt, [("best", ranked[0]), ("worst", ranked[-1])], run=run)
-
-
-def render_completions_section(
-    answers: Mapping[str, Sequence[CompletionRecord]], count: int = MAX_SHOWN_PROMPTS, *, run: Path | None = None
-) -> Iterator[str]:
-    """The first `count` prompts with each target's completion. `run` is the folder with the thumbnails."""
-    targets = [label for label, rows in answers.items() if rows]
-    if not targets:
-        return
-    yield render_heading("Completions")
-    for index, prompt in enumerate(answers[targets[0]][:count]):
-        completions = ((label, answers[label][index]) for label in targets if index < len(answers[label]))
-        yield render_completions(prompt, completions, run=run)

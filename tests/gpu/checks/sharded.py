@@ -20,8 +20,8 @@ from lmray.context import Result
 from lmray.store.storage.store import run_folder
 from lmray.testing.listening import free_port
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
-from lmray.train.group import torchrun_context
 from lmray.train.program import train
+from tests.support.torchrun import torchrun_context
 
 ALLOWED_FIRST = 3e-3
 """Relative difference of the first loss, which has the same weights: less than one rounding of bfloat16."""

@@ -6,8 +6,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lmray.train import group
-from lmray.train.group import torchrun_context
+from tests.support import torchrun
+from tests.support.torchrun import torchrun_context
 
 
 @pytest.fixture
@@ -15,7 +15,7 @@ def left(monkeypatch) -> list[str]:
     """Records the teardown of a fake process group."""
     found: list[str] = []
     monkeypatch.setenv("LOCAL_RANK", "0")
-    monkeypatch.setattr(group, "join_process_group", lambda *_: None)
+    monkeypatch.setattr(torchrun, "join_process_group", lambda *_: None)
     for name, value in {"get_rank": 0, "get_world_size": 1}.items():
         monkeypatch.setattr(dist, name, lambda value=value: value)
     monkeypatch.setattr(dist, "destroy_process_group", lambda: found.append("in order"))

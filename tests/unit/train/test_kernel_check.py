@@ -15,13 +15,13 @@ from lmray.models.kernels.packing_support import AttentionTraits
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train.group import torchrun_context
 from lmray.train.kernel_check import check_kernels
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import train
 from tests.cpu_kernels import use_cpu_kernels
 from tests.support.ranks import run_ranks
+from tests.support.torchrun import torchrun_context
 
 pytestmark = pytest.mark.skipif(not has_varlen_attention(), reason="this PyTorch has no `varlen_attn` with windows")
 PACKED = {"data__packing": True, "train__prefix_sharing": "on", "model__kernels": "plain", "train__max_steps": 3}
