@@ -194,7 +194,7 @@ def list_baseline_facts(result: Result) -> list[tuple[str, str]]:
 
 
 def render_training_baselines(result: Result | None, folder: Path) -> Iterator[str]:
-    """The sections of the report on the training run in `folder`. Results of earlier releases have no baselines."""
+    """The sections of the report on the training run in `folder`. None if its result has no baselines."""
     if result is None or "baselines" not in result.details:
         return
     baselines: Baselines = result.details["baselines"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -18,7 +18,8 @@ from lmray.job import EvaluateArgs
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import mixed_precision
 from lmray.models.rope import get_max_positions
-from lmray.store.storage.files import write_atomic, write_json
+from lmray.store.storage.files import write_atomic
+from lmray.store.upgrade.scoring import upgrade_answers
 
 if TYPE_CHECKING:
     import torch
@@ -77,12 +78,9 @@ def completions_path(folder: Path, label: str) -> Path:
 
 def save_completions(completions: Sequence[CompletionRecord], path: Path) -> None:
     """Write one JSON line per completion."""
-    lines = list(map(asdict, completions))
-    raw = [line.pop("raw_confidence") for line in lines]
-    if any(raw):
-        write_json(_get_confidences_path(path), {"raw": raw, "calibrated": [one.confidence for one in completions]})
-
-    optional = ("log_likelihoods", "images", "judge_replies", "judge_failure", "confidence", "transcript")
+    optional = ("log_likelihoods", "images", "judge_replies", "judge_failure", "transcript")
+    optional += ("confidence", "raw_confidence")
+    lines = map(asdict, completions)
     compact = ({key: value for key, value in line.items() if key not in optional or value} for line in lines)
     write_atomic(path, "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in compact))
 
@@ -92,21 +90,9 @@ def read_completions(folder: Path) -> dict[str, list[CompletionRecord]]:
     return {path.stem.removeprefix("answers-"): _read_records(path) for path in sorted(folder.glob("answers-*.jsonl"))}
 
 
-def _get_confidences_path(path: Path) -> Path:
-    """The raw confidences have a file of their own, since earlier releases cannot read a line with a further key."""
-    return path.with_suffix(".confidences.json")
-
-
 def _read_records(path: Path) -> list[CompletionRecord]:
-    records = [CompletionRecord(**json.loads(line)) for line in _read_lines(path)]
-    confidences_path = _get_confidences_path(path)
-    if not confidences_path.is_file():
-        return records
-
-    stored = json.loads(confidences_path.read_text(encoding="utf-8"))
-    if stored["calibrated"] != [record.confidence for record in records]:  # an earlier evaluation has left the file
-        return records
-    return [replace(record, raw_confidence=raw) for record, raw in zip(records, stored["raw"], strict=True)]
+    lines = [json.loads(line) for line in _read_lines(path)]
+    return [CompletionRecord(**line) for line in upgrade_answers(lines, path)]
 
 
 def _read_lines(path: Path) -> list[str]:

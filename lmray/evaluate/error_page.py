@@ -157,7 +157,7 @@ def _tabulate_worst(table: ErrorTable, base: Sequence[CompletionRecord] = ()) ->
 
 
 def _tabulate_pairs(pairs: Sequence[RowPair], metric: str, labels: tuple[str, str], styles: tuple[str, str]) -> str:
-    # The second model's file is the one that its user has now. An earlier release has recorded none.
+    # The second model's file is the one that its user has now. A run may have recorded none.
     rows = [after if after.file else before for before, after in pairs]
     columns = _make_row_columns(rows, shorten_files(rows))
     cells = list(columns.values())

@@ -15,11 +15,13 @@ from typing import Literal
 from lmray.errors import ArtifactError
 from lmray.store.storage.files import write_atomic
 from lmray.store.storage.sheets import format_csv
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 
 ERROR_FILES = ("errors-*.csv", "errors-*.json")
 ERROR_SHEETS = "error_sheets"
 """The key of a result's `details` that holds the name of each target's CSV file. A file that is not listed there is
-not read: an earlier release may have run the job again, and left the file behind."""
+not read: it may be left from another run of the job."""
 BYTE_ORDER_MARK = "\ufeff"
 """Without it, Excel does not read a CSV file as UTF-8."""
 Value = str | int | float | None
@@ -95,7 +97,7 @@ def name_table_file(label: str) -> str:
 def save_error_table(table: ErrorTable, folder: Path, label: str) -> str:
     """Writes both files of target `label` into a run folder, and returns the name of the CSV file."""
     stored = vars(table) | {"rows": [vars(row) for row in table.rows]}
-    write_atomic(folder / name_table_file(label), json.dumps(stored, ensure_ascii=False))
+    write_atomic(folder / name_table_file(label), json.dumps(with_format(stored), ensure_ascii=False))
 
     columns = table.to_columns()
     sheet = format_csv([list(columns), *zip(*columns.values(), strict=True)])
@@ -115,7 +117,7 @@ def parse_error_table(content: bytes | None, where: str) -> ErrorTable:
     if content is None:
         raise ArtifactError(where, "is missing", hint=hint)
     try:
-        stored = json.loads(content)
+        stored = upgrade_record(json.loads(content), where)
         rows = [ErrorRow(**row) for row in stored["rows"]]
         return ErrorTable(stored["metric"], stored["better"], rows, stored.get("num_omitted", 0))
     except (ValueError, TypeError, KeyError) as error:

@@ -75,8 +75,8 @@ LOSSES = "losses"
 LAST_LOSSES = "last losses"
 """Result cache key of the loss of each example's last supervised token. It is stored together with LOSSES."""
 ARE_CUT_OFF = "cut off"
-"""Result cache key of whether each completion ended at the token limit. It is stored together with the completions,
-except in the caches of earlier releases."""
+"""Result cache key of whether each completion ended at the token limit. It is stored together with the completions.
+A cache without it gives no share of cut-off answers."""
 MAX_LOSS_BATCH_SIZE = 8
 """The loss takes `evaluate.batch_size` sequences at once, up to this many: they are packed to the full length."""
 TokenIds = tuple[int, ...]

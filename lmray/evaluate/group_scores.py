@@ -13,6 +13,8 @@ from pathlib import Path
 
 from lmray.errors import ArtifactError
 from lmray.store.storage.files import write_atomic
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 
 GROUPS_FILE = "groups.json"
 SOURCE = "source"
@@ -60,13 +62,13 @@ class GroupScores:
     """Why scores by group are missing."""
 
     def save(self, folder: Path) -> None:
-        write_atomic(folder / GROUPS_FILE, json.dumps(asdict(self), separators=(",", ":")))
+        write_atomic(folder / GROUPS_FILE, json.dumps(with_format(asdict(self)), separators=(",", ":")))
 
 
 def decode_group_scores(content: bytes, where: str) -> GroupScores:
     """Raises ArtifactError if `content`, which was read from `where`, is corrupt."""
     try:
-        stored = json.loads(content)
+        stored = upgrade_record(json.loads(content), where)
         groupings = [Grouping(**grouping) for grouping in stored["groupings"]]
         scores = {}
         for target, by_metric in stored["scores"].items():

@@ -9,6 +9,7 @@ from typing import Any
 from lmray.components.tasks._judge.providers import describe_adaptation
 from lmray.store.metrics.page import number_cell, render_heading, render_paragraph, render_table
 from lmray.store.storage.files import read_json
+from lmray.store.upgrade.run_files import upgrade_record
 
 SUMMARY = "judge.json"
 MAX_UNPARSED_SHOWN = 20
@@ -16,7 +17,10 @@ MAX_UNPARSED_SHOWN = 20
 
 def read_judge_summary(folder: Path) -> dict[str, Any] | None:
     """The summary in a run folder; None if the run has no judge."""
-    return read_json(folder / SUMMARY, hint="remove it") if (folder / SUMMARY).is_file() else None
+    path = folder / SUMMARY
+    if not path.is_file():
+        return None
+    return upgrade_record(read_json(path, hint="remove it"), str(path))
 
 
 def describe_target(summary: Mapping[str, Any], label: str) -> str:

@@ -26,6 +26,7 @@ from lmray.evaluate.judge_report import SUMMARY, describe_target
 from lmray.job import EvaluateArgs
 from lmray.store.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.store.storage.files import write_json
+from lmray.store.upgrade.formats import with_format
 
 logger = get_logger(__name__)
 
@@ -69,7 +70,7 @@ def judge_targets(
     summary |= {"metric": task.metric, "against": opponent, "targets": summaries}
     if session.adapted:
         summary["adapted"] = sorted(session.adapted)
-    write_json(folder / SUMMARY, summary)
+    write_json(folder / SUMMARY, with_format(summary))
     for label in summaries:
         logger.info(describe_target(summary, label))
     return judged

@@ -10,7 +10,7 @@ from lmray.store.metrics.names import ANSWER_SHARES
 
 def format_delta(delta: Mapping[str, float]) -> str:
     """Format as `+0.25 [+0.1, +0.4]`; `delta` holds the fields of `lmray.evaluate.confidence.MetricDelta`."""
-    if delta["low"] == delta["high"]:  # it would claim a certainty; earlier releases stored such intervals
+    if delta["low"] == delta["high"]:  # an interval without width would claim a certainty
         return f"{delta['delta']:+.3g}"
     return f"{delta['delta']:+.3g} [{delta['low']:+.3g}, {delta['high']:+.3g}]"
 

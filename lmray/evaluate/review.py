@@ -16,7 +16,6 @@ from dataclasses import asdict, dataclass
 from html import escape
 from importlib.resources import files
 from pathlib import Path
-from typing import Any
 
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError, DataError
@@ -25,8 +24,11 @@ from lmray.evaluate.confidence import reference_label, wilson_interval
 from lmray.evaluate.thumbnails import render_thumbnails
 from lmray.store.metrics.page import render_page
 from lmray.store.runs.archive import find_free_archive
+from lmray.store.runs.results import read_result, write_result
 from lmray.store.runs.storage import RunStorage
 from lmray.store.storage.files import sha256_json, write_atomic, write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 
 KEY = "review-key.json"
 RESULT = "result.json"
@@ -89,8 +91,8 @@ def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None
     sheet = sha256_json([digests, left, seed])[:16]
     if (run / KEY).is_file():  # people may still be voting on the earlier sheet
         earlier = _read_key(run)
-        write_json(run / REVIEWS / f"key-{earlier.sheet}.json", asdict(earlier))
-    write_json(run / KEY, asdict(ReviewKey(sheet, (reference, other), digests, left)))
+        write_json(run / REVIEWS / f"key-{earlier.sheet}.json", with_format(asdict(earlier)))
+    write_json(run / KEY, with_format(asdict(ReviewKey(sheet, (reference, other), digests, left))))
     blocks = [_render_pair(index, pair, run, swapped=left[index] == other) for index, pair in enumerate(pairs)]
     write_atomic(out, _render_page(sheet, blocks))
     return len(pairs)
@@ -117,7 +119,7 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
         raise ArtifactError(str(run), f"the completions of `{changed[0]}` changed since the sheet", hint=hint)
 
     review = _tally(key, choices, by_label)
-    result = json.loads(result_path.read_text(encoding="utf-8"))
+    result = read_result(run, hint="run the evaluation again")
     replaced = result.get("details", {}).get("human_review")
     if replaced is not None and replaced != asdict(review):
         _keep_tally(run, replaced)
@@ -128,7 +130,7 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
     if review.judge_agreement is not None:
         result["metrics"]["eval.judge_agreement"] = review.judge_agreement.rate
     result.setdefault("details", {})["human_review"] = asdict(review)
-    write_json(result_path, result)
+    write_result(run, result)
     return review
 
 
@@ -164,18 +166,18 @@ def _save_votes(run: Path, key: ReviewKey, choices: Mapping[int, str], review: R
     """Stores the votes with their tally, as a file that can be counted again. Returns that file."""
     votes = [{"question": index + 1, "choice": choice} for index, choice in sorted(choices.items())]
     path = run / REVIEWS / f"votes-{sha256_json([key.sheet, votes])[:16]}.json"
-    write_json(path, {"sheet": key.sheet, "votes": votes, "human_review": asdict(review)})
+    write_json(path, with_format({"sheet": key.sheet, "votes": votes, "human_review": asdict(review)}))
     return path
 
 
 def _keep_tally(run: Path, tally: Mapping[str, object]) -> None:
-    """Says where the `tally` stays that other votes replace in the result. Earlier releases had it only there."""
+    """Says where the `tally` stays that other votes replace in the result. Stores it if no file of votes has it."""
     for path in sorted((run / REVIEWS).glob("votes-*.json")):
         if json.loads(path.read_bytes()).get("human_review") == tally:
             break
     else:
         path = run / REVIEWS / f"tally-{sha256_json(tally)[:16]}.json"
-        write_json(path, {"human_review": tally})
+        write_json(path, with_format({"human_review": tally}))
     logger.warning(f"these votes replace earlier votes in the run's result; the earlier tally stays in {path}")
 
 
@@ -247,7 +249,7 @@ def _find_key(run: Path, sheet: object) -> ReviewKey | None:
 
 
 def _decode_key(path: Path) -> ReviewKey:
-    fields: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+    fields = upgrade_record(json.loads(path.read_text(encoding="utf-8")), str(path))
     return ReviewKey(fields["sheet"], tuple(fields["targets"]), fields["answers"], tuple(fields["left"]))
 
 

@@ -12,6 +12,8 @@ from lmray.evaluate.confidence import TaskScores
 from lmray.job import EvaluateArgs
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json, write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 
 SCORES_FILE = "scores.json"
 
@@ -19,13 +21,15 @@ SCORES_FILE = "scores.json"
 def save_scores(folder: Path, scores: TaskScores) -> None:
     """Writes each task, with its data-dependent settings, and its scored examples."""
     examples = [[asdict(example) for example in scored] for _, scored in scores]
-    write_json(folder / SCORES_FILE, {"tasks": [redact_urls(dump(task)) for task, _ in scores], "examples": examples})
+    tasks = [redact_urls(dump(task)) for task, _ in scores]
+    write_json(folder / SCORES_FILE, with_format({"tasks": tasks, "examples": examples}))
 
 
 def read_scores(folder: Path) -> TaskScores:
     """The scores of the run in `folder`. Raises ArtifactError if they are missing or corrupt."""
-    stored = read_json(folder / SCORES_FILE, hint=RESTART_HINT)
-    tasks = decode(EvaluateArgs, Document(str(folder / SCORES_FILE), {"tasks": stored["tasks"]})).tasks
+    path = folder / SCORES_FILE
+    stored = upgrade_record(read_json(path, hint=RESTART_HINT), str(path))
+    tasks = decode(EvaluateArgs, Document(str(path), {"tasks": stored["tasks"]})).tasks
     return [
         (task, [ScoredExample(**fields | {"statistics": tuple(fields["statistics"])}) for fields in scored])
         for task, scored in zip(tasks, stored["examples"], strict=True)

@@ -132,7 +132,7 @@ def compare_answers(rows: ScoredRows, call: ModelCall | None, ask: AskFn, *, tol
 
 
 def _infer_call(rows: ScoredRows) -> ModelCall:
-    """The call that a version of an earlier release would have recorded, as far as its scored rows tell."""
+    """The call of a version that has recorded none, as far as its scored rows tell."""
     first_turns = [example.messages[0] for example in rows.examples]
     messages = {turn["content"] if turn["role"] == "system" else None for turn in first_turns}
     is_exact = any(task.has_exact_answers for task in rows.tasks)

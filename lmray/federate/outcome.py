@@ -131,7 +131,7 @@ def _average_metrics(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]
     """The mean of several sites' metrics, weighted by their numbers of examples."""
     rows = sum(metrics["rows"] for metrics in by_site)
     names = [name for name in by_site[0] if name.startswith(("eval.", "base."))]
-    # A site that runs an earlier release sends no shares of cut-off and unreadable answers.
+    # Each site installs lmray itself, and may send no shares of cut-off and unreadable answers.
     shares = [name for name in names if name.replace("base.", "eval.", 1) in ANSWER_SHARES]
     names = [name for name in names if name not in shares or all(name in metrics for metrics in by_site)]
     return {name: sum(metrics[name] * metrics["rows"] for metrics in by_site) / rows for name in names}

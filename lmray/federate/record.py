@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lmray.store.storage.files import write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.rounds import upgrade_round
 
 ROUNDS_FOLDER = "rounds"
 ROUND_FILE = "round.json"
@@ -72,8 +74,8 @@ class RoundRecord:
     seconds: float = 0.0
     sites: Mapping[str, SiteOutcome] = field(default_factory=dict)
     standing: Mapping[str, SiteState] = field(default_factory=dict)
-    weighting: Literal["rows", "samples"] = "samples"
-    """What the sites are weighted by, in this and all later rounds. The default is for records of earlier releases."""
+    weighting: Literal["rows", "samples"] = "rows"
+    """What the sites are weighted by, in this and all later rounds."""
     loss_digest: str | None = None
     """Of an accepted round: the digest of `best_loss` as a score, if it is known."""
 
@@ -114,7 +116,7 @@ def get_upload_file(folder: Path, number: int, site: str) -> Path:
 
 def write_round(folder: Path, record: RoundRecord) -> None:
     """Records a finished round, and removes the files that no later round needs."""
-    write_json(get_round_folder(folder, record.number) / ROUND_FILE, asdict(record))
+    write_json(get_round_folder(folder, record.number) / ROUND_FILE, with_format(asdict(record)))
     needed = {record.number, record.good, record.next_start, *(state.sent for state in record.standing.values())}
     for path in (folder / ROUNDS_FOLDER).iterdir():
         if int(path.name) in needed:
@@ -132,7 +134,7 @@ def read_rounds(folder: Path) -> tuple[RoundRecord, ...]:
 
 
 def _read_round(path: Path) -> RoundRecord:
-    fields = json.loads(path.read_text(encoding="utf-8"))
+    fields = upgrade_round(json.loads(path.read_text(encoding="utf-8")), str(path))
     record = RoundRecord(**fields)
     sites = {name: SiteOutcome(**entry) for name, entry in fields["sites"].items()}
     states = {name: SiteState(**entry) for name, entry in fields["standing"].items()}

@@ -105,7 +105,7 @@ def _make_site_row(rounds: Sequence[RoundRecord], name: str) -> list[str | Cell]
     weighted = [numbers for numbers in by_round if "weight" in numbers]
     if not weighted:
         return [name, number_cell("-"), number_cell("-"), ""]
-    # Rounds of earlier releases recorded no weights.
+    # Only the rounds that have recorded their weights count.
     num_rounds = sum(any("weight" in site.numbers for site in record.sites.values()) for record in rounds)
     weight = sum(numbers["weight"] for numbers in weighted) / num_rounds
     plan = get_plans(rounds[-1].standing).get(name)

@@ -28,6 +28,8 @@ from lmray.scheduling.resources.hardware import Machine, freeze_gc
 from lmray.store.metrics.events import read_events
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, sha256_json, write_atomic, write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 from lmray.train.local_round import LocalRound
 from lmray.train.model import free_memory
 from lmray.train.planning.identity import load_stored_plan
@@ -80,10 +82,11 @@ class SiteWorker:
             cached = self._cached
             assert cached is not None
             metrics = _read_round_metrics(folder, request) | self._durations
-            write_json(metrics_file, metrics | {"rows": len(cached.prepared.sequences)})
+            write_json(metrics_file, with_format(metrics | {"rows": len(cached.prepared.sequences)}))
             _remove_old_adapters(folder, keep=own_adapter)
         base = self._prepare(job, place).base
-        return TrainResult(self._mode.serialize(output), base, read_json(metrics_file, hint=f"remove {output}"))
+        metrics = upgrade_record(read_json(metrics_file, hint=f"remove {output}"), str(metrics_file))
+        return TrainResult(self._mode.serialize(output), base, metrics)
 
     def get_output_paths(self, job: TrainJob, request: TrainRequest) -> tuple[Path, Path]:
         """Paths of the round's trained adapter and of its metrics."""

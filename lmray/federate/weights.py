@@ -60,7 +60,7 @@ def weight_factors(rows: Mapping[str, float], steps: Mapping[str, float]) -> dic
 
 
 def weight_by_samples(samples: Mapping[str, float], steps: Mapping[str, float]) -> dict[str, SiteWeight]:
-    """The rule of federations that earlier releases began: by the examples seen in the round, which follow speed."""
+    """Weights for rounds whose `weighting` is `samples`: by the examples seen in the round, which follow speed."""
     shares = _normalize(samples)
     max_steps = max(steps.values())
     return {site: SiteWeight(shares[site], samples[site], scale=max_steps / count) for site, count in steps.items()}

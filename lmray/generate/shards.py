@@ -19,6 +19,8 @@ import pyarrow.parquet as pq
 
 from lmray.errors import CheckpointError, LmrayError
 from lmray.store.storage.files import remove_abandoned, sha256_file, write_atomic, write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 
 _CHOICE = pa.struct([("index", pa.int64()), ("text", pa.string()), ("finish_reason", pa.string())])
 SCHEMA = pa.schema(
@@ -123,7 +125,7 @@ class ShardStore:
             ended=ended,
             files=files,
         )
-        write_json(self._path(index, "json"), asdict(record))
+        write_json(self._path(index, "json"), with_format(asdict(record)))
         self._path(index, "attempts").unlink(missing_ok=True)
         return record
 
@@ -133,8 +135,9 @@ class ShardStore:
     def _read_record(self, index: int) -> ShardRecord | None:
         """The shard's record, if it is valid."""
         names = {f"part-{index:06d}.{suffix}" for suffix in self.suffixes}
+        path = self._path(index, "json")
         try:
-            record = ShardRecord(**json.loads(self._path(index, "json").read_text(encoding="utf-8")))
+            record = ShardRecord(**upgrade_record(json.loads(path.read_text(encoding="utf-8")), str(path)))
             actual = {name: _describe_file(self.output_folder / name) for name in names}
         except (OSError, ValueError, TypeError):
             return None

@@ -107,7 +107,7 @@ def _add_reward_inputs(job: SynthesizeJob, selection: str) -> str:
     if not current:
         return selection
 
-    # A finished run of an earlier release has no such digests in its selection, and stays finished.
+    # A finished run whose selection has no such digests stays finished, unless a recorded input has changed.
     path = run_folder(job) / "result.json"
     if path.is_file() and read_json(path, hint=RESTART_HINT).get("details", {}).get("selection") == selection:
         recorded = {field.removeprefix("filters."): one for field, one in (read_inputs(path.parent) or {}).items()}

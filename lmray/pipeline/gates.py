@@ -102,7 +102,7 @@ def evaluate_gates(
     measurable = {name for name in wanted if can_score_again(job, name)}
     stored = _find_stored(job, production, candidate.digests)
     if version and any(map(is_score, wanted - measurable - stored.keys())):
-        # Either version may be of an earlier release, whose run tells what its scores were measured on.
+        # Either version may have no digests. Its run then tells what its scores were measured on.
         store = open_store(job.storage)
         registered = read_registered_scores(store, Artifacts(store).find(version))
         same = {
@@ -317,7 +317,7 @@ def _score_again(
     missing = wanted - found.keys()
     differing = missing - scores.select_comparable(candidate.digests).keys()
     if differing and version is not None:
-        # The step's own scores may include seen rows, be of an earlier release, or be of rows that have changed since.
+        # The step's own scores may include seen rows, have no digests, or be of rows that have changed since.
         again = score_version(evaluation, version, run, role="candidate")
         renewed = differing & again.digests.keys()
         metrics = {**candidate.metrics, **{name: again.metrics[name] for name in renewed}}
@@ -328,8 +328,8 @@ def _score_again(
 
 
 def is_current(verdict: GateResult, production: str | None) -> bool:
-    """Whether `verdict` still holds with the version `production`. One of an earlier release may have compared scores
-    of different rows."""
+    """Whether `verdict` still holds with the version `production`. A verdict without a digest may have compared
+    scores of different rows."""
     metric = Gate.parse(verdict.gate).production
     if metric is None:
         return True
@@ -377,19 +377,6 @@ def find_production_version(storage: str | None, name: str) -> Artifact | None:
     artifacts = Artifacts(open_store(storage))
     version = artifacts.stages(name).get(PRODUCTION_STAGE)
     return None if version is None else artifacts.find(f"{name}@{version}")
-
-
-def find_production(job: Job, name: str) -> tuple[str, dict[str, float]] | None:
-    """`NAME@VERSION` and metrics of the production version of artifact `name`, or None if there is none. Metrics from
-    its evaluations like `job` override those it was registered with. They may be of any rows, so no gate uses them."""
-    production = find_production_version(job.storage, name)
-    if production is None:
-        return None
-    metrics = dict(production.metrics)
-    if isinstance(job, EvaluateJob):
-        for evaluation in list_evaluations(job, production):
-            metrics.update(evaluation.metrics)
-    return production.ref, metrics
 
 
 def _find_stored(job: Job, production: Artifact, digests: Mapping[str, str]) -> dict[str, float]:

@@ -125,7 +125,7 @@ class GroupGates:
         return result
 
     def has_rows(self, metric: str) -> bool:
-        """Whether the step's own run has `metric` row by row. A sweep, a federation or an earlier release has not."""
+        """Whether the step's own run has `metric` row by row. A run without `groups.json`, such as a sweep, has not."""
         try:
             _Scored.from_job(self._job).read(metric, self._metrics.get(metric))
         except ArtifactError:

@@ -1,4 +1,4 @@
-"""The scores of a finished step that an earlier release has measured, under other rules for generated answers."""
+"""Keeps gates from passing on a finished step's scores that were measured under other rules for generated answers."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from dataclasses import replace
 from lmray.job import EvaluateJob, Job, TrainJob
 from lmray.job.gate import Gate
 from lmray.pipeline.record import GateResult
+from lmray.store.upgrade.scoring import has_current_answer_rules
 
 
 def is_outdated(job: Job, metrics: Mapping[str, float], name: str) -> bool:
-    """Whether `name` is a score or a share of generated answers, and the `metrics` of `job` follow earlier rules."""
+    """Whether `name` is a score or a share of generated answers, and the `metrics` of `job` follow other rules."""
     if not isinstance(job, TrainJob | EvaluateJob) or not name.startswith(("eval.", "base.")):
         return False
     tasks = [task for task in job.evaluate.tasks if task.needs == "answers"]
     if not any(task.reports(name) or task.reports_share(name) for task in tasks):
         return False
 
-    # The share `eval.cut_off` came with today's rules, and stands beside every score of generated answers.
     has_scores = any(task.reports(metric) for task in tasks for metric in metrics if metric.startswith("eval."))
-    return has_scores and "eval.cut_off" not in metrics
+    return has_scores and not has_current_answer_rules(metrics)
 
 
 def describe_outdated(job: Job, metrics: Mapping[str, float], step: str) -> str | None:
-    """The note for the finished `step`, if some of its `metrics` follow the earlier rules."""
+    """The note for the finished `step`, if some of its `metrics` follow other rules."""
     if not is_outdated(job, metrics, "eval.cut_off"):
         return None
 
@@ -32,11 +32,11 @@ def describe_outdated(job: Job, metrics: Mapping[str, float], step: str) -> str 
     assert isinstance(job, TrainJob | EvaluateJob)
     batch_size = job.evaluate.batch_size - 1 or 2
     hint = f"add `steps.{step}.job.evaluate.batch_size={batch_size}`, which scores the step again and trains nothing"
-    return f"was scored by an earlier release, whose rules for generated answers differ; hint: {hint}"
+    return f"was scored under other rules for generated answers; hint: {hint}"
 
 
 def refuse_outdated(verdict: GateResult, job: Job, metrics: Mapping[str, float], step: str) -> GateResult:
-    """`verdict`, or a refusal with a hint if it rests on a score of the earlier rules, or on a share that they lack."""
+    """`verdict`, or a refusal with a hint if it rests on a score of other rules, or on a share that they lack."""
     gate = Gate.parse(verdict.gate)
     if not any(is_outdated(job, metrics, name) for name in (gate.metric, gate.base or "")):
         return verdict

@@ -105,7 +105,7 @@ def get_trained_quantization(version: Artifact) -> str | None:
 
 def quantize_as_trained(evaluation: EvaluateJob, version: Artifact) -> EvaluateJob:
     """`evaluation`, with the quantization that the adapter `version` was trained for. That of a QLoRA candidate would
-    make another adapter look worse than it is. Earlier releases recorded neither digests nor the quantization."""
+    make another adapter look worse than it is. A version without digests may not have recorded its quantization."""
     is_recorded = "score_digests" in version.origin and "train.steps" in version.metrics  # a federation omits it
     base = SavedBase.needed_by(version)
     if base is None or not (is_recorded or base.quantization):

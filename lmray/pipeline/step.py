@@ -247,7 +247,7 @@ def _with_verdicts(step: ReadyStep, record: StepRecord, run: JobRunner | None = 
     version = record.gives.get("artifact")
     hint = suggest_unseen_rows(step.pipeline, step.name)
 
-    # Without its digest, a score of the earlier rules is measured again before it is compared with production.
+    # Without its digest, a score of other rules is measured again before it is compared with production.
     digests = {name: one for name, one in record.digests.items() if not is_outdated(job, record.metrics, name)}
     verdicts = evaluate_gates(
         gates, record.metrics, job, artifact, digests=digests, version=version, run=run, seen_hint=hint

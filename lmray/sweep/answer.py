@@ -71,7 +71,7 @@ def list_findings(job: SweepJob, trials: Sequence[Trial]) -> list[str]:
 
 def describe_recorded_answer(job: SweepJob, trials: Sequence[Trial], winner: Trial) -> list[str]:
     """The answer of a finished sweep whose recorded `winner` differs from the trial that `pick` selects today."""
-    why = ", picked by the rule of the release that finished this sweep"
+    why = ", picked by another rule when this sweep finished"
     return [_recommend(winner, why), *describe_failures(job, trials)]
 
 

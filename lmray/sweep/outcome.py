@@ -27,6 +27,7 @@ from lmray.store.metrics.plots import set_fonts
 from lmray.store.runs.layout import UPLOAD_FOLDER
 from lmray.store.storage.files import keep_if_edited, replace_folder, sha256_file, write_atomic, write_json
 from lmray.store.storage.sheets import escape_formula
+from lmray.store.upgrade.formats import with_format
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.failures import summarize_failures
 from lmray.sweep.formatting import format_value, list_shown_keys, tabulate_trials
@@ -76,7 +77,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
         "worker_seconds": round(sum(trial.seconds for trial in trials) * job.job.resources.workers.max, 3),
         "trials": [asdict(trial) | {"objective": trial.metrics.get(metric)} for trial in trials],
     }
-    write_json(folder / "sweep.json", redact_urls(content))
+    write_json(folder / "sweep.json", with_format(redact_urls(content)))
     write_atomic(folder / "trials.csv", format_csv(job, trials))
     plot_sweep(folder / "sweep.png", job, trials)
     write_report(folder / "report.html", job, trials, is_over=status == "succeeded")

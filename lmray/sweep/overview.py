@@ -10,18 +10,16 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from lmray.common.logs import get_logger
 from lmray.errors import DataError
 from lmray.evaluate.scores import SCORES_FILE
 from lmray.job import SweepJob
 from lmray.models.registration import NOT_COMPARED, Verification, register_model
-from lmray.serve.promotion import promote_version
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.runs.event_segments import EVENTS, combine_stamps, read_event_log
 from lmray.store.runs.index import flatten, select_finite
 from lmray.store.runs.listing import RUNS_FOLDER
+from lmray.store.runs.results import read_result
 from lmray.store.storage.file_store import FileStore
-from lmray.store.storage.files import read_json
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
 from lmray.sweep.answer import describe_answer, describe_recorded_answer
 from lmray.sweep.formatting import format_value, list_shown_keys, list_shown_metrics
@@ -49,7 +47,6 @@ OUTCOME_FILES = (
 PROGRESS_FILES = (TRIAL_FILE, EVENTS, REMOVED_FILE)
 Stamps = Mapping[str, tuple[int | str, ...]]
 """The stamps of a sweep's files, by their paths in its folder."""
-logger = get_logger(__name__)
 
 
 class SweepFollower:
@@ -135,7 +132,7 @@ def _read_winner_id(folder: Path) -> str | None:
     """Returns the id of the winner that the sweep has recorded, or None if the sweep has not finished with a winner."""
     if not (folder / RESULT_FILE).is_file():
         return None
-    result = read_json(folder / RESULT_FILE, hint="remove it; running the sweep writes it again")
+    result = read_result(folder, hint="remove it; running the sweep writes it again")
     return result.get("details", {}).get("best")
 
 
@@ -144,7 +141,7 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
     best = pick_best(job, trials)
     answer = describe_answer(job, trials)
 
-    # `best.yaml` and the artifact are of the recorded winner, which an earlier release may have picked by another rule.
+    # `best.yaml` and the artifact are of the recorded winner, so it stands even if another trial ranks first.
     winner_id = _read_winner_id(folder)
     recorded = next((trial for trial in trials if trial.id == winner_id), None)
     if recorded is not None and recorded is not best:
@@ -174,14 +171,6 @@ def _describe_trials(job: SweepJob, folder: Path, compared: Sequence[Trial]) -> 
             for trial in trials
         ],
     }
-
-
-def promote_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:
-    """Registers a finished trial's result, puts that version in production, and logs the promotion's warnings."""
-    promoted = promote_version(registry, register_finished_trial(folder, trial_id, registry).ref, "production")
-    for warning in promoted.warnings:
-        logger.warning(warning)
-    return promoted.version
 
 
 def register_finished_trial(folder: Path, trial_id: str, registry: Artifacts) -> Artifact:

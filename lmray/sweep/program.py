@@ -34,8 +34,9 @@ from lmray.store.metrics.display import display_polled
 from lmray.store.metrics.names import ANSWER_SHARES
 from lmray.store.metrics.progress_state import EtaEstimator, ProgressState
 from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.runs.results import read_result
 from lmray.store.runs.storage import open_run_storage
-from lmray.store.storage.files import read_json, write_json
+from lmray.store.storage.files import write_json
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import open_store
 from lmray.sweep.answer import WARNING
@@ -91,7 +92,7 @@ def read_finished_result(job: SweepJob, folder: Path) -> Result | None:
     if not _has_finished_with_same(job, folder, (*SEARCH_FIELDS, *PICK_FIELDS)):
         return None
 
-    stored = read_json(folder / RESULT_FILE, hint="remove it; the same command writes it again")
+    stored = read_result(folder, hint="remove it; the same command writes it again")
     fields = {"details": {}, **stored, "status": "already-done"}  # empty details are not stored
     return Result(**fields).with_run_folder(folder)
 

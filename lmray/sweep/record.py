@@ -7,8 +7,6 @@ scheduler) or `error.json` (failed).
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +17,9 @@ from lmray.context import Result
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.files import write_json
-from lmray.train.record import TRIAL_FILE
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.trials import upgrade_trial_error, upgrade_trial_stop
+from lmray.train.record import TRIAL_FILE, read_optional_record
 
 TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
 FailureCause = Literal["oom", "diverged", "failed"]
@@ -31,9 +31,6 @@ TIMED_METRICS_FILE = "measured.json"
 REMOVED_FILE = "weights_removed.json"
 """Written before a finished trial's result is removed."""
 REPEAT_INFIX = "-seed"
-LEGACY_DIVERGENCE = re.compile(r"diverged\.json|\b(is|are) (nan|-?inf|not finite)\b")
-"""How earlier releases, which stored no cause, recognized divergence in an error's text. A change of this pattern would
-change the conclusions of their sweeps."""
 
 
 @dataclass(frozen=True)
@@ -52,8 +49,8 @@ class Trial:
     """The time during which the trial occupied a worker."""
     error: str = ""
     is_final: bool = True
-    """For a failed trial, whether a retry would fail again. For a stopped trial, whether a scheduler stopped it;
-    earlier releases also stored trials as stopped while they waited for promotion."""
+    """For a failed trial, whether a retry would fail again. For a stopped trial, whether the scheduler's decision
+    is recorded; without it, the trial may only wait for promotion."""
     until: int | None = None
     """The trial's latest target step; None for the end of training."""
     losses: Mapping[int, float] = field(default_factory=dict)
@@ -104,25 +101,26 @@ def open_trial(
         metric: The metric that `Trial.losses` holds from now on. None keeps the stored metric.
         decoding: The decoding that the trial's model records. None keeps the stored one, if there is any.
     """
-    stored = _read_optional_json(folder / TRIAL_FILE) or {}
+    stored = read_optional_record(folder / TRIAL_FILE) or {}
     if metric is not None:
         stored["metric"] = metric
     if decoding is not None:
         stored["decoding"] = decoding
-    write_json(folder / TRIAL_FILE, {**stored, "values": dict(values), "until": until})
+    write_json(folder / TRIAL_FILE, with_format({**stored, "values": dict(values), "until": until}))
     for name in (STOPPED_FILE, ERROR_FILE):
         (folder / name).unlink(missing_ok=True)
 
 
 def add_seconds(folder: Path, seconds: float) -> None:
     """Adds to the time during which the trial occupied a worker."""
-    stored = _read_optional_json(folder / TRIAL_FILE) or {}
-    write_json(folder / TRIAL_FILE, {**stored, "seconds": round(stored.get("seconds", 0.0) + seconds, 3)})
+    stored = read_optional_record(folder / TRIAL_FILE) or {}
+    stored["seconds"] = round(stored.get("seconds", 0.0) + seconds, 3)
+    write_json(folder / TRIAL_FILE, with_format(stored))
 
 
 def mark_stopped(folder: Path, step: int) -> None:
     """Records that the trial in `folder` was stopped early, after `step`."""
-    write_json(folder / STOPPED_FILE, {"step": step, "final": True})
+    write_json(folder / STOPPED_FILE, with_format({"step": step, "final": True}))
 
 
 def mark_failed(
@@ -135,9 +133,9 @@ def mark_failed(
         is_final: Whether a retry would fail again.
         has_diverged: Whether the error was a DivergenceError.
     """
-    # Divergence is a cause and not a state, because earlier releases cannot rank a trial whose state they do not know.
     cause = "diverged" if has_diverged else state
-    write_json(folder / ERROR_FILE, {"error": redact_urls(error), "state": state, "final": is_final, "cause": cause})
+    record = {"error": redact_urls(error), "state": state, "final": is_final, "cause": cause}
+    write_json(folder / ERROR_FILE, with_format(record))
 
 
 def read_trials(folder: Path) -> tuple[Trial, ...]:
@@ -162,12 +160,12 @@ def read_repeats(folder: Path, trial_id: str) -> tuple[Trial, ...]:
 
 def read_trial(folder: Path) -> Trial:
     events = read_events(folder / "events.jsonl")
-    stored = _read_optional_json(folder / TRIAL_FILE) or {}
-    result = _read_optional_json(folder / RESULT_FILE)
-    error = _read_optional_json(folder / ERROR_FILE) or {}
+    stored = read_optional_record(folder / TRIAL_FILE) or {}
+    result = read_optional_record(folder / RESULT_FILE)
+    error = read_optional_record(folder / ERROR_FILE, upgrade_trial_error)
     last = {name: value for event in events for name, value in event.items() if "." in name}
-    stopped = None if result or error else _read_optional_json(folder / STOPPED_FILE)
-    late_metrics = _read_optional_json(folder / TIMED_METRICS_FILE) or {}
+    stopped = None if result or error else read_optional_record(folder / STOPPED_FILE, upgrade_trial_stop)
+    late_metrics = read_optional_record(folder / TIMED_METRICS_FILE) or {}
     metric = stored.get("metric", EARLY_STOPPING_METRIC)
     spent = events[-1]["time"] - events[0]["time"] if events else 0.0
 
@@ -175,12 +173,13 @@ def read_trial(folder: Path) -> Trial:
     if result:
         state = "finished"
     elif error:
-        state = error.get("state", "failed")
+        state = error["state"]
     elif stopped:
         state = "stopped"
     else:
         state = "unfinished"
 
+    ending = stopped or error
     return Trial(
         id=folder.name,
         values=stored.get("values", {}),
@@ -188,22 +187,13 @@ def read_trial(folder: Path) -> Trial:
         metrics=(result["metrics"] if result else last) | late_metrics,
         step=events[-1]["step"] if events else 0,
         seconds=stored.get("seconds", round(spent, 3)),
-        error=error.get("error", ""),
-        is_final=stopped.get("final", False) if stopped else error.get("final", True),
+        error=error["error"] if error else "",
+        is_final=ending["final"] if ending else True,
         until=stored.get("until"),
         losses={event["step"]: event[metric] for event in events if metric in event},
         details=_localize_details(result, folder) if result else None,
-        cause=_get_cause(error) if state in ("failed", "oom") else None,
+        cause=error["cause"] if error and not result else None,
     )
-
-
-def _get_cause(error: Mapping[str, Any]) -> FailureCause:
-    """The cause in the content of an `error.json`. It is inferred if an earlier release wrote the file."""
-    if "cause" in error:
-        return error["cause"]
-    if error.get("state") == "oom":
-        return "oom"
-    return "diverged" if LEGACY_DIVERGENCE.search(error.get("error", "")) else "failed"
 
 
 def _localize_details(result: Mapping[str, Any], folder: Path) -> Mapping[str, Any] | None:
@@ -215,7 +205,3 @@ def _localize_details(result: Mapping[str, Any], folder: Path) -> Mapping[str, A
     if "run" not in result:
         return result.get("details")
     return Result(**{"details": {}, **result}).with_run_folder(folder).details
-
-
-def _read_optional_json(path: Path) -> dict[str, Any] | None:
-    return json.loads(path.read_text(encoding="utf-8")) if path.is_file() else None

@@ -76,7 +76,7 @@ def sample_next_values(job: SweepJob, trials: Sequence[Trial], *, num_seeded: in
 
 def _needs_own_rate(job: SweepJob, fixed: Mapping[str, Any], start: Mapping[str, Any]) -> bool:
     """Whether the grid point `fixed` has another base model than the job, and the learning rate is searched."""
-    if job.base_model_key != MODEL_KEY:  # a sweep over `model.source` must go on as under the release that began it
+    if job.base_model_key != MODEL_KEY:  # a sweep over `model.source` starts every model at the job's rate
         return False
     if MODEL_KEY not in fixed or is_own_value(job.job, MODEL_KEY, fixed[MODEL_KEY]):
         return False

@@ -90,7 +90,7 @@ def _has_rungs(job: SweepJob, trial: Trial) -> bool:
 
 
 def is_awaiting_promotion(job: SweepJob, trial: Trial) -> bool:
-    """Whether an earlier release left the trial at a rung, waiting for promotion."""
+    """Whether the trial has stopped at a rung without a recorded decision, which the scheduler then still makes."""
     return trial.state == "stopped" and not trial.is_final and job.stops_early and is_rung(job.scheduler, trial.step)
 
 

@@ -36,7 +36,7 @@ def summarize_sweep(
 
     Args:
         trials: All trials, from `compare_trials`.
-        recorded: The winner that a finished sweep has stored. An earlier release may have picked it by another rule.
+        recorded: The winner that a finished sweep has stored. It stands even if `pick_best` prefers another trial.
         is_over: Whether the sweep has ended. Until then, the summary says that the best trial "leads so far".
     """
     picked = pick_best(job, trials)
@@ -57,7 +57,7 @@ def summarize_sweep(
             notes.append(f"Trial {winner.id} is {why}.")
         notes += [*list_findings(job, trials), *list_caveats(job, trials)]
     else:
-        notes.append(f"Trial {winner.id} was picked by the rule of the release that finished this sweep.")
+        notes.append(f"Trial {winner.id} was picked by another rule when this sweep finished.")
         notes += describe_failures(job, trials)
 
     verb = "wins" if is_over else "leads so far"

@@ -47,7 +47,7 @@ class Resampled:
     num_examples: int
     seeds: tuple[float, ...]
     digest: str | None = None
-    """The digest of the trial's examples, in their order. None for a trial of an earlier release."""
+    """The digest of the trial's examples, in their order. None if the trial has not recorded it."""
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,8 @@ from lmray.store.runs.storage import make_run_storage, open_run_storage
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import MANIFEST, read_json, write_json
 from lmray.store.storage.store import Store, open_store
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_list
 from lmray.sweep.formatting import format_value
 from lmray.sweep.jobs import make_timing_job
 from lmray.sweep.record import (
@@ -46,7 +48,7 @@ from lmray.train.record import RESULT_DIGESTS
 logger = get_logger(__name__)
 
 EXEMPT_FILE = "exempt_from_removal.json"
-"""The file in a sweep's folder that lists the trials of an earlier release, which promised to keep their weights."""
+"""The file in a sweep's folder that lists the trials that had ended before it was written. They keep their weights."""
 CHECKPOINT_PREFIXES = ("checkpoint-", REJECTED_PREFIX)
 MODEL_FOLDERS = ("pruned", "model", "quantized", "frozen")
 VerifyTrial = Callable[[SweepJob, str], Verification]
@@ -82,7 +84,7 @@ def locate_result(store: Store, run: Trial) -> Path | BucketFolder:
 
     place = folder.parent.relative_to(store.root).as_posix()
     digests = folder.with_name(RESULT_DIGESTS)
-    if not digests.is_file():  # an earlier release trained it
+    if not digests.is_file():  # the registry then computes them from a local copy
         return make_run_storage(store, place).localize(folder)
     return BucketFolder(f"{place}/{folder.name}", read_json(digests, hint="remove it from the trial's folder"))
 
@@ -101,7 +103,7 @@ def verify_trial(job: SweepJob, run_id: str) -> Verification:
     """Brings the result of a finished trial to this machine, and runs `verify_model` on it.
 
     Returns `NOT_COMPARED` without fetching the result if the disk has no room for it, or if the trial recorded no
-    outputs to compare with, as in earlier releases.
+    outputs to compare with.
     """
     storage = TrialStore(job).get_storage(run_id)
     storage.pull()
@@ -191,8 +193,9 @@ class WeightRemover:
 
         path = self._folder / EXEMPT_FILE
         if not path.is_file():
-            write_json(path, [run.id for run in self._read_runs("*") if not run.is_open])
-        self._exempt = set(read_json(path, hint="remove it; the trials that have ended then keep their weights"))
+            write_json(path, with_format({"trials": [run.id for run in self._read_runs("*") if not run.is_open]}))
+        stored = read_json(path, hint="remove it; the trials that have ended then keep their weights")
+        self._exempt = set(upgrade_list(stored, "trials", str(path)))
 
     def remove_unneeded(self, trials: Sequence[Trial], *, running: Collection[str] = (), is_over: bool = False) -> None:
         """Applies `plan_retention`. A failure is a warning, and the next call tries again."""

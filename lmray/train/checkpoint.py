@@ -27,14 +27,13 @@ from lmray.errors import ArtifactError, CheckpointError, LmrayError
 from lmray.models.loading.weight_files import ModelWriter
 from lmray.models.precision import get_compute_dtype
 from lmray.models.tensors import save_tensors
-from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.shards import list_files
 from lmray.store.storage.files import MANIFEST, make_temporary_path, move_folder, read_json, write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_progress, upgrade_record
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
 
 ADAPTER = "adapter.safetensors"
-PACKED_DTYPE = "packed_dtype"
-"""The key in `progress.json` that tells a sharded QLoRA run from one of a release that gathered its bytes as floats."""
 WARNINGS = "warnings"
 """The key in `progress.json` of the warnings about the steps so far, which each checkpoint passes on to the next."""
 STEP_BITS = 20
@@ -59,11 +58,7 @@ def save_checkpoint(
     returned function has run, in any thread.
     """
     callback_states = {name: callback.state_dict() for name, callback in _by_state_name(callbacks)}
-    progress = state.to_json()
-    if not parallel.is_replicated and _has_packed_weights(parallel.model):
-        progress[PACKED_DTYPE] = "uint8"
-    if warnings:
-        progress[WARNINGS] = list(warnings)
+    progress = with_format({**state.to_json(), WARNINGS: list(warnings)})
 
     def clear() -> None:
         shutil.rmtree(folder, ignore_errors=True)
@@ -160,10 +155,10 @@ def load_checkpoint(
     warning about the steps so far, and passes it to `warn`.
     """
     folder = _fetch_required(folder, run_key, parallel, ctx)
-    progress = json.loads((folder / "progress.json").read_text(encoding="utf-8"))
+    progress = _read_progress(folder, parallel.model, ctx)
     state = TrainerState.from_json(progress)
     if ctx.rank == 0:
-        for warning in _find_warnings(folder, progress, parallel.model):
+        for warning in progress[WARNINGS]:
             ctx.retry.log(f"warning: {warning}")
             if warn is not None:
                 warn(warning)
@@ -182,14 +177,15 @@ def load_checkpoint(
     return state
 
 
-def _find_warnings(folder: Path, progress: Mapping[str, Any], model: torch.nn.Module) -> list[str]:
-    """The warnings about the steps up to the checkpoint in `folder`, whose `progress.json` holds `progress`."""
-    if WARNINGS in progress:
-        return progress[WARNINGS]
-    if PACKED_DTYPE in progress or not _was_sharded_qlora_on_gpus(folder, model):
-        return []
-    problem = f"the first {progress['step']} steps trained on 4-bit weights that an earlier release altered"
-    return [f"{problem}; later steps have the right ones, but the run is best repeated: {RESTART_HINT}"]
+def _read_progress(folder: Path, model: torch.nn.Module, ctx: RunContext) -> dict[str, Any]:
+    """The content of the `progress.json` of the checkpoint in `folder`. Only rank 0 gets all its warnings."""
+
+    def was_sharded_qlora_on_gpus() -> bool:
+        return ctx.rank == 0 and _was_sharded_qlora_on_gpus(folder, model)  # the others may lack the files that tell
+
+    path = folder / "progress.json"
+    stored = json.loads(path.read_text(encoding="utf-8"))
+    return upgrade_progress(stored, str(path), was_sharded_qlora_on_gpus=was_sharded_qlora_on_gpus)
 
 
 def _has_packed_weights(model: torch.nn.Module) -> bool:
@@ -262,7 +258,9 @@ def _fetch_required(folder: Path, run_key: str, parallel: ParallelModel, ctx: Ru
 
 
 def _check_run_key(folder: Path, run_key: str) -> None:
-    manifest = read_json(folder / MANIFEST, hint="remove this checkpoint; the run then resumes from the previous one")
+    path = folder / MANIFEST
+    stored = read_json(path, hint="remove this checkpoint; the run then resumes from the previous one")
+    manifest = upgrade_record(stored, str(path))
     if manifest["run_key"] != run_key:
         hint = "give the job another name"
         raise CheckpointError(str(folder), "belongs to another run", allowed=run_key[:12], hint=hint)

@@ -22,6 +22,7 @@ from lmray.common.heartbeat import HEARTBEAT
 from lmray.context import RunContext
 from lmray.store.metrics.save_cost import record_commit
 from lmray.store.storage.files import replace_folder
+from lmray.store.upgrade.formats import with_format
 from lmray.train.callbacks.base import TrainerState
 
 
@@ -122,7 +123,8 @@ class CheckpointWriter:
             if snapshot.best.is_dir():
                 replace_folder(snapshot.best, best)
 
-        ctx.commit(state.step, snapshot.checkpoint, finish=snapshot.finish, before=commit_best, run_key=state.run_key)
+        facts = with_format({"run_key": state.run_key})
+        ctx.commit(state.step, snapshot.checkpoint, finish=snapshot.finish, before=commit_best, **facts)
         if ctx.rank == 0:
             record_commit(ctx.folder, snapshot_s + time.monotonic() - started_s, world_size=ctx.world_size)
             # Only after the commit: until then, a resume may return to a step with an older best.

@@ -12,44 +12,44 @@ from pathlib import Path
 import numpy as np
 
 from lmray.store.storage.files import write_atomic
-from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS
+from lmray.store.upgrade.formats import with_format
+from lmray.train.record import EXAMPLE_LOSSES, EXAMPLE_METRICS, read_optional_record
 
 ExampleValues = Mapping[str, Sequence[tuple[float, int]]]
 """By metric, the sum and the count of each validation example."""
 
 
 def write_example_values(run: Path, step: int, values: ExampleValues) -> None:
-    """Stores the `values` of the validation at `step`. The loss has a file of its own, as it always had."""
+    """Stores the `values` of the validation at `step`. The loss has a file of its own."""
     others = dict(values)
     losses = others.pop("eval.loss", None)
     if losses:
-        write_atomic(run / EXAMPLE_LOSSES, json.dumps({"step": step, "losses": losses}))
+        write_atomic(run / EXAMPLE_LOSSES, json.dumps(with_format({"step": step, "losses": losses})))
     if others:
-        write_atomic(run / EXAMPLE_METRICS, json.dumps({"step": step, "metrics": others}))
+        write_atomic(run / EXAMPLE_METRICS, json.dumps(with_format({"step": step, "metrics": others})))
 
 
 def set_quantized_values(run: Path, values: ExampleValues | None) -> None:
     """Stores the `values` of a quantized result, which readers then get. None: the result is not quantized. Those of
     training stay in the file, because the run may be finished again with another `output.quantize`."""
     path = run / EXAMPLE_METRICS
-    if not path.is_file():
+    stored = read_optional_record(path)
+    if stored is None:
         return
 
-    stored = json.loads(path.read_bytes())
     previous = stored.pop("quantized", None)
     if values is not None:
         stored["quantized"] = values
     if values != previous:
-        write_atomic(path, json.dumps(stored))
+        write_atomic(path, json.dumps(with_format(stored)))
 
 
 def read_example_values(run: Path, metric: str) -> np.ndarray | None:
     """(N, 2) the sums and counts behind the validation metric `metric` of the run in the folder `run`. None if it has
     stored none, as for the scores of tasks, which `lmray.evaluate.scores` reads."""
-    path = run / (EXAMPLE_LOSSES if metric == "eval.loss" else EXAMPLE_METRICS)
-    if not path.is_file():
+    stored = read_optional_record(run / (EXAMPLE_LOSSES if metric == "eval.loss" else EXAMPLE_METRICS))
+    if stored is None:
         return None
 
-    stored = json.loads(path.read_bytes())
     values = stored["losses"] if metric == "eval.loss" else stored.get("quantized", stored["metrics"]).get(metric)
     return np.array(values, dtype=float) if values else None

@@ -546,7 +546,7 @@ def open_result_cache(trainer: FinishedTrainer, label: str, *, is_unquantized: b
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
     key = [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights]
     key += [trainer.job.quantization_settings] if label == "tuned" and trainer.job.quantize else []
-    if trainer.prepared.reference_examples is not None:  # earlier releases cached the outputs of all rows
+    if trainer.prepared.reference_examples is not None:  # the outputs are then of fewer rows
         key.append("references")
     key += make_processor_key(trainer.prepared.tokenizer)
     hint = f"once {path} can be written, the same command resumes"

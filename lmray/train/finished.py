@@ -18,7 +18,10 @@ from lmray.models.chat import CALL_FILE
 from lmray.models.saved import is_saved_folder
 from lmray.store.metrics.events import read_events
 from lmray.store.runs.archive import RESTART_HINT
+from lmray.store.runs.results import read_result
 from lmray.store.storage.files import read_json, write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 from lmray.train.callbacks.base import TrainerState
 from lmray.train.checkpoint_writer import get_best_folder
 from lmray.train.loss_monitor import LossMonitor
@@ -102,7 +105,7 @@ class TrainingRecord:
     artifacts: Sequence[str] = ()
     """The names under which those endings have registered the result."""
     has_call: bool = True
-    """False if an earlier release has registered the result without `call.json`, which would change its version."""
+    """False if the result was registered without `call.json`. Adding that file would change its version."""
 
     @classmethod
     def from_training(cls, trainer: FinishedTrainer, trained: TrainedModel, peaks: Sequence[float]) -> TrainingRecord:
@@ -120,7 +123,7 @@ class TrainingRecord:
 
     def save(self, folder: Path) -> None:
         folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
-        write_json(folder / TRAINED, asdict(self))
+        write_json(folder / TRAINED, with_format(asdict(self)))
 
     def restore_trainer(
         self, job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext
@@ -175,13 +178,13 @@ def read_training_record(job: TrainJob, plan: TrainPlan, folder: Path) -> Traini
     Raises ArtifactError for a corrupt file."""
     if not is_trained(job, folder):
         return None
-    result = read_json(folder / RESULT, hint=RESTART_HINT) if (folder / RESULT).is_file() else None
+    result = read_result(folder, hint=RESTART_HINT) if (folder / RESULT).is_file() else None
     path = folder / TRAINED
     if path.is_file():
         hint = "remove it, and the same command goes on from the run's result or from its last checkpoint"
         try:
-            record = TrainingRecord(**read_json(path, hint=hint))
-        except TypeError:
+            record = TrainingRecord(**upgrade_record(read_json(path, hint=hint), str(path)))
+        except (TypeError, ValueError):
             raise ArtifactError(str(path), "is corrupt: not the record of a training", hint=hint) from None
     else:
         assert result is not None
@@ -196,7 +199,7 @@ def read_training_record(job: TrainJob, plan: TrainPlan, folder: Path) -> Traini
 
 
 def _derive_record(job: TrainJob, plan: TrainPlan, folder: Path, result: Mapping[str, Any]) -> TrainingRecord:
-    """The record of a run that has finished without one, as runs of earlier releases have."""
+    """The record of a finished run that has no `trained.json`, from its result and its events."""
     metrics = result["metrics"]
     details = result.get("details", {})
     monitor = LossMonitor()

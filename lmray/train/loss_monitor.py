@@ -18,6 +18,7 @@ from lmray.data.batching.batch import PackedSequence
 from lmray.errors import DivergenceError
 from lmray.job import TrainArgs
 from lmray.store.storage.files import write_json
+from lmray.store.upgrade.formats import with_format
 from lmray.train.record import DIVERGED
 
 WINDOW_STEPS = 50
@@ -54,11 +55,7 @@ class LossMonitor:
 
     def to_json(self) -> dict[str, Any]:
         """The fields as JSON types; `LossMonitor(**state)` restores them."""
-        fields = asdict(self)
-        for name in ("best_tiebreak", "flat_tiebreak"):
-            if fields[name] is None:  # so that earlier releases can resume the jobs that they know
-                del fields[name]
-        return fields
+        return asdict(self)
 
     def record_step(self, metrics: Mapping[str, float], args: TrainArgs) -> str | None:
         """Records an optimizer step. Returns a description of the divergence, if there is one."""
@@ -148,7 +145,8 @@ def raise_divergence(
     locations = list(dict.fromkeys(example.where for row in rows for example in row))
     if ctx.rank == 0:
         as_text = {name: repr(value) for name, value in (metrics or {}).items()}  # JSON has no NaN
-        write_json(path, {"step": step, "found": problem, "metrics": as_text, "rows": redact_urls(locations)})
+        record = {"step": step, "found": problem, "metrics": as_text, "rows": redact_urls(locations)}
+        write_json(path, with_format(record))
     listed = ", ".join(locations[:3]) + (f" and {len(locations) - 3} more" if len(locations) > 3 else "")
     hint = "inspect these rows, or lower `train.learning_rate` under another `name`"
     raise DivergenceError(f"run `{run_name}`, step {step}", f"{problem}; rows {listed}: see {path}", hint=hint)

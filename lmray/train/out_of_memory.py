@@ -30,6 +30,8 @@ from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError
 from lmray.job import TrainJob
 from lmray.scheduling.resources.hardware import get_local_machine, is_out_of_memory, release_heap
 from lmray.store.storage.files import write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 from lmray.train.peak_memory import peak_memory_bytes
 from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
 from lmray.train.planning.plan import TrainPlan, make_plan
@@ -155,7 +157,7 @@ def _record(job: TrainJob, ctx: RunContext, oom: Mapping[str, Any]) -> None:
 
     def write() -> None:
         history = _read(path)["history"] if path.is_file() else []
-        write_json(path, {"micro_batch": next_size, "history": [*history, oom]})
+        write_json(path, with_format({"micro_batch": next_size, "history": [*history, oom]}))
 
     try:
         ctx.retry(f"writing {path}", write, hint=f"once {path} can be written, the same command resumes")
@@ -170,7 +172,7 @@ def _read_with_retries(path: Path, ctx: RunContext) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Any]:
-    return json.loads(path.read_text(encoding="utf-8"))
+    return upgrade_record(json.loads(path.read_text(encoding="utf-8")), str(path))
 
 
 def describe_oom(oom: Mapping[str, Any]) -> str:

@@ -97,7 +97,7 @@ def save_probe(trainer: Trainer) -> None:
     parallel = trainer.policy.parallel
     if trainer.best_folder is None or parallel.is_replicated:
         probe = _record_probe(trainer.job, trainer.prepared, trainer.policy, ctx)
-    else:  # there is none if an earlier release, or an attempt without shards, took the best step
+    else:  # there is none if the attempt that took the best step kept none, as one without shards does
         (keeper,) = (callback for callback in trainer.callbacks if isinstance(callback, BestProbeCallback))
         probe = keeper.find_probe(trainer.monitor.best_step)
 

@@ -154,7 +154,7 @@ class QuantizedResult:
         path = self.folder / MANIFEST
         manifest = json.loads(path.read_bytes()) if path.is_file() else {}
 
-        # `fidelity` is null until the comparison has passed. Releases that made none left it out, and are not trusted.
+        # `fidelity` is null until the comparison has passed. Weights whose manifest lacks it are not trusted.
         if not (facts.items() <= manifest.items() and "fidelity" in manifest):
             self._write_weights(facts | {"fidelity": None})
             manifest = json.loads(path.read_bytes())

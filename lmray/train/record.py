@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,6 +14,7 @@ from lmray.errors import ArtifactError
 from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.store.metrics.events import Attempt, extract_metrics, read_attempts, read_events
 from lmray.store.storage.files import write_atomic
+from lmray.store.upgrade.run_files import upgrade_record
 
 if TYPE_CHECKING:
     from lmray.evaluate.completions import CompletionRecord
@@ -41,6 +42,7 @@ EXAMPLE_METRICS = "example_metrics.json"
 ROUNDS = "rounds"
 TRIAL_FILE = "trial.json"
 """What a sweep notes in the folder of its trial; see `lmray.sweep.record`."""
+Upgrade = Callable[[Mapping[str, Any], str], dict[str, Any]]
 
 
 @dataclass(frozen=True)
@@ -76,7 +78,7 @@ class RunRecord:
 
     @property
     def error_sheets(self) -> Mapping[str, str]:
-        """The CSV files of the worst validation rows, by target. An unfinished run or an earlier release's has none."""
+        """The CSV files of the worst validation rows, by target. Empty if the run has not recorded them."""
         return self.result.details.get(ERROR_SHEETS, {}) if self.result else {}
 
     @property
@@ -108,7 +110,7 @@ def read_record(folder: Path) -> RunRecord:
 
     try:
         plan = TrainPlan(**redact_urls(json.loads((folder / PLAN).read_text(encoding="utf-8"))))
-        result = _read_optional_json(folder / RESULT)
+        result = read_optional_record(folder / RESULT)
         return RunRecord(
             folder=folder,
             plan=plan,
@@ -117,16 +119,16 @@ def read_record(folder: Path) -> RunRecord:
             attempts=read_attempts(folder),
             result=Result(**result) if result else None,
             completions=read_completions(folder),
-            data=redact_urls(_read_optional_json(folder / DATA)) or {},
-            diverged=redact_urls(_read_optional_json(folder / DIVERGED)),
-            memory=_read_optional_json(folder / MEMORY),
+            data=redact_urls(read_optional_record(folder / DATA)) or {},
+            diverged=redact_urls(read_optional_record(folder / DIVERGED)),
+            memory=read_optional_record(folder / MEMORY),
             rollouts=_read_last_rollouts(folder / ROUNDS),
         )
     except OSError as error:
         hint = "give the folder of a training run, or its name in the store"
         raise ArtifactError(str(folder), f"is not a training run: {error.strerror}", hint=hint) from None
     except (TypeError, ValueError) as error:
-        hint = "read it with the version of lmray that wrote it"
+        hint = "restore the run's files, or run its job again with `--restart`"
         raise ArtifactError(str(folder), f"has an incompatible format: {error}", hint=hint) from None
 
 
@@ -138,11 +140,14 @@ def append_step_line(path: Path, line: Mapping[str, Any]) -> None:
 
 def read_sweep_decoding(folder: Path) -> Decoding | None:
     """The decoding of the sweep's own job, if the run in `folder` is a trial and that job's tasks decide it."""
-    return (_read_optional_json(folder / TRIAL_FILE) or {}).get("decoding")
+    return (read_optional_record(folder / TRIAL_FILE) or {}).get("decoding")
 
 
-def _read_optional_json(path: Path) -> Any:
-    return json.loads(path.read_text(encoding="utf-8")) if path.is_file() else None
+def read_optional_record(path: Path, upgrade: Upgrade = upgrade_record) -> dict[str, Any] | None:
+    """The record at `path` in today's form, which `upgrade` gives it. None if there is no such file."""
+    if not path.is_file():
+        return None
+    return upgrade(json.loads(path.read_text(encoding="utf-8")), str(path))
 
 
 def _read_last_rollouts(folder: Path) -> list[Any]:

@@ -227,4 +227,4 @@ def _read_baseline(trainer: FinishedTrainer) -> float:
     for event in read_events(trainer.ctx.folder / "events.jsonl"):
         if event["step"] == step and BASELINE_METRIC in event:
             return event[BASELINE_METRIC]
-    raise ConfigError("method", f"the release that trained this run did not record `{BASELINE_METRIC}`")
+    raise ConfigError("method", f"this run has not recorded `{BASELINE_METRIC}` for step {step}")

@@ -15,7 +15,7 @@ from lmray.data.base import Example
 from lmray.data.caching.digests import hash_splits, serialize_content
 from lmray.data.chat.contents import get_digest
 from lmray.store.storage.files import sha256_json
-from lmray.train.record import VALIDATION
+from lmray.train.record import VALIDATION, read_optional_record
 
 if TYPE_CHECKING:
     from lmray.train.planning.prepare import PreparedTraining
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ValidationDigests:
-    """The field names are stored."""
+    """The field names are stored. An empty digest was not recorded."""
 
     rows: str
     """The content of all validation rows."""
@@ -42,7 +42,7 @@ class ValidationDigests:
     targets: str = ""
     """The tokenizer with its chat template, which rows are left after tokenization, and their supervised tokens."""
     references: str = ""
-    """The rows that have a reference answer. Empty in the releases that took every completion for one."""
+    """The rows that have a reference answer. If it was not recorded, every completion counted as one."""
 
     @property
     def identities(self) -> frozenset[str]:
@@ -111,6 +111,6 @@ def _omit_system(turns: tuple[dict[str, Any], ...]) -> tuple[dict[str, Any], ...
 
 
 def read_validation_digests(run: Path) -> ValidationDigests | None:
-    """Those of the run in the folder `run`; None if it has not begun, or is of an earlier release."""
-    path = run / VALIDATION
-    return ValidationDigests(**json.loads(path.read_bytes())) if path.is_file() else None
+    """The digests of the run in the folder `run`. None if it has not recorded any, as before it has begun."""
+    stored = read_optional_record(run / VALIDATION)
+    return None if stored is None else ValidationDigests(**stored)

@@ -111,7 +111,7 @@ def _resume_earlier_checkpoint(parallel, ctx, folder: Path) -> None:
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_bytes(path.read_bytes())
     progress = json.loads((folder / "progress.json").read_text())
-    earlier = {key: value for key, value in progress.items() if key != "packed_dtype"}
+    earlier = {key: value for key, value in progress.items() if key not in ("format", "warnings")}
 
     def count_warnings(progress: dict, *, was_on_gpu: bool) -> int:
         def rewrite() -> None:
@@ -134,6 +134,7 @@ def _resume_earlier_checkpoint(parallel, ctx, folder: Path) -> None:
 
     assert count_warnings(earlier, was_on_gpu=True) == (ctx.rank == 0)
     assert count_warnings(earlier, was_on_gpu=False) == 0
+    assert count_warnings(earlier | {"packed_dtype": "uint8"}, was_on_gpu=True) == 0
     assert count_warnings(progress, was_on_gpu=True) == 0
 
 

@@ -20,9 +20,7 @@ from lmray.components.tasks.base import Task
 from lmray.config import Document, decode
 from lmray.config.plugins import allow_loaded_plugins
 from lmray.data.base import Example
-from lmray.data.examples import DatasetSplits
 from lmray.data.readers.encodings import get_file_type
-from lmray.data.spec import DataSource
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.evaluate.completions import CompletionRecord, completions_path, sample_evenly
 from lmray.evaluate.score_digests import ALL_SCORING_RULES, hash_answer_score
@@ -33,13 +31,13 @@ from lmray.launcher.records import list_record_keys, read_records
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.metrics.names import CUT_OFF
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.scoring import explain_other_rows
 from lmray.train.planning.prepare import read_job_examples
 from lmray.train.planning.references import select_references, select_scored
 from lmray.train.record import JOB, RESULT
 
 ANSWERS = completions_path(Path(), "tuned").name
 TASKS_ALLOWED = "a version with a task that scores its answers, such as `accuracy`, `decision`, `json_match` or `rouge`"
-_UNTYPED_FILES = (".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".xlsx", ".txt", ".md")
 logger = get_logger(__name__)
 
 
@@ -51,7 +49,7 @@ class ScoredRun:
     """Its folder in the store."""
     metrics: Mapping[str, float]
     digests: Mapping[str, str]
-    """The digest of each score. Earlier releases recorded none."""
+    """The digest of each score. Empty if the run has not recorded them."""
 
 
 class _ChangedDataError(DataError):
@@ -152,7 +150,7 @@ def _read_answers(store: Store, run: ScoredRun) -> list[CompletionRecord]:
     try:
         return [CompletionRecord(**json.loads(line)) for line in content.splitlines()]
     except (ValueError, TypeError):
-        raise ArtifactError(f"{run.place}/{ANSWERS}", "is corrupt, or from a later release") from None
+        raise ArtifactError(f"{run.place}/{ANSWERS}", "is corrupt") from None
 
 
 def _read_job(store: Store, run: ScoredRun) -> TrainJob:
@@ -220,26 +218,16 @@ def _read_rows(
         sources = job.data.eval.sources if job.data.eval and job.data.eval.sources else job.data.train
         found = f"the validation rows have changed since {run.place} scored them: {change}"
         hint = "restore the data of that run"
-        if cause := _describe_earlier_reading(splits, sources):
+        file_types = [get_file_type(Path(one.source)) for one in sources]
+        if cause := explain_other_rows(file_types, has_empty_prompts=bool(splits.dropped.get("empty prompt"))):
             found = f"the validation rows are not those that {run.place} scored: {change}; if the files are unchanged, "
-            found += f"an earlier release made the run, and {cause}"
+            found += cause
             hint = f"run its job again with `--restart`, and check the new version; if the files have changed, {hint}"
         raise _ChangedDataError(", ".join(one.source for one in sources), found, hint=hint)
 
     fitted = [task.for_examples(held_out) for task in tasks]
     answers = [record.answer for record in records]
     return ScoredRows(examples, answers, fitted, job.evaluate.max_new_tokens, run.metrics.get(CUT_OFF))
-
-
-def _describe_earlier_reading(splits: DatasetSplits, sources: Sequence[DataSource]) -> str | None:
-    """How an earlier release has read the same files differently, if it may have. A run does not record its release."""
-    if splits.dropped.get("empty prompt"):
-        return "kept the rows with an empty prompt, which are now dropped"
-
-    # A folder or a glob may hold files of any type.
-    if any(get_file_type(Path(one.source)) not in _UNTYPED_FILES for one in sources):
-        return "wrote the dates, durations, decimals and float32 of Parquet, Arrow and the Hub in another notation"
-    return None
 
 
 def _describe_change(examples: Sequence[Example], records: Sequence[CompletionRecord]) -> str | None:

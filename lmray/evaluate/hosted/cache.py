@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from urllib.parse import quote
 
 from lmray.common.logs import get_logger
@@ -17,10 +17,12 @@ from lmray.components.tasks._judge.config import ChatServer
 from lmray.evaluate.hosted.requests import ChatRequest
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import MAX_CONCURRENT_READS, open_store
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.scoring import upgrade_cached_reply
 
 FOLDER = "chat-replies"
 REPLY_FIELDS = ("text", "is_truncated", "is_refusal", "functions", "prompt_tokens", "completion_tokens")
-"""Earlier releases, which may share the store, take a reply with any other field for corrupt."""
+"""The fields of a `ChatReply` that hold the server's answer. What lmray knows about it is stored beside them."""
 logger = get_logger(__name__)
 
 
@@ -77,8 +79,9 @@ class ReplyCache:
             "max_tokens": key.max_tokens,
             "adapted": reply.adapted,
             "unknown_reason": reply.unknown_reason,
+            "is_unchecked": reply.is_unchecked,
         }
-        content = json.dumps(entry).encode()
+        content = json.dumps(with_format(entry)).encode()
         self._store.put(key.this_limit if reply.is_truncated else key.any_limit, content)
 
     def _find(self, key: ReplyKey) -> ChatReply | None:
@@ -90,18 +93,18 @@ class ReplyCache:
         if content is None:
             return None
         try:
-            entry = json.loads(content)
+            entry = upgrade_cached_reply(json.loads(content), f"{self._store.location}/{path}")
             reply = ChatReply(
                 **entry["reply"],
-                adapted=tuple(entry.get("adapted", ())),
-                unknown_reason=entry.get("unknown_reason"),
-                is_unchecked="adapted" not in entry,
+                adapted=tuple(entry["adapted"]),
+                unknown_reason=entry["unknown_reason"],
+                is_unchecked=entry["is_unchecked"],
             )
             bounds = [count for count in (entry["max_tokens"], reply.completion_tokens) if count]
         except (ValueError, TypeError, KeyError):
             logger.warning(f"{self._store.location}/{path} is corrupt, so its request is sent again")
             return None
 
-        if reply.is_unchecked and entry["max_tokens"] and reply.completion_tokens == entry["max_tokens"]:
-            return replace(reply, is_truncated=True) if max_tokens == entry["max_tokens"] else None
+        if reply.is_truncated:
+            return reply if max_tokens == entry["max_tokens"] else None
         return reply if max_tokens is None or any(count <= max_tokens for count in bounds) else None

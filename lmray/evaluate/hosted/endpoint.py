@@ -36,7 +36,7 @@ FAILURE_HINT = "remove the cause, and check again; the endpoint's log has the er
 
 
 class ServedModel(BaseModel):
-    """What a check reads of a model's card. An endpoint of another release may send more."""
+    """What a check reads of a model's card. The card has more fields."""
 
     id: str
     version: str | None = None

@@ -83,9 +83,9 @@ class ChatSession:
         cached = {key: reply for key, reply in found.items() if self._is_reusable(reply)}
         if self._makes_training_data and any(reply.is_unchecked for reply in cached.values()):
             self._warn_once(
-                "replies are reused that an earlier release has cached. It took a reply that a filter had stopped, "
-                "such as with Gemini's `RECITATION`, for a whole one; hint: if this server has such a filter, delete "
-                f"{self._cache.location} and run with `--restart`, which pays for its replies again"
+                "replies are reused that were cached without a check of their finish reason. One that a filter has "
+                "stopped, such as with Gemini's `RECITATION`, counts as whole; hint: if this server has such a filter, "
+                f"delete {self._cache.location} and run with `--restart`, which pays for its replies again"
             )
         return cached
 

@@ -82,7 +82,7 @@ def decode_error(where: str, reply: Mapping[str, Any]) -> LmrayError:
     """The coordinator's error for a reply: ConfigError if it is final, else RemoteError."""
     kind = ConfigError if reply.get("final") else RemoteError
     code = str(reply["error"])
-    if code not in MEANINGS:  # from Flower itself, or from a site of an earlier release
+    if code not in MEANINGS:  # from Flower itself, or from a site that sends a text instead of a code
         return kind(where, code, hint="see the site's log")
 
     found, hint = MEANINGS[code]

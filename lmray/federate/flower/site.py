@@ -62,7 +62,7 @@ class SiteHandler:
             raise PolicyError(f"site `{self.site.name}`", found, field="protect.secure_aggregation")
 
         folder, metrics_file = self.worker.get_output_paths(make_site_job(self.job, self.site), TrainRequest(**request))
-        if weight is None:  # a coordinator of an earlier release weights by the round's examples
+        if weight is None:  # a coordinator that sends no weight means the round's examples
             weight = int(read_json(metrics_file, hint="")["samples"])
 
         tensors = load_file(folder / WEIGHTS)

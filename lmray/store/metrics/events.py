@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from lmray.store.storage.files import write_atomic, write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_list
 
 ATTEMPTS = "attempts.json"
 HEADER_KEYS = ("step", "time", "attempt", "world_size", "replayed")
@@ -92,7 +94,7 @@ class EventLog:
             self.attempt = Attempt(max(numbers, default=0) + 1, after_step, world_size, max(steps, default=0))
             self._attempts = [*earlier, self.attempt]
         attempts = [asdict(attempt) for attempt in self._attempts]
-        write_json(self.path.parent / ATTEMPTS, attempts)  # before anything is dropped
+        write_json(self.path.parent / ATTEMPTS, with_format({"attempts": attempts}))  # before anything is dropped
         lines = [json.dumps(event, ensure_ascii=False) + "\n" for event in events if event["step"] <= after_step]
         write_atomic(self.path, "".join(lines))
 
@@ -100,7 +102,10 @@ class EventLog:
 def read_attempts(folder: Path) -> list[Attempt]:
     """The attempts of the run in `folder`, in order."""
     path = folder / ATTEMPTS
-    return [Attempt(**attempt) for attempt in json.loads(path.read_text(encoding="utf-8"))] if path.is_file() else []
+    if not path.is_file():
+        return []
+    stored = json.loads(path.read_text(encoding="utf-8"))
+    return [Attempt(**attempt) for attempt in upgrade_list(stored, "attempts", str(path))]
 
 
 def read_events(path: Path) -> list[dict[str, Any]]:

@@ -12,15 +12,18 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median_high
 
+from lmray.errors import ArtifactError
 from lmray.store.metrics.events import read_attempts
 from lmray.store.storage.files import make_temporary_path
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_list
 
 COMMITS = "commits.json"
 NUM_KEPT = 3
 """The median of three commits ignores one commit that had to outlast an outage of the store."""
 ASSUMED_BYTES_PER_S = 200e6
 """The rate of a save until a commit has been measured. It is that of a single writer to a bucket or a network disk."""
-_READ_ERRORS = (OSError, ValueError, TypeError, LookupError)
+_READ_ERRORS = (OSError, ValueError, TypeError, LookupError, ArtifactError)
 
 
 @dataclass(frozen=True)
@@ -34,7 +37,7 @@ class _Commit:
 def record_commit(folder: Path, seconds: float, *, world_size: int) -> None:
     """Notes that a checkpoint took `seconds` from its snapshot to its commit. An error of the store is ignored."""
     commits = [*_read_commits(folder), _Commit(round(seconds, 3), world_size)]
-    text = json.dumps([asdict(commit) for commit in commits[-NUM_KEPT:]])
+    text = json.dumps(with_format({"commits": [asdict(commit) for commit in commits[-NUM_KEPT:]]}))
     temporary = make_temporary_path(folder / COMMITS)
     with suppress(OSError):  # without fsync, since a small run may commit after every step
         temporary.write_text(text, encoding="utf-8")
@@ -56,8 +59,9 @@ def estimate_save_cost_s(folder: Path) -> float:
 
 
 def _read_commits(folder: Path) -> list[_Commit]:
+    path = folder / COMMITS
     try:
-        rows = json.loads((folder / COMMITS).read_bytes())
+        rows = upgrade_list(json.loads(path.read_bytes()), "commits", str(path))
         return [_Commit(float(row["seconds"]), int(row["world_size"])) for row in rows]
     except _READ_ERRORS:
         return []

@@ -1,4 +1,4 @@
-"""The names of the files that lmray writes into a run folder, in any release.
+"""The names of the files that lmray writes into a run folder.
 
 A run has no list of its files, and a killed one could not keep such a list complete. So a removal goes by these
 patterns. A file that is missing here is taken for a user's, and stays.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+
+from lmray.store.upgrade.scoring import SIDE_FILES
 
 UPLOAD_FOLDER = r"uploads/[0-9a-f]{16}"
 """Where `lmray submit --upload` puts a source of data. A sweep keeps a copy beside its `best.yaml`."""
@@ -32,13 +34,14 @@ _RECORD = _match_any(
     r"(attempts|call|curve|data|decision|diverged|error|example_metrics|exempt_from_removal|judge|losses|memory|plan)\.json",
     r"(owner|probe|progress|result|result_digests|review-key|scores|stopped|sweep|trial|validation|weights_removed)\.json",
     r"measured(-[^/]+)?\.json|(answers-[^/]+|judge-replies|masks)\.jsonl|events\.jsonl(\.\d+-\w+)?",
-    r"answers-[^/]+\.confidences\.json|fingerprints\.bin|(inputs|trained)\.json",
+    r"fingerprints\.bin|(inputs|trained)\.json",
     r"(job|best)\.yaml|(report|comparison|sheet|summary)\.html|(loss|sweep|curve|federate)\.png|trials\.csv",
-    r"earlier-((result|scores|judge)\.json|report\.html|answers-[^/]+\.(jsonl|confidences\.json))",
+    r"earlier-((result|scores|judge)\.json|report\.html|answers-[^/]+\.jsonl)",
     r"(earlier-)?groups\.json|commits\.json",
     r"(earlier-)?errors-[^/]+\.(csv|json)",
     r"stop|(earlier-)?stacks-\d+\.txt|trace-\d+\.json\.gz",
     r"(earlier-)?suspect-labels\.csv",
+    SIDE_FILES,
 )
 _IN_SUBFOLDER = _match_any(
     # The base model of an exported adapter has the files that its authors have named.

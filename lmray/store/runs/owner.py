@@ -17,6 +17,7 @@ from lmray.store.audit.owners import format_owner, is_colleague
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import NamedJob, Store, open_store, read_all
+from lmray.store.upgrade.formats import with_format
 
 OWNER_FILE = "owner.json"
 logger = get_logger(__name__)
@@ -24,7 +25,7 @@ logger = get_logger(__name__)
 
 def write_owner(folder: Path) -> None:
     """Makes the user the owner of the run in `folder`."""
-    write_json(folder / OWNER_FILE, {"owner": get_default_actor()})
+    write_json(folder / OWNER_FILE, with_format({"owner": get_default_actor()}))
 
 
 def write_owner_if_new(folder: Path) -> None:

@@ -1,6 +1,6 @@
 """Assignment of checkpoint files to ranks, so that each rank fetches about its own shard from a bucket.
 
-File names identify the rank that wrote them, and have not changed since the first release.
+File names identify the rank that wrote them.
 """
 
 from __future__ import annotations

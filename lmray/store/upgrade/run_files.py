@@ -45,14 +45,6 @@ def upgrade_progress(
         fields["warnings"] = []
         if not has_fix and was_sharded_qlora_on_gpus():
             problem = f"the first {fields['step']} steps trained on 4-bit weights that an earlier release altered"
-            hint = "add `--restart`, or give the job another `name`"
+            hint = "`--restart` archives the run and starts from scratch; or give the job another `name`"
             fields["warnings"] = [f"{problem}; later steps have the right ones, but the run is best repeated: {hint}"]
     return {"watch": {}, "owed": None, **fields}
-
-
-def upgrade_probe(record: Mapping[str, Any], where: str) -> dict[str, Any]:
-    """Returns today's form of a probe. The first probes had no samples of the weights."""
-    number, fields = split_format(record, where)
-    if number == 0:
-        fields.setdefault("weights", [])
-    return fields

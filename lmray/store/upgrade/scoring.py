@@ -34,7 +34,11 @@ def upgrade_answers(lines: Sequence[Mapping[str, Any]], path: Path) -> list[dict
 
 
 def upgrade_cached_reply(record: Mapping[str, Any], where: str) -> dict[str, Any]:
-    """Returns today's form of an entry in the cache of a chat server's replies."""
+    """Returns today's form of an entry in the cache of a chat server's replies.
+
+    The scheduled evaluations of a running endpoint of 0.5.0 read this cache too. They would take a `reply` with a
+    further field for corrupt, and pay for it again, so new fields go beside the `reply`.
+    """
     number, fields = split_format(record, where)
     if number > 0:
         return fields

@@ -37,7 +37,7 @@ class TrainerState:
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> TrainerState:
         position = (stored[key] for key in ("run_key", "step", "samples", "seconds"))
-        return cls(*position, monitor=stored.get("watch", {}), pending_metrics=stored.get("owed"))
+        return cls(*position, monitor=stored["watch"], pending_metrics=stored["owed"])
 
 
 @dataclass

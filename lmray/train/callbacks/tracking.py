@@ -22,6 +22,8 @@ from lmray.store.metrics.events import extract_metrics, read_events
 from lmray.store.metrics.names import FINAL_PREFIX, rename_scores
 from lmray.store.metrics.progress import EventTail
 from lmray.store.storage.files import write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 
 logger = get_logger(__name__)
@@ -74,11 +76,11 @@ class _Cursor:
     def load(cls, path: Path) -> _Cursor:
         if not path.is_file():
             return cls(path)
-        stored = json.loads(path.read_text(encoding="utf-8"))
+        stored = upgrade_record(json.loads(path.read_text(encoding="utf-8")), str(path))
         return cls(path, stored["id"], stored["step"], stored["ended"])
 
     def save(self) -> None:
-        write_json(self.path, {"id": self.session_id, "step": self.step, "ended": self.ended})
+        write_json(self.path, with_format({"id": self.session_id, "step": self.step, "ended": self.ended}))
 
 
 class _Forwarder:

@@ -95,7 +95,7 @@ def _count_intermediate(job: TrainJob, *, trained: int, dense: int, dtype: str) 
 
 
 def describe_disk(sizes: Mapping[str, int]) -> list[str]:
-    """Plan lines; none for a plan from an earlier version."""
+    """Plan lines; none for a plan that has not recorded its sizes."""
     if not sizes:
         return []
     store = f"{_count_retained(sizes)} checkpoint(s) of {human_bytes(sizes['checkpoint'])} at a time"

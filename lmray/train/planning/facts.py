@@ -42,7 +42,7 @@ class StepFacts(TypedDict):
 
 
 class ModelFacts(Facts):
-    """The plan's `model`. Earlier versions reject unknown fields of a plan, so new facts go here or in `data`."""
+    """The plan's `model`."""
 
     source: str
     revision: str | None

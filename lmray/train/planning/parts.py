@@ -63,7 +63,7 @@ def describe_parts(
 
 
 def get_target_rule(model_facts: Mapping[str, Any]) -> TargetRule:
-    """The rule by which a plan's run chooses its adapter's targets. Plans of earlier versions may name none."""
+    """The rule by which a plan's run chooses its adapter's targets. A plan that names none has PEFT's."""
     return model_facts.get("target_rule", "peft")
 
 

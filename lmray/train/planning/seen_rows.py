@@ -76,7 +76,7 @@ def count_seen(job: TrainJob, prepared: PreparedTraining) -> SeenFacts:
 
 
 def describe_seen(facts: SeenFacts | None) -> list[str]:
-    """The plan's line. Plans of earlier releases and jobs without a validation set have no `facts`."""
+    """The plan's line. `facts` is None if they were not recorded, as for a job without a validation set."""
     if facts is None:
         return []
     line = f"seen       {facts['seen']} of {facts['rows']} validation rows have an input that the model is trained on"

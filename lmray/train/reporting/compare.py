@@ -86,7 +86,7 @@ class RunComparison:
         if None not in digests or len(digests) < 2:
             return len(set(digests)) == 1
 
-        # A run that is unfinished, or of an earlier release, has no digests. So all that they cover must be equal.
+        # A run may have no digests, as when it is unfinished. Then all that they cover must be equal.
         return not any(key.startswith(SCORE_SETTINGS) for key in self.differences)
 
     def describe_incomparable(self) -> str:

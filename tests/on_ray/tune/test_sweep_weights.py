@@ -16,7 +16,7 @@ from lmray.store.storage.files import MANIFEST, write_json
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import open_store
 from lmray.sweep.estimate import estimate_sweep_disk
-from lmray.sweep.overview import SweepFollower, describe_sweep, promote_trial
+from lmray.sweep.overview import SweepFollower, describe_sweep, register_finished_trial
 from lmray.sweep.record import Trial
 from lmray.sweep.retention import plan_retention
 from lmray.sweep.weights import EXEMPT_FILE
@@ -75,7 +75,7 @@ def check_only_the_front_keeps_a_model(job):
     assert json.loads((folder / "sweep.json").read_bytes())["with_weights"] == [best]
     assert [trial["id"] for trial in describe_sweep(folder)["trials"] if trial["has_weights"]] == [best]
     with pytest.raises(DataError, match=r"(?s)weights were removed.*keep_weights.*lmray run"):
-        promote_trial(folder, "001", Artifacts(open_store(job.storage)))
+        register_finished_trial(folder, "001", Artifacts(open_store(job.storage)))
 
     # Only the job's own values satisfy this constraint.
     again = FullModels(job.changed({"constraints": {"eval.loss": ">= 0.3"}}))
@@ -175,7 +175,7 @@ def test_a_retraining_that_ends_elsewhere_is_not_registered(make, monkeypatch):
         with pytest.raises(LmrayError, match=f"trained again as 001-seed00.*{reason}"):
             retrain(factor)
     with pytest.raises(DataError, match="worse by more"):
-        promote_trial(folder, "001", artifacts)
+        register_finished_trial(folder, "001", artifacts)
     assert len(artifacts.versions("関数")) == 1
 
     result = retrain(1.01)

@@ -19,7 +19,6 @@ from lmray.evaluate.completions import CompletionRecord, completions_path, read_
 from lmray.evaluate.decision_report import describe_threshold, list_coverage, render_decisions
 from lmray.evaluate.decisions import calibrate, fit_temperature
 from lmray.evaluate.evaluator import check_tasks
-from lmray.store.runs.layout import list_foreign_files
 from lmray.testing.contracts import EXAMPLE
 
 LABELS = ("a", "b", "c")
@@ -135,13 +134,12 @@ def test_the_report_has_the_error_before_and_after_and_warns_of_texts_without_a_
     assert "fits no label" in page
 
 
-def test_raw_confidences_stay_out_of_the_file_that_earlier_releases_read(tmp_path):
+def test_raw_confidences_are_stored_with_their_answers(tmp_path):
     path = completions_path(tmp_path, "v1.2")
     records = [CompletionRecord("", "a", "a", confidence=2 / 3, raw_confidence=0.99)]
     save_completions(records, path)
-    assert "raw_confidence" not in path.read_text()
     assert read_completions(tmp_path) == {"v1.2": records}
-    assert list_foreign_files([file.name for file in tmp_path.glob("answers-*")]) == []
+    assert list(tmp_path.glob("answers-*")) == [path]
 
     uncalibrated = [CompletionRecord("", "a", "a", confidence=0.6)]
     save_completions(uncalibrated, path)

@@ -142,7 +142,7 @@ def test_federation_of_an_earlier_release_keeps_its_rule(pull):
     _, folder, _ = pull(rows=(80, 20), speeds=(1, 4))
     path = folder / "rounds" / "0001" / "round.json"
     record = json.loads(path.read_text(encoding="utf-8"))
-    del record["weighting"]
+    del record["format"], record["weighting"]
     path.write_text(json.dumps(record), encoding="utf-8")
 
     _, _, log = pull(rows=(80, 20), speeds=(1, 4), rounds=3)

@@ -34,13 +34,13 @@ def test_an_evaluation_can_measure_the_shares_of_a_training_step_again(make):
 def test_a_new_gate_on_earlier_scores_fails_until_the_hint_is_followed(fake, release, gate):
     run_as_earlier_release(fake, release([]))
     assert fake(release(["eval.loss <= 1"])).status == "already-done"
-    assert any("scored by an earlier release" in message for message in fake.messages)
+    assert any("scored under other rules" in message for message in fake.messages)
 
     (failure,) = fake(release([gate])).details["failed"]
     ((field, value),) = re.findall(r"`(steps\.\S+)=(\d+)`", failure)
     assert fake(release([gate]).changed({field: int(value)})).status == "succeeded"
     assert fake.ran == ["evaluate"]
-    assert not any("earlier release" in message for message in fake.messages)
+    assert not any("other rules" in message for message in fake.messages)
 
 
 def test_both_versions_are_scored_again_if_the_step_has_earlier_scores(fake, release):

@@ -84,7 +84,7 @@ def test_stateless_callbacks_leave_the_checkpoint_format_unchanged(run, job):
     checkpoint = run_folder(job) / "checkpoint-00000004"
     assert not list(checkpoint.glob("callback-*"))
     stored = json.loads((checkpoint / "progress.json").read_text(encoding="utf-8"))
-    assert set(stored) == {"run_key", "step", "samples", "seconds", "watch", "owed"}
+    assert set(stored) == {"format", "run_key", "step", "samples", "seconds", "watch", "owed", "warnings"}
 
 
 def test_control_flags_save_and_stop(run, job):

@@ -72,14 +72,14 @@ def test_replies_of_an_earlier_release_are_reused_with_a_warning_and_are_cut_off
 ):
     ask(server, "ab")
     ask(server, "ab", is_teacher=True)
-    assert "earlier release" not in caplog.text
+    assert "finish reason" not in caplog.text
     for path in (tmp_path / "store").rglob("*.json"):
         reply = json.loads(path.read_text())["reply"]
         path.write_text(json.dumps({"reply": reply, "max_tokens": 3 if reply["text"] == "B" else 8}))
 
     outcomes = ask(server, "ab", max_tokens=3, is_teacher=True)
     assert [(one.is_cached, one.reply.is_truncated) for one in outcomes] == [(True, False), (True, True)]
-    assert caplog.text.count("earlier release") == 1 and str(tmp_path / "store" / "chat-replies") in caplog.text
+    assert caplog.text.count("finish reason") == 1 and str(tmp_path / "store" / "chat-replies") in caplog.text
     assert [one.is_cached for one in ask(server, "ab")] == [True, False]
 
 
