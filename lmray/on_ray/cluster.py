@@ -44,6 +44,7 @@ from lmray.on_ray.metrics import export_job_metrics
 from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.uploads import make_job_environment
 from lmray.scheduling.queue import Cluster, NodeSpec, to_request
+from lmray.scheduling.releases import VERSION_KEY
 from lmray.scheduling.resources.capacity import count_fitting_workers
 
 PROBE_TIMEOUT_S = 5.0
@@ -269,7 +270,7 @@ def _make_job_config(job: Job | None) -> JobConfig:
     API."""
     if job is None:
         return JobConfig()
-    return JobConfig(metadata={"lmray.kind": job.kind, "lmray.name": job.name, "lmray.version": lmray.__version__})
+    return JobConfig(metadata={"lmray.kind": job.kind, "lmray.name": job.name, VERSION_KEY: lmray.__version__})
 
 
 def _start_local(num_cpus: int | None, num_gpus: int | None, job: Job | None = None, *, job_api: bool = False) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from ray import serve as ray_serve
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy, RequestRouterConfig
 
+import lmray
 from lmray.job.serve import ServeJob, SingleModelJob
 from lmray.on_ray.cluster import find_head, read_cluster
 from lmray.on_ray.placement import MARKER_SHARE, to_bundle, to_options
@@ -30,6 +31,7 @@ from lmray.scheduling.autoscaling import (
 )
 from lmray.scheduling.gateways import GatewayPolicy, count_max_gateways
 from lmray.scheduling.queue import NodeSpec, ResourceRequest
+from lmray.scheduling.releases import VERSION_KEY
 from lmray.serve.fleet.request_queue import QUEUED_PER_SLOT, compute_max_wait_s
 from lmray.serve.fleet.rolling_update import EndpointState, ReplicaGroup
 from lmray.serve.gpu_defaults import get_engine_name, resolve_job
@@ -117,6 +119,7 @@ def _bind_gateways(
     stages = {group.name: get_stage_ref(group.plan) for group in groups}
     engine_names = {group.name: get_engine_name(group.job, group.plan) for group in groups}
     user_config: dict[str, Any] = {
+        VERSION_KEY: lmray.__version__,
         MODELS_KEY: dict(places),
         VERSIONS_KEY: versions,
         STAGES_KEY: stages,
