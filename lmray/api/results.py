@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields
 from html import escape
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote
 
 from lmray.api.location import Location
@@ -25,6 +25,8 @@ from lmray.store.storage.store import open_store
 
 if TYPE_CHECKING:
     import pandas
+
+    from lmray.on_ray.tune.driver import SweepResult
 
 CURVE_COLORS = {"train.loss": "#1f4e8c", "eval.loss": "#c8502d"}
 MAX_POINTS = 300
@@ -62,7 +64,7 @@ class JobResult(Result):
     """A job's result, which also knows the job's store. A notebook shows it as a table with the loss curve."""
 
     # These are neither fields nor in `__dict__`, so that `asdict` and `vars` give what they give for a `Result`.
-    __slots__ = ("_history", "location")
+    __slots__ = ("_history", "_original", "location")
 
     location: Location
     """The `store` that holds the run and its artifact, and the `address` of the cluster if the job was submitted."""
@@ -71,11 +73,14 @@ class JobResult(Result):
         super().__init__(*args, **kwargs)
         self.location = location or Location.here()
         self._history: list[dict[str, Any]] | None = None
+        self._original: Result | None = None
 
     @classmethod
     def from_result(cls, result: Result, location: Location) -> JobResult:
         """Returns a copy of `result` that knows its store, `location`."""
-        return cls(*_list_values(result), location=location)
+        copy = cls(*_list_values(result), location=location)
+        copy._original = result
+        return copy
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Result):
@@ -92,6 +97,14 @@ class JobResult(Result):
         if self._history is None:
             self._history = self._read_history()
         return self._history
+
+    @property
+    def result_grid(self) -> Any:
+        """Tune's `ResultGrid` of all trials, if `lmray.run` has returned this result for a sweep."""
+        # The sweep's own result is known by its attribute, since importing its class would import Ray.
+        if not hasattr(type(self._original), "result_grid"):
+            raise AttributeError("only the result that `lmray.run` returns for a sweep has a `result_grid`")
+        return cast("SweepResult", self._original).result_grid
 
     def read_errors(self, target: str | None = None) -> pandas.DataFrame:
         """Reads the scored validation rows of a training or an evaluation from the store, the worst rows first.
