@@ -36,10 +36,7 @@ a time at most. It must call the callback every few seconds, which ends the wait
 
 
 class RunContext(Protocol):
-    """A program's view of its environment. Each process has one context, and `rank` is the rank of that process.
-
-    All ranks must call a method that is marked as collective, in the same order, or the run hangs.
-    """
+    """A program's view of its environment. Each process has one context, and `rank` is the rank of that process."""
 
     rank: int
     world_size: int

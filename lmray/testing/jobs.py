@@ -43,7 +43,7 @@ def tiny_job(model: Path, data: Path, storage: Path | str, **changes: object) ->
 
     Args:
         model: The model's folder.
-        data: The data file, with rows like the rows of `tiny_rows`.
+        data: The data file, whose rows have a short `prompt` and `completion`.
         storage: The folder or URL of the store.
         **changes: Other values for the job, with `__` for each dot of a key, such as `train__max_steps=2`.
     """

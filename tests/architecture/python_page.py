@@ -1,4 +1,4 @@
-"""`docs/python.md`: the public Python names, from their source and docstrings."""
+"""`docs/python.md`: the names that `PUBLIC_NAMES` lists, from their source and docstrings."""
 
 from __future__ import annotations
 
@@ -10,23 +10,101 @@ from collections.abc import Iterable, Iterator
 from importlib import import_module
 from typing import Any
 
-import lmray
-import lmray.errors
-import lmray.plugins
-from lmray.component_types import PLUGIN_TYPES
-from lmray.config import ComponentConfig, Config, RenamedFields
 from lmray.job import KINDS
-from tests.architecture.markup import join_blocks, render_table, to_line
+from tests.architecture.markup import join_blocks, to_line
 
+PUBLIC_NAMES = {
+    "lmray": {
+        "check": "",
+        "dataset": "",
+        "load": "",
+        "new_job": "",
+        "open_model": "",
+        "run": "",
+        "submit": "",
+        "trainable": "",
+        "Job": "changed",
+        "JobResult": "status run artifact metrics details location history result_grid read_errors",
+        "Model": "artifact location generate decide export promote",
+        "Plan": "lines details",
+        "SizeScheduler": "__init__",
+        "StagedSearcher": "__init__",
+        "SubmittedJob": "id status logs wait result stop",
+    },
+    "lmray.errors": {
+        "LmrayError": "__init__",
+        "ConfigError": "",
+        "RunConflictError": "",
+        "DataError": "",
+        "ArtifactError": "",
+        "CapacityError": "",
+        "RemoteError": "",
+    },
+    "lmray.plugins": {
+        "Method": "objective data_kind needs_reference validation_metrics get_metric_settings has_reference",
+        "PreferenceMethod": "losses",
+        "OnlineMethod": "advantages",
+        "Objective": "name loss count eval_metrics metric_for_best",
+        "Policy": "token_logprobs logprobs",
+        "Batch": "num_supervised is_desirable extras sum_by_example expand_to_tokens",
+        "PairLogprobs": "policy_P2 reference_P2 lengths_P2 log_ratios",
+        "Reward": "score make_scorer",
+        "RewardInput": "example text final_answer num_tokens",
+        "Callback": "setup load_state_dict on_train_begin on_step_begin on_step_abort on_optimizer_step on_step_end "
+        "use_result_weights on_evaluate on_log state_dict on_save on_train_end on_run_end",
+        "TrainerState": "step",
+        "TrainerControl": "should_stop should_save",
+        "RunContext": "rank world_size device folder",
+        "Result": "",
+        "Task": "metrics score",
+        "register_metric": "",
+        "Mapping": "to_example",
+        "DataRow": "where value",
+        "Example": "messages where columns text rejected label prompt completion",
+        "TextFilter": "match_action open_stream",
+        "FilterStream": "stopped push",
+        "Recipe": "prompt placeholders make_requests parse make_prompt",
+        "RecipeInput": "examples select",
+        "TeacherRequest": "prompt parents seed",
+        "Candidate": "messages reason",
+        "list_parents": "",
+        "Tracker": "open",
+        "TrackedRun": "name folder fields",
+        "TrackerSession": "id last_step log flush finish",
+        "Aggregator": "averages aggregate_layer",
+        "LowRank": "b_Or a_rI",
+        "Config": "",
+        "HoldsPath": "",
+        "OmitFromRunKey": "",
+    },
+    "lmray.testing.contracts": {
+        "check_method": "",
+        "check_reward": "",
+        "check_callback": "",
+        "check_task": "",
+        "check_mapping": "",
+        "check_filter": "",
+        "check_recipe": "",
+        "check_tracker": "",
+        "check_aggregator": "",
+    },
+    "lmray.testing.tiny": {"tiny_model_folder": ""},
+    "lmray.testing.jobs": {"tiny_job": ""},
+}
+"""By module, each public name with the public members of its class, in the page's order.
+
+The members are written out, so that a method which the trainer needs does not become public by being added to a base
+class. List what a user calls, overrides or reads.
+"""
 INTRO = """# Python API
 
-The public names, which stay stable between releases. `python -m tests.architecture.generated` writes this page from the
-code. [The guide](python-guide.md) shows how to run a job from Python, and [extending lmray](extending.md) how to
-write a plug-in.
+The public names, each class with its public members. Everything else is internal.
+`python -m tests.architecture.generated` writes this page from the code. [The guide](python-guide.md) shows how to run a
+job from Python, and [extending lmray](extending.md) how to write a plug-in.
 """
 ENTRY_POINTS = """## Entry points
 
-These names are stable too, since scripts and manifests refer to them.
+Scripts and manifests refer to these names.
 
 | module | names |
 |---|---|
@@ -36,45 +114,22 @@ These names are stable too, since scripts and manifests refer to them.
 """
 NOTES = {
     "lmray": "`lmray.__version__` is the release. `import lmray` loads neither PyTorch nor Ray.",
-    "lmray.job": "`load` and these classes are also names of `lmray`. "
-    "`KINDS` maps the `kind` of a job file to its subclass of `Job`:",
-    "lmray.plugins": "The base classes of plug-ins come first, then the types that their hooks take and return. A "
-    "subclass must implement the members marked as required. A tensor's suffix gives its shape: B sequences, T tokens, "
-    "E examples, N supervised tokens, P pairs or prompts, K completions of a prompt; O outputs, I inputs, r rank.",
+    "lmray.Job": "Each kind of job has a subclass in `lmray`, whose attributes are the job's fields: "
+    + ", ".join(f"[`{cls.__name__}`](reference.md#kind-{kind})" for kind, cls in KINDS.items())
+    + ".",
+    "lmray.plugins": "Each base class is followed by the types that its hooks take and return. The module also has "
+    "`ConfigError` and `DataError`. A tensor's suffix gives its shape: E examples, N supervised tokens, P pairs or "
+    "prompts, K completions of a prompt; O outputs, I inputs, r rank.",
+    "lmray.plugins.Task": 'A plug-in sets `needs = "answers"` and `metrics`, and writes `score`.',
+    "lmray.plugins.OnlineMethod": "A subclass writes `objective` too.",
     "lmray.testing.contracts": "The contract tests of the built-in components, to run on your own plug-in.",
-    "lmray.testing.tiny": "Tiny random models, which a test builds without a download.",
-    "lmray.testing.jobs": "Tiny data and jobs for tests.",
 }
-"""What stands below a module's heading."""
-MEMBER_HEAD = ("member", "meaning")
+"""What stands below a module's heading, or after a class's description."""
+UNLINKED_BASES = ("Config", "Result")
+"""Bases whose entries have no members, so that a link would tell a reader nothing."""
 SECTION = re.compile(r"^((?:Args|Attributes|Returns|Yields|Raises):(?:\n+ .*)+)", re.MULTILINE)
 """A section of a docstring in Google's style: its title, and the indented lines below the title."""
 ENTRY = re.compile(r"(?P<name>[\w.*]+(?:, [\w.*]+)*):\s(?P<text>.+)", re.DOTALL)
-
-
-def _list_defined(module: str) -> list[str]:
-    """The functions and classes that `module` defines, without the private ones."""
-    values = {name: value for name, value in vars(import_module(module)).items() if callable(value)}
-    return [name for name, value in values.items() if value.__module__ == module and name[0] != "_"]
-
-
-def list_public_names() -> dict[str, list[str]]:
-    """By module. Of the plug-ins' names, the base classes come first."""
-    bases = [kind.base.rpartition(".")[2] for kind in PLUGIN_TYPES.values()]
-    errors = [name for name in _list_defined("lmray.errors") if name.endswith("Error")]
-    skipped = {"__version__", "Job", *(cls.__name__ for cls in KINDS.values())}  # these stand below `lmray.job`
-    return {
-        "lmray": sorted(set(lmray.__all__) - skipped, key=lambda name: (name[0].isupper(), name)),
-        "lmray.job": ["Job"],
-        "lmray.context": ["Result"],
-        "lmray.on_ray.jobs": ["Run", "submit"],
-        "lmray.errors": errors,
-        "lmray.plugins": [*bases, *(name for name in lmray.plugins.__all__ if name not in bases)],
-        "lmray.testing.contracts": _list_defined("lmray.testing.contracts"),
-        "lmray.testing.tiny": _list_defined("lmray.testing.tiny"),
-        "lmray.testing.jobs": _list_defined("lmray.testing.jobs"),
-        "lmray.serve.openapi": ["openapi_document"],
-    }
 
 
 def _parse(value: Any) -> Any:
@@ -111,24 +166,29 @@ def _render_section(section: str) -> list[str]:
 
 
 def render_members(members: Iterable[tuple[str, str]]) -> list[str]:
-    """Renders pairs of a declaration and its docstring as a table.
+    """Renders pairs of a declaration and its docstring as a list.
 
-    A cell cannot hold a list, so a method whose docstring has sections gets its own heading below the table.
+    A method whose docstring has sections gets its own heading below the list.
     """
-    rows = []
+    items = []
     blocks = []
     for declared, docstring in members:
         if SECTION.search(docstring) and "(" in declared:
             blocks += [f"#### {declared.partition('(')[0]}", f"```text\n{declared}\n```", *render_docstring(docstring)]
+        elif docstring:
+            text, *entries = re.split(r"\n+ *- ", docstring)
+            items.append(f"- `{declared}`: {to_line(text)}")
+            items += [f"    - {to_line(entry)}" for entry in entries]
         else:
-            rows.append((f"`{declared}`", docstring))
-    return [render_table(MEMBER_HEAD, rows), *blocks]
+            items.append(f"- `{declared}`")
+    return ["\n".join(items), *blocks]
 
 
 def _format_signature(node: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
     arguments = re.sub(r"^(self|cls)(, |$)", "", ast.unparse(node.args))
     arguments = re.sub(r"(: [^=]+)=", r"\1 = ", arguments)
-    return f"{node.name}({arguments})" + (f" -> {ast.unparse(node.returns)}" if node.returns else "")
+    returns = ast.unparse(node.returns) if node.returns else "None"
+    return f"{node.name}({arguments})" if returns == "None" else f"{node.name}({arguments}) -> {returns}"
 
 
 def _format_type(annotation: ast.expr) -> str:
@@ -153,66 +213,55 @@ def _list_members(tree: ast.ClassDef) -> Iterator[tuple[str, str, str]]:
             decorators = {ast.unparse(one) for one in node.decorator_list}
             is_property = bool(decorators & {"property", "cached_property"})
             declared = f"{node.name}: {ast.unparse(node.returns)}" if is_property else _format_signature(node)
-            notes = ["Required."] * ("abstractmethod" in decorators) + ["Property."] * is_property
-            yield node.name, declared, " ".join([*notes, ast.get_docstring(node) or ""])
+            note = "Required. " if "abstractmethod" in decorators else ""
+            yield node.name, declared, note + (ast.get_docstring(node) or "")
 
 
-def _render_description(own: ast.ClassDef, inherited: list[ast.ClassDef]) -> list[str]:
-    """Renders the class's docstring, followed by the docstring of each base that the class's docstring names."""
-    docstring = ast.get_docstring(own) or ""
+def _render_class(cls: type, members: list[str], note: str, places: dict[Any, str]) -> list[str]:
+    """Renders the class's description and its `members`, which it may have inherited.
+
+    The description includes the docstring of each base that has no entry, if the class's own docstring names that base.
+    """
+    ours = [base for base in cls.__mro__ if base.__module__.startswith("lmray.")]
+    docstring = ast.get_docstring(_parse(cls)) or ""
     blocks = render_docstring(docstring)
-    for base in inherited:
-        if f"`{base.name}`" in docstring:
-            blocks += render_docstring(ast.get_docstring(base) or "")
-    return blocks
+    for base in ours[1:]:
+        if base not in places and f"`{base.__name__}`" in docstring:
+            blocks += render_docstring(ast.get_docstring(_parse(base)) or "")
 
+    parent = next((base for base in ours[1:] if base in places and base.__name__ not in UNLINKED_BASES), None)
+    if parent is not None:
+        blocks.append(f"Subclass of {_link(places[parent])}.")
 
-def _render_class(cls: type, places: dict[Any, str]) -> list[str]:
-    """Renders the class's description, its members, and the members of its lmray bases that have no entry."""
-    ours = [base for base in cls.__mro__[1:] if base.__module__.startswith("lmray.")]
-    parent = next((base for base in ours if base in places and base is not Config), None)
-    skipped = {*(parent.__mro__ if parent else ()), Config, ComponentConfig, RenamedFields}
-    inherited = [_parse(base) for base in ours if base not in skipped]
-    own = _parse(cls)
-    members: dict[str, tuple[str, str]] = {}
-    for tree in [own, *inherited]:
-        for name, declared, meaning in _list_members(tree):
-            if name == "__init__":
-                members.setdefault(name, (declared.replace(name, cls.__name__).removesuffix(" -> None"), meaning))
-            elif name[0] != "_":
-                members.setdefault(name, (declared, meaning))
-    return [
-        *_render_description(own, inherited),
-        f"Subclass of {_link(places[parent])}." if parent else "",
-        *render_members(members.values()),
-    ]
+    found: dict[str, tuple[str, str]] = {}
+    for base in ours:
+        for name, declared, meaning in _list_members(_parse(base)):
+            found.setdefault(name, (declared, meaning))
+    if "__init__" in members:
+        constructor = found["__init__"][0].replace("__init__", cls.__name__)
+        blocks.insert(0, f"```text\n{constructor}\n```")
+    return [*blocks, note, *render_members(found[name] for name in members if name != "__init__")]
 
 
 def _link(path: str) -> str:
-    return f"[`{path}`](#{path.replace('.', '').lower()})"
+    return f"[`{path.rpartition('.')[2]}`](#{path.replace('.', '').lower()})"
 
 
 def render_python() -> str:
-    modules = {
-        module: {f"{module}.{name}": getattr(import_module(module), name) for name in names}
-        for module, names in list_public_names().items()
-    }
     places: dict[Any, str] = {}
-    for values in modules.values():
-        for path, value in values.items():
-            places.setdefault(value, path)
+    for module, names in PUBLIC_NAMES.items():
+        for name in names:
+            places[getattr(import_module(module), name)] = f"{module}.{name}"
+
     blocks = [INTRO]
-    for module, values in modules.items():
+    for module, names in PUBLIC_NAMES.items():
         blocks += [f"## {module}", NOTES.get(module, "")]
-        if module == "lmray.job":
-            rows = [(f"[`{kind}`](reference.md#kind-{kind})", f"`{cls.__name__}`") for kind, cls in KINDS.items()]
-            blocks.append(render_table(("kind", "class"), rows))
-        for path, value in values.items():
+        for name, members in names.items():
+            path = f"{module}.{name}"
+            value = getattr(import_module(module), name)
             blocks.append(f"### {path}")
-            if places[value] != path:
-                blocks.append(f"The same as {_link(places[value])}.")
-            elif inspect.isclass(value):
-                blocks += _render_class(value, places)
+            if inspect.isclass(value):
+                blocks += _render_class(value, members.split(), NOTES.get(path, ""), places)
             else:
                 node = _parse(value)
                 blocks += [f"```text\n{_format_signature(node)}\n```", *render_docstring(ast.get_docstring(node) or "")]

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import inspect
+import re
 from importlib import import_module
 
 import pytest
 
+import lmray
+import lmray.plugins
+from lmray.component_types import PLUGIN_TYPES
 from lmray.config import Config
-from lmray.inference.episodes.args import EpisodeArgs
 from tests.architecture.advanced_fields import ADVANCED_FIELDS
 from tests.architecture.cli_page import list_parameters, needs_argument_help, walk_commands
 from tests.architecture.generated import FieldTable, read_table, read_tables, render_fields
 from tests.architecture.markup import render_table
-from tests.architecture.python_page import list_public_names, render_docstring, render_members, render_python
-from tests.architecture.source import assert_none
+from tests.architecture.python_page import PUBLIC_NAMES, render_docstring, render_members, render_python
+from tests.architecture.source import ROOT, assert_none
 
 
 def list_tables() -> list[FieldTable]:
@@ -63,15 +66,42 @@ def test_every_command_and_option_has_help():
 
 
 def test_every_public_name_has_a_docstring():
-    names = [(module, name) for module, listed in list_public_names().items() for name in listed]
+    names = [(module, name) for module, listed in PUBLIC_NAMES.items() for name in listed]
     assert_none(pair for pair in names if not inspect.getdoc(getattr(import_module(pair[0]), pair[1])))
 
 
-def test_a_class_shows_the_members_of_a_mixin_without_its_docstring():
-    below_heading = render_python().partition("### lmray.plugins.OnlineMethod\n")[2]
-    entry = below_heading.partition("\n### ")[0]
-    assert "| `tools: " in entry
-    assert inspect.getdoc(EpisodeArgs) not in entry
+def test_every_name_of_the_package_is_on_the_page():
+    page = render_python()
+    assert_none(name for name in lmray.__all__ if not re.search(rf"(lmray\.|\[`){name}\b", page))
+
+
+def test_every_base_class_lists_the_members_that_a_plugin_must_write():
+    listed = PUBLIC_NAMES["lmray.plugins"]
+    bases = [kind.base.rpartition(".")[2] for kind in PLUGIN_TYPES.values()]
+    for name in [*bases, "PreferenceMethod"]:
+        assert getattr(lmray.plugins, name).__abstractmethods__ <= set(listed[name].split()), name
+
+
+def test_a_callback_lists_all_its_hooks():
+    hooks = {name for name in dir(lmray.plugins.Callback) if name.startswith("on_")}
+    assert hooks <= set(PUBLIC_NAMES["lmray.plugins"]["Callback"].split())
+
+
+def test_the_guides_import_only_public_names():
+    page = render_python()
+    imported = []
+    for path in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]:
+        for module, names in re.findall(r"^from (lmray[\w.]*) import (.+)", path.read_text(encoding="utf-8"), re.M):
+            imported += [f"{module}.{name}" for name in names.split(", ")]
+    assert "lmray.plugins.Method" in imported
+    assert_none(name for name in imported if f"### {name}\n" not in page)
+
+
+def test_a_class_shows_only_its_listed_members_also_if_they_are_inherited():
+    below_heading = render_python().partition("### lmray.SubmittedJob\n")[2]
+    entry = below_heading.partition("\n## ")[0]
+    assert "- `logs() -> str`" in entry
+    assert "read_record" not in entry
 
 
 WITH_SECTIONS = """Loads a job.
@@ -110,9 +140,10 @@ def test_an_entry_without_a_name_is_refused():
         render_docstring("Loads.\n\nArgs:\n    path: A file\n    or a folder.")
 
 
-def test_a_method_with_sections_stands_below_the_table_of_members():
-    table, *below = render_members([("load(path)", WITH_SECTIONS), ("name: str", "The name.")])
-    assert table.splitlines()[2:] == ["| `name: str` | The name. |"]
+def test_a_method_with_sections_stands_below_the_list_of_members():
+    members = [("load(path)", WITH_SECTIONS), ("mode: str", "The mode.\n\n- `min`: lower\n  is better.")]
+    items, *below = render_members(members)
+    assert items.splitlines() == ["- `mode: str`: The mode.", "    - `min`: lower is better."]
     assert below == ["#### load", "```text\nload(path)\n```", *render_docstring(WITH_SECTIONS)]
 
 

@@ -262,7 +262,7 @@ class Method(ComponentConfig):
 
     data_kind: ClassVar[DataKind] = "answers"
     """The training data: `answers` (conversations and texts), `pairs` (chosen and rejected completions), `unpaired`
-    (completions labeled desirable or not), or `prompts` (for rollouts, see `rollout_config`)."""
+    (completions labeled desirable or not), or `prompts` (for the rollouts of an `OnlineMethod`)."""
     is_generative: ClassVar[bool] = True
     """Whether the result generates text, so that evaluation tasks apply. If not, `finalizer` makes a full model."""
     pooling: ClassVar[PoolingTask | None] = None

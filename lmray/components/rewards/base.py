@@ -109,7 +109,7 @@ class Reward(ComponentConfig):
         if scoring is cheap and can fail."""
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
-        """Creates the scoring function; called once per worker."""
+        """Creates the function that maps a sequence of `RewardInput`s to their rewards. Called once per worker."""
         return lambda completions: [self.score(completion) for completion in completions]
 
     def score_new_rows(self, rows: Sequence[RewardInput], *, storage: str | None, folder: Path) -> list[float | str]:

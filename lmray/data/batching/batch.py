@@ -57,7 +57,7 @@ class Batch:
     """The boundaries of the examples in a flattened batch, as FlashAttention's cumulative lengths (int32). The padding
     counts as an example. None if an attention mask marks the boundaries."""
     extras: Mapping[str, torch.Tensor] = field(default_factory=dict)
-    """The examples' `TokenizedExample.extras`, concatenated."""
+    """The method's own values by name, such as `advantage`, with one value per example or per supervised token."""
     images: tuple[Image, ...] = ()
     """The examples' images, in batch order."""
     row_indices: tuple[int, ...] = ()

@@ -81,7 +81,7 @@ class ChatReply:
     unknown_reason: str | None = None
     """The finish reason, if lmray does not know it. The reply may then be unfinished."""
     is_unchecked: bool = False
-    """Whether the reply is from a cache entry that does not record its finish reason. It may then be unfinished."""
+    """Whether it was cached without a check of its finish reason, so that a filter may have stopped it."""
 
 
 class ChatClient:
