@@ -116,7 +116,7 @@ def _format_result(result: EndpointCheck) -> str:
 
     rows = []
     for name in comparison.calls["app"].metrics:
-        # The report of an earlier release has no share of cut-off answers.
+        # A report may lack a metric, such as the share of cut-off answers.
         reported = f"{comparison.report[name]:.4f}" if name in comparison.report else "-"
         rows.append([name, reported, *(f"{call.metrics[name]:.4f}" for call in calls)])
     rows.append(["same answers", "-", *(call.num_same for call in calls)])

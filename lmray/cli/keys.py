@@ -170,7 +170,7 @@ def _add_key(key: StoredKey, endpoint: str, location: str | None) -> dict[str, A
     else:
         known = [one.endpoint for one in list_key_stores(store) if one.is_followed()]
         hint = did_you_mean(endpoint, known)
-        hint = hint or "if it runs already, give its --store or --address; under an earlier lmray, restart it"
+        hint = hint or "if it runs already, give its --store or --address"
         note = (
             f"warning: no endpoint `{endpoint}` has run on {store.location} yet, so the key protects nothing until one "
             f"starts there\n  hint: {hint}"
@@ -179,8 +179,8 @@ def _add_key(key: StoredKey, endpoint: str, location: str | None) -> dict[str, A
     key_store.add(key)
     print_stderr(note)
     print_stderr(
-        "note: set `http.require_api_key: true` in the endpoint's job, so that neither an empty store nor an older "
-        "lmray starts it without its keys"
+        "note: set `http.require_api_key: true` in the endpoint's job, so that an empty store does not start it "
+        "without its keys"
     )
     return _describe(endpoint, key)
 

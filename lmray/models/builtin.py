@@ -1,4 +1,4 @@
-"""Built-in models: legacy short names for GGUF files in wheels, which stored runs and artifacts still use."""
+"""Built-in models: short names for GGUF files in wheels, which stored runs and versions name."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """How a trained model is called: what its training and its scoring had in common, and what a request may thus omit.
 
-The record is a file beside the weights, so it travels with them. A decision model's question lies beside it, in the
-file that earlier releases read.
+The record is a file beside the weights, so it travels with them. A decision model's question lies beside it, in a
+file of its own.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class ModelCall:
 
     @classmethod
     def from_json(cls, content: bytes, where: str) -> ModelCall:
-        """Raises ArtifactError unless `save` wrote `content`. Keys that a later release adds are left out."""
+        """Raises ArtifactError unless `save` wrote `content`."""
         try:
             return TypeAdapter(cls).validate_json(content, strict=True)
         except ValidationError as error:

@@ -24,6 +24,8 @@ from lmray.models.pooling.pooler import Pooler
 from lmray.models.vision.image import Image, read_image
 from lmray.models.weight_samples import WeightSample
 from lmray.store.storage.files import read_json, write_atomic
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.probes import upgrade_probe
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -61,21 +63,22 @@ class Probe:
     base_outputs: Sequence[float] = ()
     """The outputs with the adapter disabled. Empty if the result is no adapter, or disabling does not undo it."""
     weights: Sequence[WeightSample] = ()
-    """Samples of the weights that the saved model must have. Probes of earlier releases have none."""
+    """Samples of the weights that the saved model must have. Empty if none were recorded."""
 
     def to_json(self) -> dict[str, Any]:
         fields = asdict(self)
         for stored, row in zip(fields["rows"], self.rows, strict=True):
             stored["images"] = [b64encode(image.read_bytes()).decode() for image in row.images]
-        return fields
+        return with_format(fields)
 
     @classmethod
-    def from_json(cls, fields: Mapping[str, Any]) -> Probe:
+    def from_json(cls, record: Mapping[str, Any], where: str = "probe") -> Probe:
+        fields = upgrade_probe(record, where)
         rows = []
         for row in fields["rows"]:
             images = tuple(read_image(b64decode(text), "probe") for text in row["images"])
             rows.append(ProbeRow(row["ids"], row["first_length"], row["first_scored"], images))
-        weights = [WeightSample(**sample) for sample in fields.get("weights", ())]
+        weights = [WeightSample(**sample) for sample in fields["weights"]]
         return cls(**{**fields, "rows": rows, "weights": weights})
 
     def save(self, path: Path) -> None:
@@ -86,7 +89,7 @@ class Probe:
         """Raises ArtifactError if the file is corrupt."""
         hint = "remove it; the model is then registered without a comparison"
         try:
-            return cls.from_json(read_json(path, hint=hint))
+            return cls.from_json(read_json(path, hint=hint), str(path))
         except (KeyError, TypeError, ValueError):
             raise ArtifactError(str(path), "is not a valid probe", hint=hint) from None
 

@@ -40,13 +40,13 @@ class Candidate:
     run_key: str = ""
     origin: Mapping[str, Any] = field(default_factory=dict)
     probe: Path | None = None
-    """The probe of its training. Runs of earlier releases lack the file."""
+    """The probe of its training. The file may be missing."""
     bits: int = 32
     """The coarsest quantization by which `output.quantize` has made it differ from what was trained."""
     has_quantized_scores: bool = False
     """Whether it was too large to be evaluated as saved, so that its run's scores are those on a quantized base."""
     fingerprints: Path | None = None
-    """The fingerprints of its training rows. Federations and runs of earlier releases lack the file."""
+    """The fingerprints of its training rows. The file may be missing, as in a federation."""
 
     @classmethod
     def from_details(cls, details: Mapping[str, Any]) -> Candidate:

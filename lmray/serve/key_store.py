@@ -21,6 +21,7 @@ from lmray.serve.keys import ApiKey, hash_key
 from lmray.store.audit.log import record
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.formats import split_format
 
 FOLDER = "keys"
 SECRET_PREFIX = "lmray_"
@@ -177,7 +178,8 @@ class KeyStore:
         if document is None:
             return ()
         try:
-            return _KeysDocument.model_validate(json.loads(document)).keys
-        except ValueError:  # its text would quote the document
+            _, fields = split_format(json.loads(document), self.location)
+            return _KeysDocument.model_validate(fields).keys
+        except (ValueError, TypeError):  # its text would quote the document
             hint = "restore it from a backup of the store, or remove it and create the keys again"
-            raise ArtifactError(self.location, "is corrupt, or from a later version of lmray", hint=hint) from None
+            raise ArtifactError(self.location, "is corrupt", hint=hint) from None

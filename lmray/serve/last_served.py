@@ -66,8 +66,7 @@ def write_last_adapters(store: Store, endpoint: str, adapters: Sequence[LastServ
 
 
 def read_last_adapters(store: Store, endpoint: str) -> list[LastServed] | None:
-    """The adapters that are not merged. None if there is no record, as from an earlier release. Raises ArtifactError
-    for a corrupt one."""
+    """The adapters that are not merged. None if there is no record. Raises ArtifactError for a corrupt one."""
     return _read(store, _ADAPTERS_KEY.format(endpoint))
 
 

@@ -170,14 +170,11 @@ def _check_model(registry: Artifacts, follower: Follower, version: Artifact) -> 
             served = registry.find(follower.version)
 
     if served is not None and changes_kind(registry, served, follower.task, version):
-        if follower.binding_fields is None:
-            found = "is of the other kind of decision model, and the endpoint runs an earlier release of lmray"
-            raise ArtifactError(where, found, hint="`lmray endpoints update CONFIG` gives it this release")
         check_unbound(version, follower.binding_fields)
     elif task != follower.task:
         found = f"is {LABELS[task] if task else 'a language model'}, so it does not answer at the same route"
         raise ArtifactError(where, found, hint=f"serve it apart: lmray new serve {version.ref} --name {task or 'chat'}")
-    elif served is not None and follower.binding_fields is not None:
+    elif served is not None:
         check_keeps_head(registry, served, version)
     _check_head_length(registry, follower, version)
 

@@ -26,6 +26,7 @@ from pydantic import TypeAdapter
 from lmray.common.logs import get_logger
 from lmray.store.storage.retry import StoreThrottledError, StoreUnavailableError
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.formats import split_format, with_format
 
 State = TypeVar("State")
 T = TypeVar("T")
@@ -218,7 +219,7 @@ class SharedDocument(ABC, Generic[State]):
                 self._check_turn(document)
                 fields["throttled_s"] = self._throttled_s
             fields["written_s"] = time.time()
-            content = (json.dumps(fields, separators=(",", ":")) + "\n").encode()
+            content = (json.dumps(with_format(fields), separators=(",", ":")) + "\n").encode()
             if self._store.compare_and_swap(self._key, document, content):
                 self._seen = content
                 self._written_s = time.monotonic()
@@ -241,8 +242,9 @@ class SharedDocument(ABC, Generic[State]):
 
     def _decode(self, document: bytes | None) -> State:
         try:
-            return _get_adapter(self._state_type).validate_python(json.loads(document or b"{}"))
-        except ValueError:
+            _, fields = split_format(json.loads(document or b"{}"), f"{self._store.location}/{self._key}")
+            return _get_adapter(self._state_type).validate_python(fields)
+        except (ValueError, TypeError):
             logger.warning("%s/%s is corrupt; rebuilding it", self._store.location, self._key)
             return self._state_type()
 

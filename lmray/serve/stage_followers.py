@@ -45,9 +45,9 @@ class Follower:
     """That of an embedder or a reranker."""
     adapters: tuple[str, ...]
     """What the base model's named adapters follow."""
-    binding_fields: tuple[str, ...] | None = None
-    """From `list_binding_fields`. None for an endpoint of an earlier release, which knows no embedder that decides."""
-    fixed_length: int | None = None
+    binding_fields: tuple[str, ...]
+    """From `list_binding_fields`."""
+    fixed_length: int | None
     """From `get_fixed_length`."""
 
 
@@ -74,8 +74,7 @@ def describe_following(plan: ServePlan, versions: Iterable[str]) -> dict[str, An
 
 
 def list_followers(store: Store, name: str, stage: str) -> list[Follower]:
-    """The followers of `NAME@STAGE`, by endpoint. Gateways of earlier releases do not say what they follow. Raises
-    ArtifactError for a corrupt lease."""
+    """The followers of `NAME@STAGE`, by endpoint. Raises ArtifactError for a corrupt lease."""
     now = time.time()
     latest: dict[str, tuple[float, list[Follower]]] = {}
     keys = [key for key in store.list(leases.FOLDER) if key.endswith(".json")]
@@ -102,7 +101,7 @@ def _find_follower(endpoint: str, base: Mapping[str, Any], name: str, stage: str
     selectors = named if is_team_artifact(name) else [*named, *base["adapters"]]  # exact names take precedence
     adapter = next((one for one in selectors if fnmatchcase(name, one["artifact"])), None)
 
-    if base.get("unmerged") == f"{name}@{stage}":
+    if base["unmerged"] == f"{name}@{stage}":
         form = "unmerged"
     elif base["stage"] == f"{name}@{stage}":
         form = "model"
@@ -122,8 +121,8 @@ def _find_follower(endpoint: str, base: Mapping[str, Any], name: str, stage: str
         requirements=_decode_requirements(base["merged_requirements" if form == "merged" else "requirements"]),
         task=base["task"],
         adapters=tuple(str(ArtifactRef(one["artifact"], one["stage"])) for one in named),
-        binding_fields=tuple(base["binding_fields"]) if "binding_fields" in base else None,
-        fixed_length=base.get("fixed_length"),
+        binding_fields=tuple(base["binding_fields"]),
+        fixed_length=base["fixed_length"],
     )
 
 

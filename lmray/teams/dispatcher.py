@@ -29,6 +29,7 @@ from lmray.store.artifacts.stages import decode_document
 from lmray.store.runs.listing import RUNS_FOLDER
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import Store, open_store
+from lmray.store.upgrade.formats import split_format, with_format
 from lmray.teams.files import make_quota_error
 from lmray.teams.queue import JobQueue, Progress, Submission
 from lmray.teams.records import Record, Records, get_team_folder
@@ -174,6 +175,7 @@ class Dispatcher(Generic[Q]):
         self._queue = queue
         self._store = records.store
         self._key = f"endpoints/{records.endpoint}/active-{records.cls.folder}.json"
+        self._location = f"{self._store.location}/{self._key}"
 
     def admit(self, record: Q, *, max_active: int | None = None, repeat: Repeat | None = None) -> Q:
         """Stores `record`, or returns the one that an earlier copy of its request made. Raises HttpError (429) if the
@@ -188,7 +190,7 @@ class Dispatcher(Generic[Q]):
             if max_active is not None and len(active) >= max_active:
                 found = f"the team has {len(active)} unfinished {record.label}(s), and its quota is {max_active}"
                 raise make_quota_error(f"{found}; wait for one to finish, or cancel it")
-            if self._write(stored, [*entries, record.model_dump(mode="json")]):
+            if self._write(stored, [*entries, record.to_record()]):
                 self.records.add(record)
                 return record
 
@@ -235,12 +237,6 @@ class Dispatcher(Generic[Q]):
                 errors.append(error)
         if errors:
             raise errors[0]
-
-    def reconcile(self, team: str, id: str) -> None:
-        """Submits or stops the record's current attempt, as the record demands, however many of its team wait."""
-        record, state = self._follow(self.records.get(team, id))
-        if state == "unsubmitted":
-            self._submit(record)
 
     def _follow(self, record: Q) -> tuple[Q, Literal["submitted", "unsubmitted", "idle"]]:
         """Stops the record's attempt if it demands that, and moves on from one that has ended. Returns the record as it
@@ -318,16 +314,19 @@ class Dispatcher(Generic[Q]):
             with suppress(CheckpointError):  # reported when the record is read, and must not hold up the others
                 if team in (None, entry["team"]):
                     if (record := self.records.find(entry["team"], entry["id"])) is None:
-                        self.records.add(record := self.records.cls.model_validate(entry))
+                        self.records.add(record := self.records.cls.from_record(entry, self._location))
                     yield record
 
     def _read(self) -> tuple[bytes | None, Entries]:
         stored = self._store.get(self._key)
-        return stored, decode_document(self._store, self._key, stored, "not valid JSON")["records"] if stored else []
+        if not stored:
+            return stored, []
+        _, document = split_format(decode_document(self._store, self._key, stored, "not valid JSON"), self._location)
+        return stored, document["records"]
 
     def _write(self, expected: bytes | None, entries: Entries) -> bool:
         document = {"written": time.time_ns(), "records": entries}  # never equal to an earlier version
-        return self._store.compare_and_swap(self._key, expected, json.dumps(document).encode())
+        return self._store.compare_and_swap(self._key, expected, json.dumps(with_format(document)).encode())
 
     def _remove(self, id: str) -> None:
         while True:

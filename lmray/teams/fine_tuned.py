@@ -20,6 +20,7 @@ from lmray.store.artifacts.stages import STAGES, encode_document, make_corrupt_e
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.listings import PacedListing
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.formats import split_format
 
 FOLDER = "fine-tuned"
 VERSION_DIGITS = 12
@@ -37,8 +38,8 @@ class FineTunedModel:
     team: str
     suffix: str = ""
     endpoint: str = ""
-    """The endpoint that the model belongs to. It is empty in a name that was parsed, and for a model of an earlier
-    release, which all endpoints of a store share."""
+    """The endpoint that the model belongs to. It is empty in a name that was parsed, and for a model whose endpoint
+    was not recorded, which all endpoints of a store share."""
 
     def __post_init__(self) -> None:
         if not re.fullmatch(_SUFFIX, self.suffix):
@@ -115,8 +116,9 @@ class ModelOwners:
 
 def _read_record(store: Store, key: str) -> FineTunedModel:
     try:
-        model = FineTunedModel(**read_store_json(store, key))
-    except (TypeError, DataError):
+        _, fields = split_format(read_store_json(store, key), f"{store.location}/{key}")
+        model = FineTunedModel(**fields)
+    except (TypeError, ValueError, DataError):
         model = None
     if model is None or _get_record_key(model) != key:
         raise make_corrupt_error(store, key, "not the ownership record that it is named after")

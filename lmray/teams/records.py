@@ -5,20 +5,23 @@ The team is part of the key, so a record of another team cannot be told from one
 
 from __future__ import annotations
 
+import json
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator
-from typing import ClassVar, Generic, Self, TypeVar
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field
 
 from lmray.common.logs import get_logger
-from lmray.errors import CheckpointError
+from lmray.errors import ArtifactError, CheckpointError
 from lmray.inference.protocol.failures import HttpError, error_body
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.listings import NewestKeys
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.endpoints import upgrade_team_record
+from lmray.store.upgrade.formats import with_format
 from lmray.teams.paging import PageQuery
 
 logger = get_logger(__name__)
@@ -45,10 +48,26 @@ def list_teams(store: Store, endpoint: str) -> list[str]:
     return [name.removeprefix(_TEAM_PREFIX) for name in folders if name.startswith(_TEAM_PREFIX)]
 
 
-class Record(BaseModel):
-    """Base of the records. Fields that a later release stored are kept."""
+class StoredDocument(BaseModel):
+    """Base of what the team service stores as JSON."""
 
-    model_config = ConfigDict(frozen=True, extra="allow", protected_namespaces=())
+    def to_record(self) -> dict[str, Any]:
+        """The document as it is stored."""
+        return with_format(json.loads(self.model_dump_json()))  # which, unlike `model_dump`, turns NaN into null
+
+    def encode(self) -> bytes:
+        return json.dumps(self.to_record(), separators=(",", ":"), ensure_ascii=False).encode()
+
+    @classmethod
+    def from_record(cls, record: Mapping[str, Any], where: str) -> Self:
+        """Raises ValueError or TypeError if `record` is corrupt, and ArtifactError if its format is unknown."""
+        return cls.model_validate(upgrade_team_record(record, where))
+
+
+class Record(StoredDocument):
+    """Base of the records."""
+
+    model_config = ConfigDict(frozen=True, protected_namespaces=())
     folder: ClassVar[str]
     prefix: ClassVar[str]
     """Start of every id, like `file-`."""
@@ -92,7 +111,7 @@ class Records(Generic[R]):
 
     def add(self, record: R) -> bool:
         """Writes `record` unless its id exists; returns whether it did."""
-        return self.store.compare_and_swap(self._key(record.team, record.id), None, record.model_dump_json().encode())
+        return self.store.compare_and_swap(self._key(record.team, record.id), None, record.encode())
 
     def find(self, team: str, id: str) -> R | None:
         return self._read(team, id)[0]
@@ -110,8 +129,7 @@ class Records(Generic[R]):
             if record is None:
                 raise self.make_not_found(id)
             changed = change(record)
-            content = changed.model_dump_json().encode()
-            if changed == record or self.store.compare_and_swap(self._key(team, id), stored, content):
+            if changed == record or self.store.compare_and_swap(self._key(team, id), stored, changed.encode()):
                 return changed
 
     def remove(self, record: R) -> None:
@@ -140,9 +158,14 @@ class Records(Generic[R]):
 
     def _read(self, team: str, id: str) -> tuple[R | None, bytes | None]:
         stored = self.store.get(self._key(team, id)) if self.cls.is_id(id) else None
+        if stored is None:
+            return None, None
+
+        where = f"{self.store.location}/{self._key(team, id)}"
         try:
-            return (None if stored is None else self.cls.model_validate_json(stored)), stored
-        except ValidationError:
-            where = f"{self.store.location}/{self._key(team, id)}"
+            return self.cls.from_record(json.loads(stored), where), stored
+        except ArtifactError as error:
+            raise CheckpointError(where, error.found, allowed=error.allowed, hint=error.hint) from None
+        except (ValueError, TypeError):
             hint = "restore it from a backup, or remove it"
             raise CheckpointError(where, f"the record of `{id}` is corrupt", hint=hint) from None

@@ -22,11 +22,11 @@ from lmray.store.artifacts.verdicts import verdicts_key
 from lmray.store.audit.log import record
 from lmray.store.storage.files import ABANDONED_AFTER_S
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.registry import SIDE_FOLDERS
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_HISTORY_FILE = re.compile(
-    r"(stages|registrations)\.json|(evaluations|score-digests|verdicts|log)/[^/]+\.json|fingerprints/[^/]+\.bin"
-)
+_HISTORY_FOLDERS = "|".join(("evaluations", "verdicts", *SIDE_FOLDERS))
+_HISTORY_FILE = re.compile(rf"(stages|registrations)\.json|({_HISTORY_FOLDERS})/[^/]+\.json|fingerprints/[^/]+\.bin")
 """Matches the files that lmray keeps in an artifact's folder beside the versions."""
 
 

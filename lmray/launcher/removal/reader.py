@@ -7,13 +7,14 @@ import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import yaml
 
 from lmray.errors import ArtifactError
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.store import Store, read_all
+from lmray.store.upgrade.formats import split_format
 
 Stamp = tuple[int | str, ...]
 MOVE_COMMANDS = {"": "mv", "s3": "aws s3 mv", "gs": "gcloud storage mv"}
@@ -75,14 +76,25 @@ class StoreReader:
             return read_all(self.store, keys)
 
     def parse(self, key: str, content: bytes) -> dict[str, Any]:
-        """Parses a JSON or YAML file. Raises ArtifactError unless the file holds a mapping."""
+        """Parses a JSON or YAML file, and returns its fields without the format number.
+
+        Raises ArtifactError unless the file holds a mapping of a known format. Another format may have references that
+        this code would miss.
+        """
         try:
             tree = yaml.load(content, _YAML_LOADER) if key.endswith(".yaml") else json.loads(content)
         except (yaml.YAMLError, ValueError):
             tree = None
         if not isinstance(tree, dict):
             raise self.make_damage_error(key)
-        return tree
+        _, fields = split_format(tree, f"{self.store.location}/{key}")
+        return fields
+
+    def refuse(self, key: str, content: bytes) -> NoReturn:
+        """Raises ArtifactError for a record that cannot be decoded. A record of an unknown format is not called
+        corrupt, since its user would then set it aside."""
+        self.parse(key, content)
+        raise self.make_damage_error(key) from None
 
     def make_damage_error(self, key: str) -> ArtifactError:
         """Returns the error for the corrupt file at `key`.

@@ -169,7 +169,7 @@ class References:
             try:
                 versions.append(decode_version(self._store, key, content))
             except ArtifactError:
-                raise self._reader.make_damage_error(key) from None
+                self._reader.refuse(key, content)
         return {version.ref: version for version in sorted(versions, key=lambda version: version.created)}
 
     @cached_property
@@ -181,7 +181,7 @@ class References:
         for key, content in self._reader.read_listed(keys).items():
             job = records.decode_record(content)
             if job is None:
-                raise self._reader.make_damage_error(key)
+                self._reader.refuse(key, content)
             if job.has_ended:
                 jobs.append(job)
             else:
@@ -205,7 +205,7 @@ class References:
                 log = StageLog(self._store, name).decode(content)
                 latest = {entry["stage"]: (entry["version"], entry["previous"]) for entry in log}
             except (ArtifactError, KeyError, TypeError, ValueError):
-                raise self._reader.make_damage_error(key) from None
+                self._reader.refuse(key, content)
 
             for stage, (version, previous) in latest.items():
                 if version is None:  # the stage was withdrawn, which releases its versions
@@ -231,7 +231,7 @@ class References:
         for key, content in self._reader.read(filter(_LEASE_KEY.fullmatch, stamps)).items():
             lease = leases.decode_lease(content)
             if lease is None and now - _get_time(stamps[key]) < leases.TTL_S:
-                raise self._reader.make_damage_error(key)
+                self._reader.refuse(key, content)
             if lease is None or lease.has_lapsed(now):
                 continue
 
@@ -297,10 +297,10 @@ class References:
                 yield self._newest[name].ref
 
     def _list_fallback_adapters(self, job: object) -> Iterator[str]:
-        """Yields the adapter versions with which an endpoint of an earlier release may resume.
+        """Yields the adapter versions with which an endpoint may resume that has no record of its adapters.
 
-        Such an endpoint did not record its adapters, and its base model is not known here. So for each base model, this
-        yields the latest version that the endpoint's stage has held.
+        The endpoint's base model is not known here. So for each base model, this yields the latest version that the
+        endpoint's stage has held.
         """
         for field, text in _list_strings(job):
             if field[-2:] != ("adapters", "artifact"):
@@ -333,7 +333,7 @@ class References:
 
         for key, content in self._reader.read(keys).items():
             try:
-                entries = {entry["id"]: entry for entry in json.loads(content)["records"]}
+                entries = {entry["id"]: entry for entry in self._reader.parse(key, content)["records"]}
             except (KeyError, TypeError, ValueError):
                 raise self._reader.make_damage_error(key) from None
             for id, entry in entries.items():

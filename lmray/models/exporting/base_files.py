@@ -1,7 +1,7 @@
 """Gives an export the config and tokenizer files of its base model, so that what loads the one also loads the other.
 
 Runs and the registry keep what transformers saved. Only the exported copy is rewritten, so a version's digest does not
-depend on this module, and the versions of earlier releases are exported in the same way.
+depend on this module.
 """
 
 from __future__ import annotations

@@ -97,7 +97,7 @@ def export(
             _write_full_model(open_saved_model(saved, for_merge=True), artifact, written, dtype, progress)
         else:
             _copy_files(artifacts.checkout(artifact), written, artifact, progress)
-            save_prompts(written, {})  # an imported embedder, or one of an earlier release, may lack `document`
+            save_prompts(written, {})  # an embedder, such as an imported one, may lack `document`
 
         is_merged = format not in ADAPTER_FORMATS
         restore_base_files(artifacts, artifact, written, for_merge=is_merged, trust_remote_code=trust_remote_code)

@@ -23,7 +23,7 @@ from lmray.config.paths import JOB_FOLDER
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
 from lmray.models.builtin import BUILTIN_MODELS, BuiltinModel
-from lmray.models.chat import CALL_FILE, CALL_FILES, DECISION_FILE, DEFAULT_CHAT, HEAD_FILE, ChatSettings
+from lmray.models.chat import CALL_FILES, DECISION_FILE, DEFAULT_CHAT, HEAD_FILE, ChatSettings
 from lmray.models.loading.bucket_models import open_bucket_model, open_registered_model
 from lmray.models.loading.hub_models import HubModel, download_model, fetch_weights, list_shards
 from lmray.models.loading.opened import OpenedModel
@@ -47,12 +47,12 @@ GGUF_COMPANIONS = ("*config.json", "tokenizer.json", "*.jinja")
 """The files beside a GGUF file on which its conversion depends."""
 CONVERTED = "converted-2"
 """The cache subfolder of converted models; bump its number when the conversion changes."""
-MERGED = "merged-4"
+MERGED = "merged-5"
 """The cache subfolder of merged models; bump its number when the merge changes."""
 MERGED_VERSION = "merged-1"
 """Version in the digest of a merged model. Run keys and artifacts hold that digest, so it does not follow `MERGED`."""
 MERGED_UNTIED = "merged-2"
-"""Version in the digest of a merged model with untied embeddings, which differs from what earlier merges produced."""
+"""Version in the digest of a merged model whose embeddings the merge has untied."""
 ARTIFACT_PREFIX = "artifact:"
 """Prefix of a source in the model registry."""
 NUM_HASHERS = 4
@@ -258,12 +258,6 @@ def find_base(artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bo
     return _resolve_base(saved, for_merge=False)
 
 
-def find_merge_base(artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bool = False) -> ResolvedModel:
-    """The model that the adapter `artifact` is merged into: the one that its job named, else as `find_base`."""
-    saved = SavedModel.from_artifact(artifacts, artifact, trust_remote_code=trust_remote_code)
-    return _resolve_base(saved, for_merge=True)
-
-
 def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool) -> ResolvedModel:
     """A registered full model, or an adapter merged into its base model and cached. A merged model's digest is computed
     from its inputs, because machines round differently."""
@@ -285,9 +279,7 @@ def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool
         if (configs := opened.folder / GGUF_CONFIGS).is_file():
             write_atomic(target / GGUF_CONFIGS, configs.read_bytes())
 
-    # A merge that an earlier release has cached lacks the adapter's call.
-    name = f"{digest}-call" if CALL_FILE in artifact.files else digest
-    folder = build_once(cache_root() / "models" / MERGED / name, merge)
+    folder = build_once(cache_root() / "models" / MERGED / digest, merge)
     _warn_of_rounding(folder, artifact.ref)
     return ResolvedModel(pinned, None, folder, digest, (artifact.ref,))
 

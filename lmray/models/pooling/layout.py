@@ -21,7 +21,7 @@ TRANSFORMER_FILES = tuple(
     f"sentence_{family}_config.json"
     for family in ("bert", "roberta", "distilbert", "camembert", "albert", "xlm-roberta", "xlnet")
 )
-"""The first that has content counts. Early releases named the file after the architecture."""
+"""The first that has content counts. Early sentence-transformers named the file after the architecture."""
 LAYOUT_FILES = (MODULES, SETTINGS, *TRANSFORMER_FILES)
 PoolingMode = Literal["cls", "max", "mean", "mean_sqrt_len_tokens", "weightedmean", "lasttoken"]
 Similarity = Literal["cosine", "dot", "euclidean", "manhattan"]
@@ -153,7 +153,7 @@ class _RerankerTransformer(TransformerSettings):
 
 
 class PoolingSettings(_Section):
-    """The `config.json` of the module Pooling. Earlier releases have a flag for each mode."""
+    """The `config.json` of the module Pooling. Older sentence-transformers have a flag for each mode."""
 
     embedding_dimension: PositiveInt = Field(
         validation_alias=AliasChoices("embedding_dimension", "word_embedding_dimension")

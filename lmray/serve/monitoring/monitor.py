@@ -166,7 +166,7 @@ class EvaluationMetrics(Collector):
 
 
 def _has_direction(metric_name: str) -> bool:
-    """False also for a metric name from an earlier lmray version."""
+    """False also for an unknown metric."""
     return bool(get_metric(metric_name).better)
 
 

@@ -33,6 +33,7 @@ from lmray.store.storage.cache_links import link_cached_file
 from lmray.store.storage.file_store import FileStore
 from lmray.store.storage.files import build_once, folder_digests, sha256_file, sha256_json
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.registry import downgrade_version, upgrade_version
 
 UNQUANTIZED = "unquantized"
 """The `scored_on` in the origin of a QLoRA adapter whose scores are of the original weights."""
@@ -107,8 +108,8 @@ class Artifact:
 
     @property
     def scored_quantization(self) -> str | None:
-        """The quantization of the base model on which this adapter's scores were measured. Federations and earlier
-        releases record none, and scored an adapter as it was trained."""
+        """The quantization of the base model on which this adapter's scores were measured. Without `scored_on`, as from
+        a federation, the adapter was scored as it was trained."""
         scored_on = self.origin.get("scored_on", self.origin.get("quantization"))
         return scored_on if self.kind == "adapter" and scored_on != UNQUANTIZED else None
 
@@ -123,13 +124,7 @@ class Artifact:
 
     def to_record(self) -> dict[str, Any]:
         """The version's record, as JSON types."""
-        fields = asdict(self)
-        # Endpoints and colleagues may run an earlier release, which takes a record with a new field for corrupt.
-        if owner := fields.pop("owner"):
-            fields["origin"] = {**self.origin, "owner": owner}
-        if not fields["origin"]:  # a trained artifact is traced by its parents and its run
-            del fields["origin"]
-        return fields
+        return downgrade_version(asdict(self))
 
 
 @dataclass(frozen=True)
@@ -430,9 +425,7 @@ class Artifacts:
 def decode_version(store: Store, key: str, content: bytes) -> Artifact:
     """Decodes `content`, the version record at `key`. Raises ArtifactError if the record is corrupt."""
     try:
-        fields = {"kind": "adapter", **json.loads(content)}  # old records have no kind
-        owner = fields.get("origin", {}).pop("owner", None)
-        fields["owner"] = owner if isinstance(owner, str) else None
+        fields = upgrade_version(json.loads(content), f"{store.location}/{key}")
         artifact = Artifact(**{**fields, "parents": tuple(fields["parents"])})
         has_digests = all(isinstance(entry["sha256"], str) and "bytes" in entry for entry in artifact.files.values())
     except (ValueError, TypeError, KeyError, AttributeError):

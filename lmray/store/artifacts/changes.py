@@ -1,7 +1,7 @@
 """Lets endpoints follow a registry in a bucket with one request per poll, however many artifacts the registry has.
 
 Whoever changes an artifact adds its name to a short change log, and a follower lists only the artifacts named there.
-The log may be incomplete: a writer may be killed before it writes the log, and earlier releases do not write it. So a
+The log may be incomplete: a writer may be killed before it writes the log, and a change by hand is not in it. So a
 follower also lists the whole registry from time to time, and less often if the registry is large.
 """
 

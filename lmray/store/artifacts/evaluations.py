@@ -1,21 +1,18 @@
-"""Evaluation history of an artifact: one object per evaluation in `artifacts/NAME/evaluations/`.
-
-The digests of its scores are in `artifacts/NAME/score-digests/`, under the same file name. Endpoints and colleagues may
-run an earlier release, which takes a record with a new field for corrupt.
-"""
+"""Evaluation history of an artifact: one object per evaluation in `artifacts/NAME/evaluations/`."""
 
 from __future__ import annotations
 
 import json
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 
 from lmray.errors import ArtifactError
 from lmray.store.artifacts.artifact import Artifact
 from lmray.store.artifacts.stages import encode_document
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.registry import downgrade_evaluation, upgrade_evaluation
 
 SCORING_RULES = 2
 """The version of the rules that score a generated answer. Raise it with any change that gives the same answer another
@@ -38,7 +35,7 @@ class Scores:
 
     metrics: Mapping[str, float]
     digests: Mapping[str, str] = field(default_factory=dict)
-    """The digest of each score, by metric. The scores of earlier releases have no digests."""
+    """The digest of each score, by metric. A score whose digest was not recorded has no entry."""
 
     @classmethod
     def from_version(cls, version: Artifact) -> Scores:
@@ -72,7 +69,7 @@ class Evaluation:
     time: float = 0.0
     """Seconds since the epoch."""
     digests: Mapping[str, str] = field(default_factory=dict)
-    """By metric, the digest of the rows and of how they were scored. Empty in the records of earlier releases."""
+    """By metric, the digest of the rows and of how they were scored. Empty if they were not recorded."""
 
     @property
     def scores(self) -> Scores:
@@ -89,10 +86,8 @@ class Evaluations:
         name = evaluation.version.partition("@")[0]
         content = {**asdict(evaluation), "time": round(time.time(), 3)}
         key = f"artifacts/{name}/evaluations/{time.time_ns()}.json"
-        # Write the digests first, so that no reader finds the record without them.
-        if digests := content.pop("digests"):
-            self._store.put(_get_digests_key(key), encode_document(digests))
-        self._store.put(key, encode_document(content))
+        for document_key, document in downgrade_evaluation(content, key).items():
+            self._store.put(document_key, encode_document(document))
 
     def history(self, name: str) -> list[Evaluation]:
         """Evaluations of all versions of `name`, oldest first. Raises ArtifactError for a corrupt record."""
@@ -105,21 +100,8 @@ class Evaluations:
 
     def _read(self, key: str) -> Evaluation:
         try:
-            evaluation = Evaluation(**json.loads(self._store.get(key) or b""))
+            record = json.loads(self._store.get(key) or b"")
+            return Evaluation(**upgrade_evaluation(record, self._store, key))
         except (ValueError, TypeError):
             where = f"{self._store.location}/{key}"
             raise ArtifactError(where, "is not an evaluation record", hint="remove the file") from None
-        return replace(evaluation, digests=self._read_digests(_get_digests_key(key)))
-
-    def _read_digests(self, key: str) -> dict[str, str]:
-        content = self._store.get(key)
-        try:
-            return {} if content is None else dict(json.loads(content))
-        except (ValueError, TypeError):
-            where = f"{self._store.location}/{key}"
-            raise ArtifactError(where, "does not hold the digests of scores", hint="remove the file") from None
-
-
-def _get_digests_key(record_key: str) -> str:
-    artifact, _, file = record_key.rsplit("/", 2)
-    return f"{artifact}/score-digests/{file}"

@@ -17,6 +17,7 @@ from typing import Any
 
 from lmray.errors import CapacityError
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.formats import split_format, with_format
 
 KEY = "objects/.removal.json"
 POLL_INTERVAL_S = 1.0
@@ -46,7 +47,7 @@ def wait_until_idle(
     seen = None
     since = 0.0
     polled = 0.0
-    while _is_running(document := store.get(KEY)):
+    while _is_running(store, document := store.get(KEY)):
         now = clock()
         # Restart the timer after an outage too, since the outage may also have stalled the lock's owner.
         if document != seen or now - polled > TTL_S / 4:
@@ -83,11 +84,12 @@ def removal_lock(store: Store, **timing: Any) -> Iterator[Callable[[], None]]:
 
 def _new_state(*, running: bool) -> bytes:
     """A lock state with a unique token."""
-    return (json.dumps({"running": running, "sign": secrets.token_hex(8)}) + "\n").encode()
+    return (json.dumps(with_format({"running": running, "sign": secrets.token_hex(8)})) + "\n").encode()
 
 
-def _is_running(document: bytes | None) -> bool:
+def _is_running(store: Store, document: bytes | None) -> bool:
     try:
-        return bool(json.loads(document or b"{}").get("running"))
-    except (ValueError, AttributeError):  # the lock is corrupt, so no process is renewing it
+        _, state = split_format(json.loads(document or b"{}"), f"{store.location}/{KEY}")
+    except (ValueError, TypeError):  # the lock is corrupt, so no process is renewing it
         return False
+    return bool(state.get("running"))

@@ -16,9 +16,11 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
 from lmray.common.logs import get_logger
-from lmray.errors import LmrayError
+from lmray.errors import ArtifactError, LmrayError
 from lmray.store.artifacts.stages import encode_document
 from lmray.store.storage.store import Store, read_all
+from lmray.store.upgrade.endpoints import upgrade_lease
+from lmray.store.upgrade.formats import with_format
 
 FOLDER = "served"
 RENEW_S = 60.0
@@ -84,7 +86,7 @@ class LeaseHolder:
             try:
                 if self._written is None:
                     _remove_lapsed(self.store, lease.endpoint, lease.renewed_at)
-                self.store.put(self._key, encode_document(asdict(lease)))
+                self.store.put(self._key, encode_document(with_format(asdict(lease))))
             except (LmrayError, OSError) as error:  # a bucket that denies access raises LmrayError
                 if not self._has_warned:
                     logger.warning("%s: the versions that it serves cannot be recorded: %s", lease.endpoint, error)
@@ -153,14 +155,14 @@ def _read_leases(store: Store, folder: str) -> dict[str, Lease]:
 
 
 def decode_lease(content: bytes) -> Lease | None:
-    """Decodes a stored lease. Returns None if `content` is corrupt."""
+    """Decodes a stored lease. Returns None if `content` is corrupt, or has an unknown format."""
     try:
-        saved = json.loads(content)
+        saved = upgrade_lease(json.loads(content), "lease")
         versions = tuple(saved["versions"])
         stages = tuple(saved["stages"])
-        follows = tuple(saved.get("follows", ()))
+        follows = tuple(saved["follows"])
         return Lease(saved["endpoint"], saved["holder"], versions, stages, float(saved["renewed_at"]), follows)
-    except (ValueError, TypeError, KeyError):
+    except (ArtifactError, ValueError, TypeError, KeyError):
         return None
 
 

@@ -1,7 +1,7 @@
 """When each version of an artifact was registered last, in `artifacts/NAME/registrations.json`.
 
-A version's record never changes, so it keeps its first `created` when the same content is registered again. Earlier
-releases do not write this file, and their versions count as registered when they were created.
+A version's record never changes, so it keeps its first `created` when the same content is registered again. A
+version that this file lacks counts as registered when it was created.
 """
 
 from __future__ import annotations

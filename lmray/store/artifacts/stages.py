@@ -11,6 +11,7 @@ from lmray.errors import ArtifactError, did_you_mean
 from lmray.store.artifacts.changes import announce_change
 from lmray.store.audit.log import get_default_actor, record
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.registry import upgrade_stages
 
 STAGES = ("candidate", "staging", "production")
 
@@ -90,7 +91,7 @@ class StageLog:
     def decode(self, document: bytes) -> StageEntries:
         """Decodes the content of `stages.json`. Raises ArtifactError if the file is corrupt or empty."""
         parsed = decode_document(self._store, self._key, document, "not a list of stage changes")
-        return self._read_legacy_layout(parsed) if isinstance(parsed, dict) else parsed
+        return upgrade_stages(parsed, self._store, self._name)
 
     def _read(self) -> tuple[StageEntries, bytes | None]:
         """The log and its raw document."""
@@ -98,18 +99,6 @@ class StageLog:
         if document is None:
             return [], None
         return self.decode(document), document
-
-    def _read_legacy_layout(self, stages: Mapping[str, str]) -> StageEntries:
-        """Reads the legacy layout, which stored stages and log separately; reconstructs entries lost to a kill."""
-        keys = self._store.list(f"artifacts/{self._name}/log")
-        log = [json.loads(self._store.get(key) or b"{}") for key in keys]
-        lost = [
-            {"action": "not logged", "stage": stage, "version": version, "previous": _current_versions(log).get(stage)}
-            | {"time": None, "by": None}
-            for stage, version in stages.items()
-            if _current_versions(log).get(stage) != version
-        ]
-        return [*log, *lost]
 
 
 def list_earlier_versions(log: StageEntries, stage: str) -> list[str]:

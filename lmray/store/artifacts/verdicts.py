@@ -9,13 +9,11 @@ from dataclasses import asdict, dataclass
 
 from pydantic import TypeAdapter
 
-from lmray.common.logs import get_logger
 from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.stages import encode_document, make_corrupt_error
 from lmray.store.audit.log import AuditLog
 from lmray.store.storage.store import Store
-
-logger = get_logger(__name__)
+from lmray.store.upgrade.registry import derive_verdicts
 
 
 @dataclass(frozen=True)
@@ -69,27 +67,9 @@ def verdicts_key(version: Artifact) -> str:
 
 def _decode(store: Store, version: Artifact, document: bytes | None) -> list[Verdict]:
     if document is None:
-        return _read_audit_log(store, version)
+        entries = map(vars, AuditLog(store).read(newest_first=True))
+        return [Verdict(**fields) for fields in derive_verdicts(entries, version.ref)]
     try:
         return _VERDICTS.validate_json(document)
     except ValueError:
         raise make_corrupt_error(store, verdicts_key(version), "not a list of verdicts") from None
-
-
-def _read_audit_log(store: Store, version: Artifact) -> list[Verdict]:
-    """Returns the verdicts of earlier releases, which wrote them only to the audit log."""
-    verdicts: dict[tuple[str, str], Verdict] = {}
-    try:
-        for entry in AuditLog(store).read(newest_first=True):
-            if entry.target != version.ref:
-                continue
-            if entry.action == "artifact.register":
-                break
-            if entry.action in ("gate.pass", "gate.fail"):
-                pipeline = str(entry.details.get("pipeline"))
-                step = str(entry.details.get("step"))
-                gates = tuple(entry.details.get("gates", ()))
-                verdicts.setdefault((pipeline, step), Verdict(pipeline, step, entry.action == "gate.pass", gates))
-    except PermissionError as error:  # a store may keep its audit log from those who train and promote
-        logger.warning("cannot tell whether a gate of an earlier release has refused %s: %s", version.ref, error)
-    return list(reversed(verdicts.values()))

@@ -22,6 +22,7 @@ from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.errors import ConfigError, LmrayError
 from lmray.store.storage.store import Store, read_all
+from lmray.store.upgrade.formats import with_format
 
 LOG = "audit/log"
 HEAD = "audit/head.json"
@@ -132,7 +133,7 @@ class AuditLog:
                 break
             while (taken := self.store.get(to_key(head.sequence + 1))) is not None:
                 head = Anchor.of(head.sequence + 1, taken)
-        self.store.put(HEAD, json.dumps(asdict(Anchor.of(sequence, content))).encode())
+        self.store.put(HEAD, json.dumps(with_format(asdict(Anchor.of(sequence, content)))).encode())
 
     def read(self, *, newest_first: bool = False) -> Iterator[Entry]:
         """All entries, read lazily. A corrupt one is skipped with a warning."""

@@ -256,7 +256,6 @@ def read_saved_cluster() -> SavedCluster | None:
 
 
 def _decode(tree: object) -> SavedCluster:
-    """Ignores unknown keys, which a later release may have written."""
     if not isinstance(tree, dict) or not tree.get("address"):
         raise ConfigError("address", "is missing")
     for field in fields(SavedCluster):

@@ -39,7 +39,7 @@ SHOWS_ROWS = ("/preview", "/preflight", "/held-out", "/report", "/prompts", "/an
 
 
 class _RedactedResponse(JSONResponse):
-    """JSON without the credentials of URLs, which job files and the records of earlier releases have."""
+    """JSON without the credentials of URLs, which job files and other stored records may have."""
 
     def render(self, content: object) -> bytes:
         return super().render(redact_urls(content))

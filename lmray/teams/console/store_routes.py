@@ -13,7 +13,6 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from fastapi import Query, Request
 
-from lmray.common.redaction import redact_job_urls
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.inference.protocol.failures import HttpError, RequestError, error_body
 from lmray.serve.http.auth import get_auth
@@ -22,6 +21,7 @@ from lmray.store.artifacts.overview import MainScore, find_endpoints, find_main_
 from lmray.store.runs.index import IndexedRun, RunIndex, select_finite, sort_runs
 from lmray.store.runs.listing import RUNS_FOLDER, is_run_name
 from lmray.store.storage.store import Store
+from lmray.store.upgrade.endpoints import upgrade_report
 from lmray.teams.fine_tuned import ModelOwners
 
 REPORTS = ("report.html", "comparison.html")
@@ -37,8 +37,7 @@ def read_report(store: Store, run: str) -> str | None:
     page = next(filter(None, (_read_text(store, run, name) for name in REPORTS)), None)
     if page is None:
         return None
-    # Earlier releases wrote the job's credentials into its report.
-    return redact_job_urls(page, _read_text(store, run, "job.yaml") or "")
+    return upgrade_report(page, _read_text(store, run, "job.yaml") or "")
 
 
 def _read_text(store: Store, run: str, name: str) -> str | None:

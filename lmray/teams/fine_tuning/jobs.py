@@ -107,7 +107,7 @@ class FineTuningJobs:
         return None
 
     def _choose_model_endpoint(self, model: FineTunedModel) -> str:
-        """This endpoint, unless its jobs under an earlier release began the model, whose versions then continue."""
+        """This endpoint, unless its jobs began the shared model of that name, whose versions then continue."""
         store = self._teams.store
         endpoint = self._teams.endpoint
         is_shared = model.locate(store, endpoint) == model and store.list(f"artifacts/{model.artifact}/versions")
@@ -138,8 +138,7 @@ class FineTuningJobs:
 
     def read_validation(self, team: str, id: str) -> Validation | None:
         """Reads the result of the job's validation. Returns None until the job has been validated."""
-        stored = self._teams.store.get(self.records.get(team, id).get_validation_key(self._teams.endpoint))
-        return None if stored is None else Validation.model_validate_json(stored)
+        return self.records.get(team, id).read_validation(self._teams.store, self._teams.endpoint)
 
     async def check(self, team: str, body: object, *, may_use: Callable[[str], bool] = bool) -> Validation:
         """Validates a request as its job would, without making one: in a child process, for this machine, and

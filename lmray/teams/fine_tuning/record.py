@@ -18,7 +18,7 @@ from lmray.teams.dispatcher import QueuedRecord
 from lmray.teams.fine_tuned import FineTunedModel
 from lmray.teams.fine_tuning.request import FineTuningRequest
 from lmray.teams.queue import Submission
-from lmray.teams.records import get_team_folder
+from lmray.teams.records import StoredDocument, get_team_folder
 
 PROGRAM = "lmray.cli.team_jobs.fine_tune"
 MAX_MESSAGES = 500
@@ -48,18 +48,18 @@ class JobMessage(BaseModel):
     text: str
 
 
-class Validation(BaseModel):
+class Validation(StoredDocument):
     """The result of `lmray check` on the job that a request describes. Only `job` has paths of the server."""
 
-    job: dict[str, Any] = {}
+    job: dict[str, Any] = Field(default_factory=dict)
     """The training job; empty if none could be made."""
-    report: dict[str, Any] = {}
+    report: dict[str, Any] = Field(default_factory=dict)
     """The output of `lmray check --json`."""
-    lines: list[str] = []
-    warnings: list[str] = []
-    hyperparameters: dict[str, Any] = {}
+    lines: list[str] = Field(default_factory=list)
+    warnings: list[str] = Field(default_factory=list)
+    hyperparameters: dict[str, Any] = Field(default_factory=dict)
     """The request's, with a number for each `auto`."""
-    held_out: list[dict[str, Any]] = []
+    held_out: list[dict[str, Any]] = Field(default_factory=list)
     """The first validation rows: `where`, `messages`, `tools` and `expected`."""
     error: JobError | None = None
 
@@ -116,6 +116,12 @@ class FineTuningRecord(QueuedRecord):
     def get_validation_key(self, endpoint: str) -> str:
         return f"{get_team_folder(endpoint, self.team)}/validations/{self.id}.json"
 
+    def read_validation(self, store: Store, endpoint: str) -> Validation | None:
+        """Returns the result of the job's validation; None until the job has been validated."""
+        key = self.get_validation_key(endpoint)
+        stored = store.get(key)
+        return None if stored is None else Validation.from_record(json.loads(stored), f"{store.location}/{key}")
+
     def log(self, text: str, level: Level = "info") -> Self:
         """This record with one more message. Their times increase strictly, whichever machine's clock is ahead."""
         now = max(time.time(), self.messages[-1].time + 1e-5) if self.messages else time.time()
@@ -137,9 +143,9 @@ class FineTuningRecord(QueuedRecord):
 
     def forget_rows(self, store: Store, endpoint: str) -> Self:
         """Keeps the run's figures and weights. Findings and errors may quote rows, so they go too."""
-        if (stored := store.get(key := self.get_validation_key(endpoint))) is not None:
-            kept = Validation.model_validate_json(stored).model_dump(include={"job", "hyperparameters"})
-            store.put(key, Validation(**kept).model_dump_json().encode())
+        key = self.get_validation_key(endpoint)
+        if (validation := self.read_validation(store, endpoint)) is not None:
+            store.put(key, Validation(job=validation.job, hyperparameters=validation.hyperparameters).encode())
         _forget_groups(store, self.run_name)
         remove_run_files(store, self.run_name, keep=KEPT_RUN_FILES)
         self.remove_leftovers(store, endpoint, keep=(key, f"{RUNS_FOLDER}/{self.run_name}/"))

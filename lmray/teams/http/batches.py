@@ -9,7 +9,6 @@ from fastapi import Request
 from pydantic import BaseModel
 
 from lmray.config import dump
-from lmray.config.endpoint import NO_OVERRIDES
 from lmray.errors import ArtifactError, DataError
 from lmray.generate.batch_lines import find_model_name
 from lmray.inference.protocol.failures import RequestError
@@ -189,8 +188,7 @@ def make_batch_job(route: Route, plan: ServePlan, endpoint: str) -> dict[str, An
             job["model"] = match_eos_template(job["model"], SavedBase.from_artifact(version).chat)
     requests = {"endpoint": endpoint, "separate_reasoning": plan.separate_reasoning, "limits": dump(plan.limits)}
     requests["generation_config"] = plan.generation_config
-    if plan.request_defaults != NO_OVERRIDES:  # an earlier release can run a batch without this field
-        requests["defaults"] = dump(plan.request_defaults)
+    requests["defaults"] = dump(plan.request_defaults)
     requests["filters"] = [dump(text_filter) for text_filter in plan.filters]
     output = {"shard_size": BATCHES_PER_SHARD * job["engine"]["max_batch_size"]}
     return job | {"kind": "generate", "requests": requests, "output": output}

@@ -57,16 +57,15 @@ def fine_tune(attempt: JobAttempt, *, validate: Callable[..., Validation] = _val
     record = attempt.record
     store = attempt.store
 
-    key = record.get_validation_key(attempt.endpoint)
-    if (stored := store.get(key)) is None:
+    validation = record.read_validation(store, attempt.endpoint)
+    if validation is None:
         logger.info(f"validating {', '.join(record.file_ids)} by `lmray check`")
-        stored = validate(record, store.location, attempt.endpoint, attempt.cluster).model_dump_json().encode()
+        validation = validate(record, store.location, attempt.endpoint, attempt.cluster)
         # `should_run` reads the record again. If the job has ended meanwhile, its files may be deleted by now.
         if not attempt.should_run and attempt.record.is_finished:
             return
-        store.put(key, stored)
+        store.put(record.get_validation_key(attempt.endpoint), validation.encode())
 
-    validation = Validation.model_validate_json(stored)
     attempt.update(partial(_record_validation, validation=validation))
     if not attempt.should_run:
         return

@@ -17,7 +17,6 @@ from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.first_promotion import initialize_stages
-from lmray.serve.fleet import served_versions
 from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 from lmray.serve.fleet.served_versions import ServedVersions
 from lmray.serve.fleet.stages import StageFollower, record_last_served
@@ -327,21 +326,6 @@ def test_damaged_embedder_does_not_block_its_replacement(max_length, embed):
 
     assert endpoint.promote_with_warnings(second) == []
     assert endpoint.get_served_ref() == second.ref
-
-
-@pytest.mark.integration
-def test_endpoint_of_an_earlier_release_is_told_to_update(embed, deciders, monkeypatch):
-    describe = served_versions.describe_following
-
-    def describe_as_earlier(plan, versions):
-        entry = describe(plan, versions)
-        del entry["binding_fields"], entry["fixed_length"]
-        return entry
-
-    monkeypatch.setattr(served_versions, "describe_following", describe_as_earlier)
-    Artifacts(open_store()).promote(deciders[0].ref, "production")
-    [warning] = Endpoint("router").promote_with_warnings(embed(1))
-    assert "earlier release" in warning and "lmray endpoints update CONFIG" in warning
 
 
 @pytest.mark.integration

@@ -77,7 +77,7 @@ def test_changes_that_the_log_lacks_are_found_by_a_full_listing(small, monkeypat
     catalog.refresh()
     assert catalog.names == ("one", "two")
 
-    small.store.remove("artifacts/one/")  # as by an earlier release
+    small.store.remove("artifacts/one/")  # as by hand
     now_s += changes.PAGE_INTERVAL_S
     catalog.refresh()
     assert catalog.names == ("two",)
