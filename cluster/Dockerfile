@@ -1,4 +1,4 @@
-# The image of every pod: docker build -f cluster/Dockerfile -t REGISTRY/lmray:0.5.0-cpu .
+# The image of every pod: docker build -f cluster/Dockerfile -t REGISTRY/lmray:0.6.0.dev0-cpu .
 #
 # Build arguments (docs/kubernetes.md, "The image"):
 #   DEVICE               cpu; cuda (CUDA 13, NVIDIA driver 580 or later); cuda12 (CUDA 12.6, driver 525 or later)

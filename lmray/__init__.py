@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from lmray.on_ray.tune.staged_searcher import StagedSearcher
     from lmray.on_ray.tune.trainable import trainable
 
-__version__ = "0.5.0"
+__version__ = "0.6.0.dev0"
 __all__ = [
     "EvaluateJob",
     "FederateJob",

@@ -242,7 +242,7 @@ def submit(
     Raises:
         ConfigError: The job is invalid, or a relative path does not exist.
         CapacityError: The job can never fit on the cluster.
-        RemoteError: The cluster is unreachable or outdated.
+        RemoteError: The cluster is unreachable or outdated, or runs another release.
     """
     from lmray.api.submitted import SubmittedJob
     from lmray.on_ray.jobs.cluster_version import warn_of_other_version

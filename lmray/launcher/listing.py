@@ -143,8 +143,7 @@ def is_control_job(info: SubmissionInfo) -> bool:
     # If an entry is deleted within a second of its job's end, Ray's monitor writes it again without metadata.
     if not info.metadata:
         return COMMAND_ID.fullmatch(info.submission_id or "") is not None
-    kind = info.metadata.get("lmray.kind", "")
-    return kind == "command" or kind.startswith("endpoints ")
+    return info.metadata.get("lmray.kind") == "command"
 
 
 def merge_jobs(

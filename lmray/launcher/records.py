@@ -19,6 +19,8 @@ from lmray import __version__
 from lmray.common.logs import get_logger
 from lmray.launcher.state import DriverAttempt, Ended, JobRecord, transition
 from lmray.store.metrics.progress_state import ProgressState
+from lmray.store.upgrade.formats import split_format, with_format
+from lmray.store.upgrade.job_records import upgrade_job_record
 
 if TYPE_CHECKING:
     from lmray.store.storage.store import Store
@@ -51,13 +53,13 @@ def make_record(id: str, *, retries: int = 0) -> JobRecord:
 
 
 def encode_record(record: JobRecord) -> bytes:
-    return json.dumps(asdict(record), default=str).encode() + b"\n"
+    return json.dumps(with_format(asdict(record)), default=str).encode() + b"\n"
 
 
 def decode_record(content: Any) -> JobRecord | None:
     """Decodes a record from JSON text or from parsed JSON. Returns None if `content` is not a valid record."""
     try:
-        tree = dict(json.loads(content) if isinstance(content, bytes | str) else content)
+        tree = upgrade_job_record(json.loads(content) if isinstance(content, bytes | str) else content)
         tree["attempts"] = tuple(_build(DriverAttempt, attempt) for attempt in tree["attempts"])
         tree["progress"] = tree["progress"] and _build(ProgressState, tree["progress"])
         return _build(JobRecord, tree)
@@ -66,7 +68,7 @@ def decode_record(content: Any) -> JobRecord | None:
 
 
 def _build(cls: type[T], tree: Mapping[str, Any]) -> T:
-    """Builds the dataclass `cls` from `tree`. Unknown fields, which a later release may have written, are skipped."""
+    """Builds the dataclass `cls` from `tree`. Unknown fields are skipped; see `upgrade_job_record`."""
     names = {field.name for field in fields(cls)}  # type: ignore[arg-type]  # it is a dataclass
     return cls(**{name: value for name, value in tree.items() if name in names})
 
@@ -144,7 +146,7 @@ def replace_record(store: Store, record: JobRecord, changed: JobRecord) -> bool:
     """Writes `changed` in place of `record`, the record of a job whose process is gone.
 
     Returns False if the stored record has changed since `record` was read. Another caller may have written it, or the
-    job's process may be alive after all.
+    job's process may be alive after all. Raises ArtifactError if the stored record has an unknown format.
     """
     key = get_record_key(record)
     content = store.get(key)
@@ -153,6 +155,8 @@ def replace_record(store: Store, record: JobRecord, changed: JobRecord) -> bool:
         return False
     if stored.has_ended and stored.state != record.state:
         return False
+
+    split_format(json.loads(content or b"{}"), f"{store.location}/{key}")  # the write would drop its unknown fields
     return store.compare_and_swap(key, content, encode_record(changed))
 
 

@@ -18,6 +18,7 @@ from urllib.parse import urlencode
 from lmray.config.endpoint import ROUTE_SEGMENTS
 from lmray.errors import CapacityError, ConfigError
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, TERMINAL_STATUSES, Fetch, fetch_record
+from lmray.scheduling.releases import VERSION_KEY
 
 if TYPE_CHECKING:
     from lmray.job import ServeJob
@@ -271,7 +272,7 @@ def _fetch_version(job: Mapping[str, Any], fetch: Fetch) -> str | None:
         record = fetch_record(job["submission_id"], job.get("driver_node_id"), fetch)
         if record is not None and record.lmray_version:
             return record.lmray_version
-    return (job["metadata"] or {}).get("lmray.version")
+    return (job["metadata"] or {}).get(VERSION_KEY)
 
 
 def fetch_driver_report(name: str, job: Mapping[str, Any], fetch: Fetch) -> dict[str, Any]:

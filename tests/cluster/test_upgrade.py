@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tarfile
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -30,8 +30,8 @@ from tests.cluster.nodes import make_environment, start_command, start_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
-RELEASE_COMMIT = "8e47d261"
-RELEASE_VERSION = "0.4.0"
+RELEASE_COMMIT = "ab6a93fd"
+RELEASE_VERSION = "0.5.0"
 DASHBOARD = "http://127.0.0.1:8265"
 ENDPOINT = "http://127.0.0.1:8000/support"
 """Each host has its own loopback, so both clusters have these addresses."""
@@ -182,7 +182,7 @@ class Upgrade:
 
         def is_reached() -> bool:
             latest = {record.name: record for record in read_records(store, list_record_keys(store))}
-            assert all(record.state != "failed" for record in latest.values()), latest
+            assert all(record.state != "failed" for name, record in latest.items() if name != "refused"), latest
             return all(latest[name].state == state for name in JOBS)
 
         wait_until(is_reached, f"jobs that have {state}", timeout_s=2 * WAIT_S)
@@ -238,10 +238,32 @@ def take_stock_and_stop_the_jobs(upgrade: Upgrade) -> None:
     old.lmray("artifacts", "promote", f"faq@{upgrade.versions[1]}", "production", "--address", DASHBOARD)
     await_answers(upgrade.root / "old-app.log", upgrade.versions[1])
 
+    check_new_jobs_are_refused(upgrade)
     for name in JOBS:
         old.follow_manual(f"jobs stop {name} --address $OLD")
     upgrade.await_jobs("stopped")
     assert not (upgrade.root / "store" / "runs" / "nightly" / "events.jsonl").exists(), "it must not have started"
+
+    refused = old.run(sys.executable, "-m", "lmray", "jobs", "resume", "router", "--stopped", "--address", DASHBOARD)
+    assert refused.returncode and "endpoint `support`" in refused.stderr, refused.stderr
+
+
+def check_new_jobs_are_refused(upgrade: Upgrade) -> None:
+    """Every way in names the old release's jobs, and the page on upgrading."""
+    host = replace(upgrade.old, folder=upgrade.root / "files")
+    run = [sys.executable, "-m", "lmray", "run", str(host.folder / "faq.yaml"), "name=refused"]
+    # The head has the old release in its own PYTHONPATH.
+    plain = [str(Path(sys.executable).with_name("ray")), "job", "submit", "--address", DASHBOARD, "--", "env"]
+    commands = (
+        [sys.executable, "-m", "lmray", "submit", "faq.yaml", "name=refused", "--upload", "--address", DASHBOARD],
+        ["env", f"RAY_ADDRESS={host.address}:6379", *run],
+        [*plain, f"PYTHONPATH={ROOT}", *run],
+    )
+    for command in commands:
+        done = host.run(*command)
+        output = done.stdout + done.stderr
+        assert done.returncode, output
+        assert all(word in output for word in (*JOBS, "support", RELEASE_VERSION, "docs/upgrading.md")), output
 
 
 def check_the_endpoint(upgrade: Upgrade, host: Host) -> None:

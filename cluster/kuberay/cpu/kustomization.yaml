@@ -1,7 +1,7 @@
 # A cluster without GPUs: kubectl apply -k cluster/kuberay/cpu
 resources: [../base]
 images:
-  - {name: lmray, newName: registry.example.com/lmray, newTag: 0.5.0-cpu}
+  - {name: lmray, newName: registry.example.com/lmray, newTag: 0.6.0.dev0-cpu}
 patches:
   - target: {kind: RayCluster}
     patch: |-

@@ -2,7 +2,7 @@
 # For another GPU, change its name in all three places below.
 resources: [../base]
 images:
-  - {name: lmray, newName: registry.example.com/lmray, newTag: 0.5.0-cuda}
+  - {name: lmray, newName: registry.example.com/lmray, newTag: 0.6.0.dev0-cuda}
 patches:
   - target: {kind: RayCluster}
     patch: |-

@@ -25,6 +25,7 @@ from lmray.launcher.supervised import SupervisedProcess
 from lmray.launcher.tracker import Reporter, report_job, track_unless_supervised
 from lmray.launcher.unused_gpus import warn_of_unused_gpus
 from lmray.on_ray.auto_gpus import count_local_gpus, resolve_auto_gpus
+from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.environment import joins_existing_cluster
 from lmray.store.runs.kind import check_same_kind
 from lmray.store.runs.owner import name_owner_in_refusals
@@ -68,6 +69,7 @@ def run(
         unwrap_errors(),
         treat_sigterm_as_interrupt(),
     ):
+        _check_release()
         job = _resolve_hardware(job)
         report_job(job, report)
 
@@ -84,6 +86,29 @@ def run(
     if download and job.kind == "train":
         _download_weights(job, result)
     return result
+
+
+def _check_release() -> None:
+    """Raises RemoteError if this job is new to an existing cluster, and that cluster runs another release.
+
+    A supervised driver is no new job: its submission was checked in the queue, or its pipeline here.
+    """
+    if _IS_STEP.get() or SupervisedProcess.current is not None or not joins_existing_cluster():
+        return
+
+    check_installed_ray(warn=False)  # before an import can fail on an old Ray
+    from lmray.on_ray.cluster import connect_ray, get_job_api, is_local_ray
+    from lmray.on_ray.jobs.releases import check_release
+    from lmray.on_ray.private import get_auth_headers
+    from lmray.on_ray.queue_state import make_fetch
+
+    if is_local_ray():
+        return
+    with connect_ray(runtime_env={}):  # no worker starts, so nothing is uploaded
+        api = get_job_api()
+        headers = get_auth_headers()
+    if api is not None:  # without a dashboard, a cluster has no submissions
+        check_release(make_fetch(api.url, headers))
 
 
 def _download_weights(job: Job, result: Result) -> None:

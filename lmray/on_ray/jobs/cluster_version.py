@@ -10,8 +10,9 @@ from ray.job_submission import JobStatus, JobSubmissionClient
 import lmray
 from lmray.common.logs import get_logger
 from lmray.errors import RemoteError
+from lmray.on_ray.compatibility import COMMAND_KIND
 from lmray.on_ray.jobs.client import convert_api_errors
-from lmray.on_ray.jobs.command import KEPT_S, KIND, await_reply, parse_log, start_command
+from lmray.on_ray.jobs.command import KEPT_S, await_reply, parse_log, start_command
 
 NAME = "version"
 PROGRAM = """\
@@ -34,7 +35,7 @@ def fetch_version(client: JobSubmissionClient, *, max_age_s: float = KEPT_S) -> 
     with convert_api_errors(client.get_address()):
         for job in sorted(client.list_jobs(), key=lambda job: job.end_time or 0, reverse=True):
             metadata = job.metadata or {}
-            is_answer = metadata.get("lmray.kind") == KIND and metadata.get("lmray.name") == NAME
+            is_answer = metadata.get("lmray.kind") == COMMAND_KIND and metadata.get("lmray.name") == NAME
             is_recent = abs(time.time() - (job.end_time or 0) / 1000) < max_age_s
             if is_answer and is_recent and job.status == JobStatus.SUCCEEDED:
                 id = str(job.submission_id)

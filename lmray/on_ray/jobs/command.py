@@ -29,16 +29,16 @@ from lmray.launcher.command_line import RAISES_VARIABLE
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
+from lmray.on_ray.compatibility import COMMAND_KIND
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.submission import ENDED, MISSING_PACKAGE_HINT, Run
 from lmray.on_ray.runtime_env import PACKAGE_KEYS, RuntimeEnv, apply_runtime_env, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, suggest_address
 from lmray.scheduling.queue import ResourceRequest
+from lmray.scheduling.releases import VERSION_KEY
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
 
-KIND = "command"
-"""The `lmray.kind` in the metadata of a remote command's submission."""
 ENTRYPOINT = "exec python -m lmray.cli.on_cluster"
 FIRST_POLL_S = 0.1
 MAX_POLL_S = 2.0
@@ -158,8 +158,8 @@ def start_command(
         users: The runtime environment that the user has asked for.
         own: The runtime environment that lmray needs. The command runs in the combination of both.
     """
-    run = Run(f"{KIND}-{secrets.token_hex(6)}", client)
-    metadata = {"lmray.kind": KIND, "lmray.name": arguments[0], "lmray.version": lmray.__version__}
+    run = Run(f"{COMMAND_KIND}-{secrets.token_hex(6)}", client)
+    metadata = {"lmray.kind": COMMAND_KIND, "lmray.name": arguments[0], VERSION_KEY: lmray.__version__}
     metadata |= ResourceRequest().to_metadata()
     entrypoint, environment = apply_runtime_env(users, f"{program} {run.id} {shlex.join(arguments)}", own)
     with convert_api_errors(client.get_address()):
@@ -193,7 +193,7 @@ def select_old_commands(jobs: Sequence[Any]) -> list[str]:
     A command that has just ended is kept: its client may still read it, and Ray's monitor would list it again as
     failed.
     """
-    commands = [job for job in jobs if (job.metadata or {}).get("lmray.kind") == KIND and job.end_time]
+    commands = [job for job in jobs if (job.metadata or {}).get("lmray.kind") == COMMAND_KIND and job.end_time]
     now_ms = max((job.end_time for job in commands), default=0)  # by the cluster's clock
     old = [job.submission_id for job in commands if job.end_time < now_ms - KEPT_S * 1000]
     return old[:MAX_DELETED]

@@ -39,6 +39,7 @@ from lmray.launcher.tracker import JobTracker, Reporter, get_reporter
 from lmray.on_ray.cluster_state import LOG_FILE, RECORD_FILE
 from lmray.on_ray.compatibility import check_installed_ray
 from lmray.on_ray.jobs.enqueue import QueueEntry, join_queue
+from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.markers import PREEMPTED_FILE, STARTED_FILE, JobMarkers
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.queue_state import READ_ERRORS, QueueReader, make_fetch
@@ -165,6 +166,7 @@ def wait_in_queue(
     Raises:
         CapacityError: If the job can never fit on the cluster.
         ConfigError, DataError, ArtifactError: If the job must wait, and it or its inputs are wrong.
+        RemoteError: If the job is new, and the cluster runs another release.
         KeyboardInterrupt: If the job is stopped while it waits.
     """
     check_installed_ray(warn=False)  # the driver warns
@@ -191,6 +193,8 @@ def wait_in_queue(
         else:
             if entry.description is not None:
                 report(entry.description)  # the other jobs may have only the record to learn its request
+            if not is_requeued:
+                check_release(make_fetch(entry.url, entry.headers))
             if not entry.holds_resources:  # an endpoint that runs already has its resources
                 position = _take_position(current, entry, markers, report, is_at_front=is_at_front)
                 await_turn(position, report=report, check=_make_early_check(current, config, overrides, report))

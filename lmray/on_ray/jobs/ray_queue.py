@@ -17,11 +17,13 @@ from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.cluster_state import fetch_record
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import RESPONSE_TIMEOUT_S, connect, convert_api_errors, query_dashboard
+from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.jobs.submission import JOB_VARIABLES
 from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.runtime_env import RuntimeEnv, apply_runtime_env, select_inherited
 from lmray.scheduling.admission import is_skipped
 from lmray.scheduling.queue import SHARED_VARIABLE, shares_machine
+from lmray.scheduling.releases import VERSION_KEY
 from lmray.store.audit.log import ACTOR_VARIABLE
 from lmray.teams.queue import Progress, Submission, SubmissionState
 
@@ -32,7 +34,10 @@ class RayQueue:
     """Submits, follows and stops the team service's jobs through the Jobs API. It connects on first use."""
 
     def submit(self, submission: Submission) -> None:
-        tags = {"lmray.kind": submission.kind, "lmray.name": submission.name, "lmray.version": lmray.__version__}
+        # After a refusal here, the dispatcher tries again. A refusal by the job itself would fail the team's job.
+        check_release(partial(query_dashboard, self._client))
+
+        tags = {"lmray.kind": submission.kind, "lmray.name": submission.name, VERSION_KEY: lmray.__version__}
         variables = JOB_VARIABLES | ({ACTOR_VARIABLE: submission.actor} if submission.actor else {})
         variables[DATA_CACHE_VARIABLE] = submission.data_cache
         cluster = replace(read_autoscaler(self._gcs), nodes=tuple(machine for _, machine in list_live_nodes()))

@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -53,8 +54,9 @@ from lmray.launcher.resumption import (
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.launcher.stop_deadline import MIN_STOP_WAIT_S, STOP_WAIT_VARIABLE
 from lmray.on_ray.environment import make_package_environment
-from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
+from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.queue import RETRIES_KEY
+from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.jobs.submission import ENTRYPOINT, RUN_VARIABLES, Run, index_by_number, list_jobs
 from lmray.on_ray.runtime_env import (
     PACKAGE_KEYS,
@@ -65,6 +67,7 @@ from lmray.on_ray.runtime_env import (
     resolve_runtime_env,
 )
 from lmray.scheduling.queue import HAD_TURN_KEY
+from lmray.scheduling.releases import VERSION_KEY
 from lmray.store.audit.log import ACTOR_VARIABLE
 from lmray.store.storage.store import Store
 
@@ -100,7 +103,7 @@ def resume_job(
 
     Raises:
         ConfigError: If the job is not in the store, or cannot be resumed.
-        RemoteError: If the cluster is unreachable.
+        RemoteError: If the cluster is unreachable, or runs another release.
         ArtifactError: If the job's files are damaged.
     """
     record = find_stored_job(store, id)
@@ -301,7 +304,7 @@ def _claim_and_submit(view: _View, record: JobRecord, client: JobSubmissionClien
     metadata = {
         "lmray.kind": record.kind,
         "lmray.name": record.name,
-        "lmray.version": lmray.__version__,
+        VERSION_KEY: lmray.__version__,
         RETRIES_KEY: str(record.retries),
         RESUMES_KEY: get_record_name(record),
         **record.resources,
@@ -315,6 +318,8 @@ def _claim_and_submit(view: _View, record: JobRecord, client: JobSubmissionClien
     with tempfile.TemporaryDirectory() as folder:
         job_files = restore_job_files(view.store, record, Path(folder))
         entrypoint, environment = _make_submission(record, job_files, Path(folder), view.store, view.address)
+        if "image_uri" not in environment:  # else the job runs the image's lmray, and checks when it starts
+            check_release(partial(query_dashboard, client), where=client.get_address())
 
         claimed = replace(record, resumed_as=run_id, resumed_at=time.time())
         if not record.has_ended:  # its supervisor still writes the record, and would overwrite a claim

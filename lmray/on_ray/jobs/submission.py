@@ -40,9 +40,11 @@ from lmray.on_ray.cluster_state import (
 from lmray.on_ray.compatibility import VERSIONS_PATH, check_versions
 from lmray.on_ray.jobs.client import connect, convert_api_errors, is_unknown_job, query_dashboard, query_jobs, start_job
 from lmray.on_ray.jobs.queue import DEFAULT_RETRIES, RETRIES_KEY, check_fits
+from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.runtime_env import RuntimeEnvSource, apply_runtime_env, make_image_error, resolve_runtime_env
 from lmray.on_ray.serve_state import SERVE_PATH, check_address, list_drivers, make_running_error
 from lmray.scheduling.queue import Cluster, ResourceRequest
+from lmray.scheduling.releases import VERSION_KEY
 from lmray.serve.tracing.environment import warn_of_local_variables
 from lmray.store.audit.log import ACTOR_VARIABLE, get_default_actor
 from lmray.store.storage.files import sha256_json
@@ -210,7 +212,7 @@ def submit(
             The default is `$LMRAY_RUNTIME_ENV`, else the environment that `lmray connect` saved for `address`.
 
     Raises:
-        RemoteError: If the cluster is unreachable or outdated.
+        RemoteError: If the cluster is unreachable or outdated, or runs another release.
         CapacityError: If the job can never fit on the cluster.
         ConfigError: If a relative path in the job does not exist.
     """
@@ -240,6 +242,8 @@ def submit(
     if last and not earlier[last].status.is_terminal():
         return Run(str(earlier[last].submission_id), client)
     run_id = f"{stem}-{last + 1}" if last else stem
+    if "image_uri" not in runtime_env:  # else the job runs the image's lmray, and checks when it starts
+        check_release(partial(query_dashboard, client), where=client.get_address())
     check_cluster(client, job.request_resources())
     if not job.request_resources().gpus and (nodes := query_dashboard(client, NODES_PATH)) is not None:
         warn_of_unused_gpus(job, sum(node.gpus for node in parse_nodes(nodes)), place="the cluster")
@@ -346,7 +350,7 @@ def submission_stem(job: Job) -> str:
 
 def _make_metadata(job: Job, retries: int) -> dict[str, str]:
     """The metadata of a submission. Ray shows metadata in plain text, like `env_vars`, so it must hold no secret."""
-    tags = {"lmray.kind": job.kind, "lmray.name": job.name, "lmray.version": lmray.__version__}
+    tags = {"lmray.kind": job.kind, "lmray.name": job.name, VERSION_KEY: lmray.__version__}
     if command := SUBMITTING.get():
         tags[COMMAND_KEY] = command.encode()
     return {**tags, RETRIES_KEY: str(retries), **job.request_resources().to_metadata()}

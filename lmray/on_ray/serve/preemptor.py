@@ -16,7 +16,6 @@ from dataclasses import replace
 from ray.util.placement_group import placement_group_table
 
 from lmray.on_ray import lease_board, private
-from lmray.on_ray.claimant import LINGER_S as LINGER_S
 from lmray.on_ray.claimant import Claimant
 from lmray.on_ray.lease_board import EndpointPost
 from lmray.on_ray.leases import keep_posting

@@ -17,6 +17,7 @@ from lmray.launcher.records import LOST_AFTER_S, PREEMPTED_KEY, encode_record, g
 from lmray.launcher.resumption import give_up, give_up_endpoint, select_lost
 from lmray.launcher.state import DriverAttempt, JobFiles, JobRecord
 from lmray.launcher.stop_deadline import MAX_STOP_WAIT_S, STOP_WAIT_VARIABLE
+from lmray.on_ray.cluster_state import UNFINISHED_JOBS_PATH
 from lmray.on_ray.jobs import resume
 from lmray.on_ray.jobs.resume import resume_job, resume_lost_jobs
 from lmray.on_ray.runtime_env import use_runtime_env
@@ -33,6 +34,7 @@ class World:
         self.store = FileStore(folder)
         self.infos = []
         self.submitted = []
+        self.dashboard = {}
         self.slept_s = 0.0
         self.on_sleep = lambda: None
         self.on_submit = lambda: None
@@ -58,7 +60,7 @@ class World:
     def start_job(self, client, *, entrypoint, submission_id, runtime_env, metadata):
         self.on_submit()
         assert submission_id not in [info.submission_id for info in self.infos]
-        folder = Path(runtime_env["working_dir"])
+        folder = Path(runtime_env.get("working_dir", self.store.root / "none"))  # an image gets no folder
         files = {str(file.relative_to(folder)): file.read_text() for file in folder.rglob("*") if file.is_file()}
         self.add_info(submission_id, "PENDING", metadata)
         self.submitted.append(
@@ -87,6 +89,7 @@ def world(tmp_path, monkeypatch):
     monkeypatch.setattr(resume, "connect", lambda address: SimpleNamespace(get_address=lambda: "http://there"))
     monkeypatch.setattr(resume, "list_jobs", lambda address: list(world.infos))
     monkeypatch.setattr(resume, "start_job", world.start_job)
+    monkeypatch.setattr(resume, "query_dashboard", lambda client, path: world.dashboard.get(path))
     monkeypatch.setattr(resume, "time", world)
     return world
 
@@ -98,6 +101,20 @@ def test_lost_jobs_come_back_in_their_order_and_once(world):
     assert world.resume_lost() == ["running-2", "first-2", "second-2"]
     assert world.resume_lost() == [] and world.slept_s == 0
     assert find_stored_job(world.store, "first").resumed_as == "first-2"
+
+
+def test_a_job_stays_lost_and_unclaimed_until_the_other_release_has_left(world):
+    world.add("lost")
+    world.add("boxed", JobFiles("kind: train", runtime_env={"image_uri": "own-image"}))
+    other = {"submission_id": "router-1", "metadata": {"lmray.version": "0.5.0"}, "runtime_env": {}}
+    world.dashboard[UNFINISHED_JOBS_PATH] = {"data": {"result": {"result": [other]}}}
+
+    assert world.resume_lost() == ["boxed-2"], "only its image knows its release"
+    assert "router-1" in str(world.outcomes[0].error)
+    assert find_stored_job(world.store, "lost").resumed_as == ""
+
+    world.dashboard.clear()
+    assert world.resume_lost() == ["lost-2"] and world.slept_s == 0
 
 
 def test_a_job_comes_back_as_it_was_submitted(world, capsys):

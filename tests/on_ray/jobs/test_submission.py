@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -28,6 +30,7 @@ from lmray.launcher.listing import find_stored_job
 from lmray.launcher.state import explain
 from lmray.on_ray.jobs import client as job_client
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_jobs, resolve_api_url
+from lmray.on_ray.jobs.command import call_command
 from lmray.on_ray.jobs.submission import Run, find, list_jobs, submission_stem, submit
 from lmray.scheduling.queue import ResourceRequest, parse_request
 from lmray.store.artifacts.artifact import Artifacts
@@ -149,6 +152,31 @@ def test_killed_driver_restarts_and_resumes(head, token, job):
     second = [event["step"] for event in read_events(run_folder(one) / "events.jsonl") if event["attempt"] == 2]
     assert min(second) > 5 and max(second) == 60, "it resumed from the checkpoint"
     assert explain(run.read_record()) == f"was restarted from step {min(second) - 1} after attempt 1 ended by SIGKILL"
+
+
+@pytest.mark.slow  # the rule itself is tested in test_releases.py
+def test_every_way_in_is_refused_beside_another_release(head, token, job, tmp_path):
+    file = tmp_path / "job.yaml"
+    file.write_text(yaml.safe_dump(dump(job(name="refused"))))
+    command = [sys.executable, "-m", "lmray", "run", str(file)]
+    client = connect(head.url)
+    metadata = {"lmray.kind": "train", "lmray.name": "other", "lmray.version": "0.5.0"}
+    other = Run(client.submit_job(entrypoint="tail -f /dev/null", submission_id="other-1", metadata=metadata), client)
+    refusal = r"(?s)job `other-1` \(0\.5\.0\).*docs/upgrading\.md"
+    try:
+        with pytest.raises(RemoteError, match=refusal):
+            submit(job(name="refused"), address=head.url)
+        with pytest.raises(RemoteError, match=refusal):
+            Run(client.submit_job(entrypoint=shlex.join(command)), client).result()
+
+        variables = os.environ | {"RAY_ADDRESS": head.address}
+        joined = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+        assert joined.returncode == 1 and re.search(refusal, joined.stderr), joined.stderr
+        assert not run_folder(job(name="refused")).exists()
+        assert "stdout" in call_command(["runs", "list"], head.url, show=print)
+    finally:
+        other.stop()
+        other.wait()
 
 
 def test_oversized_job_is_refused_before_upload(head, token, job):

@@ -43,12 +43,12 @@ def test_jobs_that_carry_a_command_are_not_listed():
     status = SimpleNamespace(value="SUCCEEDED", is_terminal=lambda: True)
     infos = [
         SimpleNamespace(submission_id=kind, status=status, metadata={"lmray.kind": kind}, start_time=1, end_time=2)
-        for kind in ("train", "command", "endpoints update")
+        for kind in ("train", "command")
     ]
     blank = {"metadata": None, "start_time": None, "end_time": None}
     infos.append(SimpleNamespace(submission_id="command-0123456789ab", status=status, **blank))
     assert [row["id"] for row in merge_jobs(infos, {}, [])] == ["train"]
-    assert len(merge_jobs(infos, {}, [], shows_control_jobs=True)) == 4
+    assert len(merge_jobs(infos, {}, [], shows_control_jobs=True)) == 3
 
 
 class CountingStore:
