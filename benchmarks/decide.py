@@ -36,10 +36,11 @@ from lmray.components.tasks.decision import Decision
 from lmray.config import dump
 from lmray.evaluate.confidence import wilson_interval
 from lmray.job import ServeJob, TrainJob, load
-from lmray.serve.prepare import prepare_endpoint
+from lmray.serve.http.build import ModelReplicas
+from lmray.serve.prepare import prepare_models
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
-from lmray.teams.app import build_gateway_app
+from lmray.teams.app import build_endpoint_app
 from lmray.testing.jobs import write_jsonl
 from lmray.train.scaffold import scaffold_train_job
 
@@ -144,11 +145,12 @@ async def serve(work: Path, rows: Sequence[Row]) -> None:
     job = ServeJob.model_validate(
         fields | {"engine": {"name": "native", "max_batch_size": NUM_CLIENTS, "max_length": 256}}
     )
-    plan = prepare_endpoint(job)
+    [plan] = prepare_models(job).values()
     engine = start_engine(plan, job.engine, dtype="float32", num_cpus=THREADS, num_gpus=0)
     live = LiveEngine(engine, plan)
     await live.start()
-    gateway = build_gateway_app(plan, LocalReplica(live), {}, max_length=256, max_concurrent=NUM_CLIENTS)
+    replicas = ModelReplicas(plan, LocalReplica(live), {}, max_length=256, max_concurrent=NUM_CLIENTS)
+    gateway = build_endpoint_app([replicas])
 
     async with httpx.AsyncClient(transport=httpx.ASGITransport(gateway), base_url="http://127.0.0.1") as client:
         app = App(client, (await client.get("/v1/models/decide")).json()["question"])

@@ -20,10 +20,11 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import GridSearchCV
 
 from lmray.job import ServeJob
-from lmray.serve.prepare import prepare_endpoint
+from lmray.serve.http.build import ModelReplicas
+from lmray.serve.prepare import prepare_models
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
-from lmray.teams.app import build_gateway_app
+from lmray.teams.app import build_endpoint_app
 
 C_VALUES = (1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 
@@ -62,14 +63,15 @@ async def ask_endpoints(jobs: Mapping[str, ServeJob], texts: Sequence[str], thre
     served = dict[str, Served]()
     async with AsyncExitStack() as stack:
         for name, job in jobs.items():
-            plan = prepare_endpoint(job)
+            [plan] = prepare_models(job).values()
             engine = start_engine(plan, job.engine, dtype="float32", num_cpus=threads, num_gpus=0)
             stack.push_async_callback(engine.close)
             live = LiveEngine(engine, plan)
             await live.start()
 
             replica = LocalReplica(live)
-            gateway = build_gateway_app(plan, replica, {}, max_length=plan.max_length, max_concurrent=NUM_CLIENTS)
+            replicas = ModelReplicas(plan, replica, {}, max_length=plan.max_length, max_concurrent=NUM_CLIENTS)
+            gateway = build_endpoint_app([replicas])
             client = httpx.AsyncClient(transport=httpx.ASGITransport(gateway), base_url="http://127.0.0.1")
             await stack.enter_async_context(client)
             card = (await client.get(f"/v1/models/{name}")).raise_for_status().json()

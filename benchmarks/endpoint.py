@@ -59,7 +59,7 @@ from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.plan import ServePlan, check_out
-from lmray.serve.prepare import prepare_endpoint
+from lmray.serve.prepare import prepare_models
 from lmray.serve.replica.live import LiveEngine
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
@@ -137,7 +137,7 @@ def names(root: Path) -> dict[str, float]:
     that holds 16 and is asked all, after 32 of them and at the end."""
     job = make_job(root)
     _keep_many(root)
-    plan = prepare_endpoint(job)
+    [plan] = prepare_models(job).values()
     store = open_store(str(root / "store"))
     before = _mib()
     catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)

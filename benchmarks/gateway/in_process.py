@@ -24,14 +24,15 @@ import yaml
 from lmray.inference.engines.base import Request, TokenEvent
 from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
+from lmray.serve.http.build import ModelReplicas
 from lmray.serve.http.quotas import DAY_S, RateLimiters
 from lmray.serve.keys import ApiKey
 from lmray.serve.plan import ServePlan
-from lmray.serve.prepare import prepare_endpoint
+from lmray.serve.prepare import prepare_models
 from lmray.serve.shared import flush_documents
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
-from lmray.teams.app import build_gateway_app
+from lmray.teams.app import build_endpoint_app
 
 NUM_REQUESTS = 100_000
 NUM_REPORTS = 10
@@ -89,7 +90,8 @@ def measure_memory(root: Path) -> dict[str, float]:
 
 def _measure_gateway(plan: ServePlan) -> dict[str, float]:
     import_module("lmray.on_ray.serve.gateways")  # a real gateway has Ray Serve's modules too
-    app = build_gateway_app(plan, InstantReplicas(), {}, max_length=512, max_concurrent=4)
+    replicas = ModelReplicas(plan, InstantReplicas(), {}, max_length=512, max_concurrent=4)
+    app = build_endpoint_app([replicas])
     gc.collect()
     gc.freeze()  # as in an endpoint
     (first_mib, first_blocks), *_, (last_mib, last_blocks) = uvloop.run(_ask_many(app))
@@ -109,7 +111,8 @@ def _plan_gateway(root: Path) -> ServePlan:
     }
     job = make_job(root).changed(changes)
     _register_versions(root, ("production", "staging"))
-    return prepare_endpoint(job)
+    [plan] = prepare_models(job).values()
+    return plan
 
 
 async def _ask_many(app: Any) -> list[tuple[float, int]]:

@@ -2,7 +2,7 @@
 
 All are ungated instruction models. Those for GPUs are dense Qwen3 models, which have packing, the native engine and
 vLLM. Their memory limits come from lmray's own estimates: with that much, the generated LoRA job for rows of
-`MAX_PLANNED_TOKENS` fits one GPU with gradient checkpointing, and so does a replica of either engine.
+4,096 tokens fits one GPU with gradient checkpointing, and so does a replica of either engine.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 GIB = 2**30
-MAX_PLANNED_TOKENS = 4096
 FULL_STATE_FACTOR = 9
 """The further memory of full fine-tuning, as a multiple of the weights in bfloat16. Float32 weights, their gradients
 and AdamW's two moments take eight, and a plan leaves a part of the GPU free."""

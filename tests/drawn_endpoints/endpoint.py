@@ -12,16 +12,16 @@ from typing import Any
 import lmray
 from lmray.inference.engines.base import Request, TokenEvent
 from lmray.job import ServeJob
-from lmray.serve.prepare import plan_promotion, prepare_endpoint
+from lmray.serve.prepare import plan_promotion
 from lmray.serve.replica.coalesce import coalesce_events
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
 from lmray.serve.scaffold import scaffold_serve_job
-from lmray.teams.app import build_gateway_app
 from tests.drawn_endpoints.draw import Draw
 from tests.drawn_endpoints.options import DEFAULTS, ENGINES, GATEWAYS
 from tests.drawn_endpoints.tickets import Json
 from tests.drawn_endpoints.versions import ARTIFACT
+from tests.support.serving import build_gateway_app, prepare_endpoint
 from tests.vllm.program import find_vllm
 
 NEIGHBORS = ("neighbor-a", "neighbor-b", "neighbor-c")

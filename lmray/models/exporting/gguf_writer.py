@@ -27,7 +27,6 @@ from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.llama_cpp import QUANTIZE, find_program, quantize_file
-from lmray.models.gguf_layout import interleave_rope_rows as interleave_rope_rows
 from lmray.models.gguf_layout import make_name_map, reorder_rows
 from lmray.models.loading.lazy_model import LazyModel, load_lazy_model, split_rows
 from lmray.models.loading.load import load_tokenizer

@@ -9,8 +9,6 @@ from typing import Any
 from lmray.errors import DataError
 from lmray.scheduling.canary import RollbackRule, VersionStats, routes_to_canary
 from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
-from lmray.serve.models.comparison import CRASH_WINDOW_S as CRASH_WINDOW_S
-from lmray.serve.models.comparison import MAX_SCORABLE_RESPONSES as MAX_SCORABLE_RESPONSES
 from lmray.serve.models.comparison import CanaryComparison
 from lmray.serve.models.rollbacks import Rollbacks
 from lmray.serve.shared import SYNC_INTERVAL_S

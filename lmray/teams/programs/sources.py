@@ -43,13 +43,6 @@ JOB_FILE_FIELDS = ("`filter", "`data.eval")
 SHEET_HINT = '`"lmray": {"sheet": "NAME"}`'
 
 
-def make_source(
-    location: str, request: FineTuningRequest, warn: Callable[[str], None] = lambda text: None
-) -> dict[str, Any]:
-    """The entry of `make_sources` for one file."""
-    return make_sources([location], request, warn)[0][0]
-
-
 def make_sources(
     locations: Sequence[str], request: FineTuningRequest, warn: Callable[[str], None]
 ) -> tuple[list[dict[str, Any]], bool]:

@@ -10,9 +10,10 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from lmray.components.adapters.lora import Lora
 from lmray.errors import ArtifactError
 from lmray.inference.engines._native import decoder
-from lmray.models.architectures import ARCHITECTURES, get_architecture, list_model_types, render_support_matrix
+from lmray.models.architectures import ARCHITECTURES, get_architecture, list_model_types
 from lmray.models.exporting.gguf_writer import check_architecture
 from lmray.models.kernels import fused, liger
+from tests.architecture.support_matrix import render_support_matrix
 
 SMALL = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "pad_token_id": 0}
 SMALL |= {"num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8}

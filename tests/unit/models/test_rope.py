@@ -24,12 +24,12 @@ from lmray.models.exporting.export import export
 from lmray.models.loading.load import load_model
 from lmray.models.rope import RopeScaling, check_positions, check_same_scaling, get_max_positions
 from lmray.models.spec import ModelSpec
-from lmray.serve.prepare import prepare_endpoint
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_config, tiny_model_folder
 from lmray.train.planning.plan import make_plan
+from tests.support.serving import prepare_endpoint
 
 POSITIONS, FACTOR = 64, 4.0
 TYPES = {

@@ -10,12 +10,12 @@ from lmray.job import ServeJob
 from lmray.models.loading.source import find_model
 from lmray.models.loading.tokenizer import load_tokenizer
 from lmray.serve.plan import check_out
-from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.start import download_model
 from lmray.serve.tokenizer_files import check_out_tokenizer
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
+from tests.support.serving import prepare_endpoint
 from tests.unit.models.hub import standing_in
 
 

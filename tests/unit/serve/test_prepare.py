@@ -19,11 +19,12 @@ from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load
 from lmray.models.loading.source import find_model
 from lmray.serve.access import check_port
 from lmray.serve.plan import PlannedDraft, check_out, check_out_engine
-from lmray.serve.prepare import prepare_endpoint, prepare_models
+from lmray.serve.prepare import prepare_models
 from lmray.serve.summary import describe_model
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from tests.support.serving import prepare_endpoint
 
 
 @pytest.fixture(scope="module")

@@ -12,12 +12,13 @@ from lmray.api.runner.checks import check_serve
 from lmray.config import Document
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import ServeJob, decode_job, load
-from lmray.serve.prepare import prepare_endpoint, prepare_models
+from lmray.serve.prepare import prepare_models
 from lmray.serve.summary import describe_total
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
+from tests.support.serving import prepare_endpoint
 
 A, B = ({"name": name, "model": {"source": name}} for name in "ab")
 FAQ = {"adapters": [{"artifact": "faq"}]}
@@ -84,8 +85,6 @@ def test_each_model_has_the_plan_that_it_would_have_alone(job):
     assert [(plan.model_name, plan.min_replicas) for plan in plans.values()] == [("a", 1), ("b", 0)]
     assert plans["a"].digest != plans["b"].digest
     assert plans["a"] == prepare_endpoint(job.split()["a"])
-    with pytest.raises(ConfigError, match="prepare_models"):
-        prepare_endpoint(job)
     with pytest.raises(ArtifactError, match=r"models\.1 \(`b`\): artifact `faq`: unknown name"):
         prepare_models(job.changed({"models.1.adapters": FAQ["adapters"]}))
 

@@ -22,7 +22,6 @@ from lmray.models.loading.load import load_model
 from lmray.models.vision.processor import NUMPY_PROCESSORS
 from lmray.scheduling.resources import torch_process
 from lmray.serve.plan import should_hide_torch
-from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.start import prepare_launch
 from lmray.store.storage.cache_use import list_in_use, mark_in_use
 from lmray.store.storage.files import write_json
@@ -30,6 +29,7 @@ from lmray.testing.families import PROCESSORS, make_image_bytes, tiny_family_fol
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.pooling_models import save_model
+from tests.support.serving import prepare_endpoint
 from tests.unit.inference.engines import vllm_command
 from tests.unit.inference.engines.families import make_image, make_inputs, make_request
 from tests.unit.inference.engines.llama_server import find_llama_cpp

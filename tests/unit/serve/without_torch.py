@@ -49,11 +49,13 @@ def ask_gateways(cases):
     """The prompts that the replicas get. Each case is a plan, a route and a body."""
     if should_hide_torch([plan for plan, _, _ in cases]):
         hide_torch_from_transformers()
-    build_app = import_module("lmray.teams.app").build_gateway_app
+    build_app = import_module("lmray.teams.app").build_endpoint_app
+    model_replicas = import_module("lmray.serve.http.build").ModelReplicas
 
     replicas = Replicas()
     for plan, route, body in cases:
-        app = build_app(plan, replicas, dict.fromkeys(plan.merged, replicas), max_length=8192, max_concurrent=1)
+        merged = dict.fromkeys(plan.merged, replicas)
+        app = build_app([model_replicas(plan, replicas, merged, max_length=8192, max_concurrent=1)])
         response = TestClient(app).post(route, json={"model": plan.model_name} | body)
         assert response.status_code == 200, (plan.model_name, response.text)
     return replicas.prompts

@@ -12,7 +12,7 @@ import pytest
 import lmray
 from lmray.inference.engines._vllm.defaults import Gpu
 from lmray.job import ServeJob
-from lmray.models.default_models import FULL_STATE_FACTOR, GIB, MAX_PLANNED_TOKENS, TEXT_MODELS, VISION_MODELS
+from lmray.models.default_models import FULL_STATE_FACTOR, GIB, TEXT_MODELS, VISION_MODELS
 from lmray.models.loading.load import load_empty_model
 from lmray.models.loading.source import find_model
 from lmray.scheduling.resources.hardware import Machine
@@ -26,6 +26,9 @@ from tests.unit.models.hub import standing_in
 from tests.unit.train.test_large_configs import publish
 
 pytestmark = pytest.mark.slow
+
+MAX_PLANNED_TOKENS = 4096
+"""The length of the rows for which `lmray.models.default_models` promises that its models fit."""
 
 
 @pytest.mark.parametrize("model", [*TEXT_MODELS, *VISION_MODELS], ids=lambda model: model.source)

@@ -26,7 +26,8 @@ from transformers import (
 from lmray.components.pruning.structure import find_structure
 from lmray.errors import ArtifactError
 from lmray.models.exporting.export import export
-from lmray.models.exporting.gguf_writer import interleave_rope_rows, write_gguf
+from lmray.models.exporting.gguf_writer import write_gguf
+from lmray.models.gguf_layout import interleave_rope_rows
 from lmray.models.loading.source import find_model
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store

@@ -23,13 +23,13 @@ from lmray.models.loading.source import find_model
 from lmray.models.shape import read_shape
 from lmray.scheduling.resources import disk
 from lmray.serve.plan import check_out
-from lmray.serve.prepare import prepare_endpoint
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import sha256_file, sha256_json
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
+from tests.support.serving import prepare_endpoint
 from tests.unit.models.hub import standing_in
 
 REPO = "acme/sharded"

@@ -9,10 +9,10 @@ from lmray.errors import ArtifactError
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_tokenizer
 from lmray.serve.plan import check_out
-from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import free_port
 from tests.support.base_model import base_model_folder
+from tests.support.serving import prepare_endpoint
 from tests.unit.serve.fakes import FakeBackend
 
 

@@ -15,7 +15,7 @@ import pytest
 from lmray.errors import RemoteError
 from lmray.serve.http import build
 from lmray.serve.http.quotas import RateLimiters
-from lmray.teams.app import build_gateway_app
+from tests.support.serving import build_gateway_app
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_middleware import api_key, metrics

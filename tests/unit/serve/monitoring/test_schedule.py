@@ -15,11 +15,12 @@ from lmray.evaluate.recheck import check_regressions, resolve_versions
 from lmray.job import EvaluateJob, ServeJob
 from lmray.serve.monitoring import schedule as module
 from lmray.serve.monitoring.schedule import RETRY_S, EvaluationScheduler
-from lmray.serve.prepare import check_evaluations, prepare_endpoint
+from lmray.serve.prepare import check_evaluations
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.evaluations import Evaluations
 from lmray.store.storage.store import open_store
 from lmray.testing.waiting import wait_until
+from tests.support.serving import prepare_endpoint
 from tests.unit.serve.stored_jobs import evaluated_job, keep_version
 
 pytestmark = pytest.mark.integration

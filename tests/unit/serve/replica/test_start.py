@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from lmray.job import ServeJob
-from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.start import start_engine
+from tests.support.serving import prepare_endpoint
 
 
 def test_best_available_starts_the_engine_that_the_plan_chose(tiny_model):

@@ -15,7 +15,7 @@ from lmray.teams.console import preview, team_routes
 from lmray.teams.console.preview import preview_file
 from lmray.teams.console.sheet import list_prompts
 from lmray.teams.fine_tuning.request import FineTuningRequest
-from lmray.teams.programs.sources import make_source
+from lmray.teams.programs.sources import make_sources
 from tests.public_tables import Table
 from tests.unit.teams.console.endpoints import HOSTILE, make_tickets, make_workbook
 
@@ -66,7 +66,7 @@ def test_a_cover_sheet_is_doubted_by_the_command_the_console_and_the_api(tmp_pat
     with pytest.raises(DataError) as command:
         inspect_source(str(path))
     with pytest.raises(DataError) as api:
-        make_source(str(path), FineTuningRequest(model="m", training_file="file-1"))
+        make_sources([str(path)], FineTuningRequest(model="m", training_file="file-1"), lambda warning: None)
     assert doubt in command.value.found and doubt in api.value.found
     assert "`tickets`" in api.value.hint and '{"sheet": ' in api.value.hint
     assert preview_file(path, "a.xlsx", "front")["doubt"] is None
@@ -75,7 +75,7 @@ def test_a_cover_sheet_is_doubted_by_the_command_the_console_and_the_api(tmp_pat
 def test_the_console_and_the_api_warn_of_a_label_that_is_passed_over(tmp_path):
     path = Table("", "text=text, category=a|b, team=c|d").write(tmp_path)
     warnings = []
-    make_source(str(path), FineTuningRequest(model="m", training_file="file-1"), warnings.append)
+    make_sources([str(path)], FineTuningRequest(model="m", training_file="file-1"), warnings.append)
     warning = preview_file(path, "a.jsonl")["warning"]
     assert "`team`" in warning and warning in warnings
 
