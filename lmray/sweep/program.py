@@ -34,7 +34,7 @@ from lmray.store.metrics.display import display_polled
 from lmray.store.metrics.names import ANSWER_SHARES
 from lmray.store.metrics.progress_state import EtaEstimator, ProgressState
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.runs.results import read_result
+from lmray.store.runs.results import read_result, write_result
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import write_json
 from lmray.store.storage.retry import Retry
@@ -304,7 +304,7 @@ def _finalize(
             details.setdefault("warnings", []).append(f"{found}; with a larger budget, the sweep continues.")
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:  # this file marks the sweep as finished, so it comes last
-        write_json(folder / RESULT_FILE, result.to_json())
+        write_result(folder, result.to_json())
     return result
 
 
@@ -365,7 +365,7 @@ def _finalize_curve(job: SweepJob, folder: Path, stop_reason: StopReason | None,
     write_curve(folder, job.name, details["curve"])
 
     result = Result("succeeded", str(folder), None, metrics, time.monotonic() - started, details)
-    write_json(folder / RESULT_FILE, result.to_json())
+    write_result(folder, result.to_json())
     return result
 
 

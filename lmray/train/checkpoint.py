@@ -20,8 +20,7 @@ from safetensors.torch import load_file
 
 from lmray.components.adapters.base import Adapter
 from lmray.components.sharding._state import METADATA
-from lmray.components.sharding.base import ParallelModel
-from lmray.components.sharding.base import RetryingWrite as RetryingWrite
+from lmray.components.sharding.base import ParallelModel, RetryingWrite
 from lmray.context import RunContext
 from lmray.errors import ArtifactError, CheckpointError, LmrayError
 from lmray.models.loading.weight_files import ModelWriter

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from lmray.common.heartbeat import HEARTBEAT
 from lmray.components.schedules.base import compute_learning_rate
+from lmray.components.sharding.base import RetryingWrite
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainJob
@@ -27,7 +28,6 @@ from lmray.scheduling.resources.peak_flops import get_peak_flops
 from lmray.store.metrics.names import get_metric
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl, TrainerState
 from lmray.train.checkpoint import (
-    RetryingWrite,
     get_rng_state,
     load_checkpoint,
     save_checkpoint,
