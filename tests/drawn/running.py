@@ -18,14 +18,13 @@ from lmray.context import Result
 from lmray.job import TrainJob
 from lmray.programs import open_local_context, run_program
 from lmray.serve.plan import ServePlan
-from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
 from lmray.serve.scaffold import scaffold_serve_job
 from lmray.store.runs.storage import open_run_storage
-from lmray.teams.app import build_gateway_app
 from lmray.train.callbacks.base import TrainerCallback, TrainerState
 from tests.support.ranks import run_ranks
+from tests.support.serving import build_gateway_app, prepare_endpoint
 from tests.support.torchrun import torchrun_context
 
 
