@@ -60,7 +60,7 @@ def can_run_in_driver(tree: Mapping[str, object]) -> bool:
     evaluate = tree.get("evaluate") if kind == "evaluate" else None
     has_engine = isinstance(evaluate, Mapping) and evaluate.get("engine") is not None
     hides_gpus = has_gpus and (has_engine or not resources.get("gpus_per_worker"))
-    ray_fields = ("rollout_workers", "answer_workers", "accelerator_type", "label_selector")
+    ray_fields = ("rollout_workers", "accelerator_type", "label_selector")
     needs_ray = any(resources.get(name) for name in ray_fields)
     return _is_local(kind, num_workers, needs_ray) and not hides_gpus
 

@@ -33,7 +33,7 @@ def job(tiny_model, tiny_data, tmp_path):
         size = {
             "train__per_device_train_batch_size": 8,
             "resources__cpus_per_worker": 1,
-            "resources__answer_workers": 1,
+            "resources__rollout_workers": 1,
         }
         settings = {"method": {**METHOD, "rewards": rewards}, **size, **changes}
         return tiny_job(tiny_model, tiny_data, tmp_path / "store", name=name, **settings)
@@ -56,7 +56,7 @@ def vowels(completions, prompts):
 
 @pytest.mark.slow  # tests/unit/train covers it without Ray and without a death
 def test_rollout_workers_match_local_rollouts_and_may_die(ray_cluster, job, tmp_path):
-    remote, local = job("apart"), job("alone", resources__answer_workers=0)
+    remote, local = job("apart"), job("alone", resources__rollout_workers=0)
     run_here(local, tmp_path / "scratch")
     marker = Path(os.environ["LMRAY_STORE"], "end-it")
     marker.parent.mkdir(parents=True, exist_ok=True)
@@ -69,13 +69,13 @@ def test_rollout_workers_match_local_rollouts_and_may_die(ray_cluster, job, tmp_
 
 def test_rollout_workers_that_do_not_fit_or_apply_are_refused(ray_cluster, job):
     with pytest.raises(CapacityError, match=r"rollout_workers: 8 .* 1 training"):
-        train(job("many", resources__answer_workers=8), progress=False)
+        train(job("many", resources__rollout_workers=8), progress=False)
     with pytest.raises(ConfigError, match=r"online method.*`sft`"):
         job("none", method="sft")
     with pytest.raises(ConfigError, match="sent adapters"):
         job("whole", adapter="full")
     with pytest.raises(ConfigError, match="`vllm` needs its own workers"):
-        job("vllm", method__engine="vllm", resources__answer_workers=0)
+        job("vllm", method__engine="vllm", resources__rollout_workers=0)
 
 
 class FlakySampler:
