@@ -16,6 +16,8 @@ from lmray.errors import ArtifactError
 from lmray.launcher.records import get_record_name
 from lmray.launcher.state import JobFiles, JobRecord
 from lmray.store.storage.files import sha256_file, to_json, write_atomic
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.job_records import upgrade_job_manifest
 
 if TYPE_CHECKING:
     from lmray.job import Job
@@ -62,7 +64,7 @@ def save_job_files(store: Store, record: JobRecord, job_files: JobFiles) -> None
     manifest = {"files": digests, "folder": job_files.folder, "runtime_env": job_files.runtime_env}
 
     # The manifest comes first, so that `lmray gc` never meets content that nothing refers to. The job file comes last.
-    store.put(f"{prefix}/{MANIFEST_FILE}", to_json(manifest).encode())
+    store.put(f"{prefix}/{MANIFEST_FILE}", to_json(with_format(manifest)).encode())
 
     def save(digest: str, content: Path | bytes) -> None:
         if store.stamp(_get_input_key(digest)) is None:
@@ -116,11 +118,13 @@ def find_inputs(store: Store, record: JobRecord) -> dict[str, str]:
 
 
 def _read_manifest(store: Store, record: JobRecord) -> dict[str, Any] | None:
-    """Returns the job's parsed `files.json`, or None if that file is missing or corrupt."""
+    """Returns the job's parsed `files.json`, or None if that file is missing or corrupt. Raises ArtifactError
+    for an unknown format."""
+    key = f"{get_files_prefix(record)}/{MANIFEST_FILE}"
     try:
-        tree = json.loads(store.get(f"{get_files_prefix(record)}/{MANIFEST_FILE}") or b"")
+        tree = upgrade_job_manifest(json.loads(store.get(key) or b""), f"{store.location}/{key}")
         return {"files": dict(tree["files"]), "folder": str(tree["folder"]), "runtime_env": dict(tree["runtime_env"])}
-    except (ValueError, TypeError, KeyError):
+    except (ValueError, TypeError, KeyError, AttributeError):
         return None
 
 

@@ -52,7 +52,6 @@ from lmray.launcher.resumption import (
     was_stopped,
 )
 from lmray.launcher.state import JobFiles, JobRecord
-from lmray.launcher.stop_deadline import MIN_STOP_WAIT_S, STOP_WAIT_VARIABLE
 from lmray.on_ray.environment import make_package_environment
 from lmray.on_ray.jobs.client import connect, convert_api_errors, query_dashboard, start_job
 from lmray.on_ray.jobs.queue import RETRIES_KEY
@@ -382,8 +381,6 @@ def _make_submission(
             (folder / name).unlink()
 
     variables = RUN_VARIABLES | _drop_withheld(environment.get("env_vars", {}))
-    if variables[STOP_WAIT_VARIABLE] == str(MIN_STOP_WAIT_S):  # from an earlier release, and too short for a large save
-        variables[STOP_WAIT_VARIABLE] = RUN_VARIABLES[STOP_WAIT_VARIABLE]
     variables[ACTOR_VARIABLE] = record.owner
     variables["LMRAY_STORE"] = store.location  # its checkpoints are there, whatever this cluster's default is
 

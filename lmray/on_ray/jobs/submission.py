@@ -21,7 +21,7 @@ from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 import lmray
 from lmray.common.logs import get_logger
 from lmray.components.trackers.mlflow import warn_of_local_uri
-from lmray.config.decode import dump, dump_for_hash
+from lmray.config.decode import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, decode_remote_error, did_you_mean
 from lmray.launcher.command_line import COMMAND_KEY, SUBMITTING
@@ -345,7 +345,7 @@ def _fetch_names(client: JobSubmissionClient, infos: Sequence[JobDetails]) -> di
 def submission_stem(job: Job) -> str:
     """The id of the job's first submission: ASCII, from its name and content."""
     slug = re.sub(r"[^A-Za-z0-9.\-]+", "-", job.name).strip("-.")[:40] or job.kind
-    return f"{slug}-{sha256_json(dump_for_hash(job))[:10]}"
+    return f"{slug}-{sha256_json(dump(job))[:10]}"
 
 
 def _make_metadata(job: Job, retries: int) -> dict[str, str]:

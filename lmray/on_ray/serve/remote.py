@@ -11,13 +11,12 @@ from textwrap import indent
 from typing import Any
 from urllib.parse import urlsplit
 
-import yaml
 from ray.job_submission import JobSubmissionClient
 
 from lmray.common.logs import get_logger
-from lmray.config import dump
 from lmray.errors import ConfigError, LmrayError, RemoteError, did_you_mean
 from lmray.job import ServeJob
+from lmray.launcher.input_files import format_job
 from lmray.launcher.job_files import JOB_FILE
 from lmray.on_ray import serve_state
 from lmray.on_ray.cluster_state import JOBS_PATH, add_published_metadata
@@ -166,7 +165,7 @@ def _send_action(
     arguments = ["endpoints", "control", "--", action, name]
     files = {}
     if job is not None:
-        files[JOB_FILE] = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False).encode()
+        files[JOB_FILE] = format_job(job).encode()
     call_command(arguments, address, show=logger.debug, files=files, on_poll=on_poll)
 
 

@@ -133,7 +133,7 @@ def test_a_job_comes_back_as_it_was_submitted(world, capsys):
     assert "HF_TOKEN" not in job.env["env_vars"] and "HF_TOKEN" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("stored_s", "resumed_s"), [(None, MAX_STOP_WAIT_S), (120, MAX_STOP_WAIT_S), (900, 900)])
+@pytest.mark.parametrize(("stored_s", "resumed_s"), [(None, MAX_STOP_WAIT_S), (120, 120)])
 def test_a_resumed_job_gets_the_time_to_save_unless_its_user_chose_one(world, stored_s, resumed_s):
     variables = {} if stored_s is None else {STOP_WAIT_VARIABLE: str(stored_s)}
     world.add("large", JobFiles("kind: train", runtime_env={"env_vars": variables}))
