@@ -1,7 +1,7 @@
 """Converts a LoRA adapter to a GGUF file, which llama.cpp applies to a GGUF file of the base model (`--lora`).
 
 GGUF has one alpha for all layers, so each layer's scale is folded into its B, and alpha is 0, which means no scaling.
-Only `convert_adapter` imports torch: a replica converts the adapters that it loads.
+Nothing here imports torch: a replica converts the adapters that it loads.
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ from lmray.models.loading.adapter_folder import BaseLayout, NeedsMergeError, che
 from lmray.models.lora_format import PREFIX, get_scale
 
 if TYPE_CHECKING:
-    import torch
-
     from lmray.models.types import HFModel
 
 ADAPTER_TYPES = ("f32", "f16", "bf16")
@@ -57,16 +55,10 @@ def describe_gguf_base(model: HFModel | GgufBase) -> GgufBase:
     )
 
 
-def convert_adapter(folder: Path, model: HFModel | GgufBase) -> dict[str, torch.Tensor]:
+def convert_adapter(folder: Path, model: HFModel | GgufBase) -> dict[str, np.ndarray]:
     """The factors of the PEFT adapter in `folder` under their GGUF names. `model` is its base, or that one's
     `GgufBase`. Raises ArtifactError for all but plain LoRA on linear layers."""
-    import torch
-
-    factors = _convert_factors(folder, describe_gguf_base(model))
-    return {name: torch.tensor(values) for name, values in factors.items()}
-
-
-def _convert_factors(folder: Path, base: GgufBase) -> dict[str, np.ndarray]:
+    base = describe_gguf_base(model)
     try:
         adapter = check_adapter_folder(folder, base.layout)
     except NeedsMergeError as error:
@@ -94,7 +86,7 @@ def _convert_factors(folder: Path, base: GgufBase) -> dict[str, np.ndarray]:
 def write_gguf_adapter(folder: Path, model: HFModel | GgufBase, target: Path, *, name: str, type: str = "f32") -> None:
     """Writes the adapter in `folder` to the file `target`, in one of ADAPTER_TYPES. Raises as `convert_adapter`."""
     base = describe_gguf_base(model)
-    tensors = _convert_factors(folder, base)
+    tensors = convert_adapter(folder, base)
     writer = GGUFWriter(target, str(get_architecture(base.model_type).gguf))
     writer.add_name(name)
     writer.add_type(gguf.GGUFType.ADAPTER)

@@ -9,7 +9,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from lmray.serve.http.origin import find_foreign_header, make_foreign_error
 
 GUARDED_PATHS = ("/console", "/v1/files", "/v1/uploads", "/v1/fine_tuning", "/v1/batches")
-"""Inference routes are not among them: released clients reach those through proxies, under any name. The gateway
+"""Inference routes are not among them: apps reach those through proxies, under any name. The gateway
 guards only the fine-tuned models there, which have learned the files."""
 
 
