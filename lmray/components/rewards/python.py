@@ -15,8 +15,7 @@ from typing import Annotated, Any
 from pydantic import field_validator
 
 from lmray.components.rewards.base import Reward, RewardFn, RewardInput
-from lmray.config import OmitDefaultFromRunKey
-from lmray.config.annotations import HoldsCode
+from lmray.config.annotations import HoldsCode, OmitFromRunKey
 from lmray.data.base import Example
 from lmray.data.chat.contents import IMAGE_MARK, list_images, to_content_parts
 from lmray.data.chat.turn_weights import strip_weights
@@ -32,9 +31,9 @@ class Python(Reward):
     parameters: `prompts`, `completions`, `completion_ids`, `final_answers` (completions without reasoning content),
     `expected` (the dataset's answers), `images` (each prompt's, as Pillow images), `environments` and any dataset
     column. It returns a number for each completion, or None if it does not apply."""
-    conversational: Annotated[bool | None, OmitDefaultFromRunKey()] = None
+    conversational: Annotated[bool | None, OmitFromRunKey()] = None
     """Conversational format: pass prompts and completions as lists of messages instead of strings. Default: as in TRL,
-    if the column `prompt` holds messages, unless the function treats them as strings."""
+    if the column `prompt` holds messages."""
 
     @field_validator("function")
     @classmethod
@@ -61,7 +60,7 @@ class Python(Reward):
 
     def score_episode(self, completion: RewardInput, environment: object) -> float | Awaitable[float | None] | None:
         function = self._import_function()
-        arguments = _select_arguments(function, [completion], None if self.conversational is False else list)
+        arguments = _select_arguments(function, [completion], self.conversational is not False)
         result = function(**arguments | {"environments": [environment]})
         return _await_only(result) if inspect.isawaitable(result) else _get_only(result)
 
@@ -101,31 +100,11 @@ class _FunctionScorer:
         self._runner = asyncio.Runner()  # one event loop for all calls: async clients are bound to theirs
 
     def __call__(self, completions: Sequence[RewardInput]) -> list[float]:
-        if self._conversational is None and completions[0].messages:
-            self._conversational = True
-        if self._conversational is None and not isinstance(completions[0].example.columns.get("prompt"), list):
-            self._conversational = False
-        if self._conversational is not None:
-            return self._call(completions, list if self._conversational else None)
-        # Earlier releases always passed texts, and functions written for them keep getting texts.
-        uses = set[str]()
-        failure = None
-        try:
-            rewards = self._call(completions, _make_watched_list(uses))
-            if uses != {"text"}:
-                self._conversational = True
-                return rewards
-        except ConfigError as error:
-            failure = error
-        try:
-            rewards = self._call(completions, None)
-            self._conversational = False
-        except ConfigError as error:
-            raise failure or error from None
-        return rewards
+        if self._conversational is None:
+            first = completions[0]
+            self._conversational = bool(first.messages) or isinstance(first.example.columns.get("prompt"), list)
 
-    def _call(self, completions: Sequence[RewardInput], messages: type[list] | None) -> list[float]:
-        arguments = _select_arguments(self._function, completions, messages)
+        arguments = _select_arguments(self._function, completions, self._conversational)
         try:
             result = self._function(**arguments)
             result = self._runner.run(_await(result)) if inspect.isawaitable(result) else result
@@ -144,10 +123,10 @@ class _FunctionScorer:
 
 
 def _select_arguments(
-    function: Callable[..., Any], completions: Sequence[RewardInput], messages: type[list] | None
+    function: Callable[..., Any], completions: Sequence[RewardInput], is_conversational: bool
 ) -> dict[str, list[Any]]:
     """The arguments that `function` takes."""
-    arguments = _make_arguments(completions, messages)
+    arguments = _make_arguments(completions, is_conversational)
     parameters = inspect.signature(function).parameters
     images = [list_images(item.example.prompt) for item in completions]
     if "images" in parameters and (any(images) or "images" not in arguments):
@@ -158,18 +137,18 @@ def _select_arguments(
     return {name: arguments[name] for name in parameters if name in arguments}
 
 
-def _make_arguments(completions: Sequence[RewardInput], messages: type[list] | None) -> dict[str, list[Any]]:
-    """All arguments of a reward function. `messages`: the list type of a conversation; None for strings."""
+def _make_arguments(completions: Sequence[RewardInput], is_conversational: bool) -> dict[str, list[Any]]:
+    """All arguments of a reward function, with prompts and completions as messages or as strings."""
     columns = {name for item in completions for name in item.example.columns}
     arguments: dict[str, Any] = {name: [item.example.columns.get(name) for item in completions] for name in columns}
-    if messages is None:
+    if not is_conversational:
         arguments["prompts"] = [
             item.example.prompt[-1]["content"].replace(IMAGE_MARK, "<image>") for item in completions
         ]
         arguments["completions"] = [item.text for item in completions]
     else:
-        arguments["prompts"] = [messages(map(_to_message, strip_weights(item.example.prompt))) for item in completions]
-        arguments["completions"] = [messages(_list_messages(item)) for item in completions]
+        arguments["prompts"] = [list(map(_to_message, strip_weights(item.example.prompt))) for item in completions]
+        arguments["completions"] = [_list_messages(item) for item in completions]
     arguments["completion_ids"] = [list(item.token_ids) for item in completions]
     arguments["final_answers"] = [item.final_answer for item in completions]
     return arguments | {"expected": [item.example.completion for item in completions]}
@@ -181,20 +160,6 @@ def _list_messages(item: RewardInput) -> list[dict[str, Any]]:
 
 def _to_message(turn: dict[str, Any]) -> dict[str, Any]:
     return to_content_parts(turn) if turn.get("images") else dict(turn)
-
-
-def _make_watched_list(uses: set[str]) -> type[list]:
-    """A list type that records in `uses` whether it is read as `messages`, or in a way that also suits a `text`."""
-
-    def watch(name: str, use: str) -> Callable[..., Any]:
-        def method(self: list, *arguments: object) -> Any:
-            uses.add(use)
-            return getattr(list, name)(self, *arguments)
-
-        return method
-
-    methods = {name: watch(name, "text") for name in ("__len__", "__contains__", "__eq__", "__ne__", "count")}
-    return type("Messages", (list,), methods | {name: watch(name, "messages") for name in ("__getitem__", "__iter__")})
 
 
 async def _await(result: Awaitable[Any]) -> Any:

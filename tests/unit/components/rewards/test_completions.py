@@ -53,20 +53,8 @@ async def from_ids(completion_ids, **kwargs):
     return [float(ids == [7, 2]) for ids in completion_ids]
 
 
-def text_contains(completions):
-    return [float("42" in completion) for completion in completions]
-
-
-def text_length(completions):
-    return [float(len(completion) == 2) for completion in completions]
-
-
 def text_pattern(completions):
     return [float(bool(re.search(r"\d", completion))) for completion in completions]
-
-
-def text_equals(completions, expected):
-    return [float(completion == wanted) for completion, wanted in zip(completions, expected, strict=True)]
 
 
 def broken(completions):
@@ -74,11 +62,11 @@ def broken(completions):
 
 
 @pytest.mark.parametrize(
-    "function",
-    [from_messages, guarded, from_ids, text_contains, text_length, text_pattern, text_equals],
+    ("function", "conversational"), [(from_messages, None), (guarded, None), (from_ids, None), (text_pattern, False)]
 )
-def test_trl_style_and_string_functions_run_unchanged(function):
-    score = Python(function=f"{__name__}:{function.__name__}").make_scorer(storage=None, device="cpu")
+def test_a_function_gets_messages_as_in_trl_or_strings_if_it_asks(function, conversational):
+    reward = Python(function=f"{__name__}:{function.__name__}", conversational=conversational)
+    score = reward.make_scorer(storage=None, device="cpu")
     assert score(COMPLETIONS) == score(COMPLETIONS) == [1.0, 0.0]
 
 
