@@ -42,10 +42,10 @@ def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
 
 def run_on_one_rank(job: Job) -> Result:
     """Runs or resumes `job`, with the cores and the GPU that it asks for."""
-    from lmray.job.inputs import keep_resolved_versions
+    from lmray.job.inputs import resume_job
     from lmray.scheduling.resources.hardware import get_local_machine
 
-    job = keep_resolved_versions(job)
+    job = resume_job(job)
     if job.has_auto_gpus:
         job = job.resolve_gpus(Cluster((NodeSpec(cpus=1, gpus=get_local_machine().gpus),)))
     with open_local_context(job) as context:

@@ -89,19 +89,18 @@ def show(
         return
     from lmray.config import dump
     from lmray.config.plugins import REFERENCE, load_components, load_reference
-    from lmray.config.tree import to_yaml_names
     from lmray.job import load
 
     if what in TYPES or (re.fullmatch(REFERENCE, what) and not Path(what).exists()):
         with clean_stdout(True):
             classes = load_components(TYPES[what]) if what in TYPES else {what: load_reference(what)}
-        described = {name: _describe(cls, with_old_names=as_json) for name, cls in classes.items()}
+        described = {name: _describe(cls) for name, cls in classes.items()}
         emit({"family": what, "members": described}, _format_components(described) or "none installed", as_json=as_json)
         return
     with clean_stdout(True):  # a plug-in may print when it is imported
         job = load(what, *(overrides or ()))
     tree = dump(job)
-    emit(tree, _format_graph(job) + format_yaml(to_yaml_names(tree)), as_json=as_json)
+    emit(tree, _format_graph(job) + format_yaml(tree), as_json=as_json)
 
 
 def _format_graph(job: Any) -> str:
@@ -115,7 +114,7 @@ def _format_graph(job: Any) -> str:
 
 
 def _show_models(as_json: bool) -> None:
-    """Prints the default model. The JSON also lists the short names of earlier releases, which stored runs use."""
+    """Prints the default model. The JSON also lists the short names of models that stored versions use."""
     from lmray.cli.new import DEFAULT_MODEL
     from lmray.models.builtin import BUILTIN_MODELS
     from lmray.models.default_models import TEXT_MODELS
@@ -169,18 +168,15 @@ def _allow_file(step: dict[str, Any]) -> None:
     step["changes"] = {"type": "object", "description": text}
 
 
-def _describe(cls: type[BaseModel], *, with_old_names: bool) -> dict[str, Any]:
-    """Summary and fields of a component. `with_old_names` also lists renamed fields under their former key."""
+def _describe(cls: type[BaseModel]) -> dict[str, Any]:
+    """Summary and fields of a component."""
     from lmray.config.field_docs import read_field_docs
 
     fields = {}
     strings = read_field_docs(cls)
     for name, field in cls.model_fields.items():
         default = None if field.is_required() else field.get_default(call_default_factory=True)
-        entry = {"type": _format_type(field.annotation), "default": default, "help": strings.get(name, "")}
-        fields[name] = entry
-        if with_old_names:
-            fields[field.serialization_alias or name] = entry
+        fields[name] = {"type": _format_type(field.annotation), "default": default, "help": strings.get(name, "")}
     return {"help": (cls.__doc__ or "").strip().split("\n")[0], "fields": fields}
 
 

@@ -1,8 +1,8 @@
 """Job files: reading YAML with line numbers, and decoding it into frozen objects, reporting all problems at once."""
 
-from lmray.config.annotations import HoldsPath, OmitDefaultFromRunKey, OmitFromRunKey, dump_for_run_key
-from lmray.config.base import Component, ComponentConfig, Config, Name, RenamedFields, is_name, validate_name
-from lmray.config.decode import decode, dump, with_overrides
+from lmray.config.annotations import HoldsPath, OmitFromRunKey, dump_for_run_key
+from lmray.config.base import Component, ComponentConfig, Config, Name, is_name, validate_name
+from lmray.config.decode import decode, dump, dump_written, with_overrides
 from lmray.config.reader import read_document
 from lmray.config.tree import Document, set_value
 
@@ -13,12 +13,11 @@ __all__ = [
     "Document",
     "HoldsPath",
     "Name",
-    "OmitDefaultFromRunKey",
     "OmitFromRunKey",
-    "RenamedFields",
     "decode",
     "dump",
     "dump_for_run_key",
+    "dump_written",
     "is_name",
     "read_document",
     "set_value",

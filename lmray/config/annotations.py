@@ -1,4 +1,4 @@
-"""Field annotations: fields left out of the run key at their default, and fields that hold a path or name code."""
+"""Field annotations: fields that do not affect the result, and fields that hold a path or name code."""
 
 from __future__ import annotations
 
@@ -7,17 +7,12 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from lmray.config.base import Config
-from lmray.config.decode import dump_for_hash
-from lmray.config.tree import STORED_KEYS
+from lmray.config.decode import dump
+from lmray.config.tree import remove_value
 
 
 @dataclass(frozen=True)
-class OmitDefaultFromRunKey:
-    """The field was added after runs were stored without it, so its default is left out of the run key."""
-
-
-@dataclass(frozen=True)
-class OmitFromRunKey(OmitDefaultFromRunKey):
+class OmitFromRunKey:
     """Marks a field, in `Annotated`, that does not affect the result. A run resumes even if the field has changed."""
 
 
@@ -39,39 +34,42 @@ class HoldsCode:
     """Marks a field, in `Annotated`, that names the user's code as `MODULE:NAME`, or holds a tuple of such names."""
 
 
-Mark = TypeVar("Mark", OmitDefaultFromRunKey, HoldsPath, HoldsCode)
+Mark = TypeVar("Mark", OmitFromRunKey, HoldsPath, HoldsCode)
 Place = tuple[str | int, ...]
 
 
-def find_annotated(value: object, kind: type[Mark], place: Place = ()) -> Iterator[tuple[Place, Any, Mark]]:
-    """Key path, value and annotation of every field annotated with `kind`, recursively."""
+def join_place(place: Place) -> str:
+    """The dotted key of `place`."""
+    return ".".join(map(str, place))
+
+
+def walk_fields(value: object, place: Place = ()) -> Iterator[tuple[Place, Config, str]]:
+    """Key path, section and name of every field, recursively. A field comes before the fields within it."""
     if isinstance(value, Config):
-        for name, field in type(value).model_fields.items():
-            if kind is HoldsPath and value.is_name_on_server(name):
-                continue
-            inner = getattr(value, name)
-            yield from (((*place, name), inner, mark) for mark in field.metadata if isinstance(mark, kind))
-            yield from find_annotated(inner, kind, (*place, name))
+        for name in type(value).model_fields:
+            yield (*place, name), value, name
+            yield from walk_fields(getattr(value, name), (*place, name))
     elif isinstance(value, (list, tuple)):
         for index, inner in enumerate(value):
-            yield from find_annotated(inner, kind, (*place, index))
+            yield from walk_fields(inner, (*place, index))
     elif isinstance(value, Mapping):
         for key, inner in value.items():
-            yield from find_annotated(inner, kind, (*place, key))
+            yield from walk_fields(inner, (*place, key))
+
+
+def find_annotated(value: object, kind: type[Mark]) -> Iterator[tuple[Place, Any, Mark]]:
+    """Key path, value and annotation of every field annotated with `kind`, recursively."""
+    for place, section, name in walk_fields(value):
+        if kind is HoldsPath and section.is_name_on_server(name):
+            continue
+        for mark in type(section).model_fields[name].metadata:
+            if isinstance(mark, kind):
+                yield place, getattr(section, name), mark
 
 
 def dump_for_run_key(config: Config) -> dict[str, Any]:
-    """`dump(config)` without the `OmitFromRunKey` fields, and the `OmitDefaultFromRunKey` ones at their default."""
-    tree = dump_for_hash(config)
-    for place, value, mark in reversed([*find_annotated(config, OmitDefaultFromRunKey)]):  # inner fields first
-        holder = config
-        plain = tree
-        for key in place[:-1]:
-            holder = getattr(holder, str(key)) if isinstance(holder, Config) else holder[key]
-            plain = plain[key]  # type: ignore[index]
-        name = str(place[-1])
-        default = type(holder).model_fields[name].get_default(call_default_factory=True)
-        if isinstance(mark, OmitFromRunKey) or value == default:
-            key = name if name in plain else STORED_KEYS.get(name, name)
-            plain.pop(key, None)  # a job's dump has no `priority` at its default
+    """`dump(config)` without the `OmitFromRunKey` fields."""
+    tree = dump(config)
+    for place, _, _ in find_annotated(config, OmitFromRunKey):
+        remove_value(tree, place)
     return tree

@@ -6,19 +6,18 @@ import re
 import typing
 import unicodedata
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, Literal, Self, SupportsIndex
+from typing import Annotated, Any, Literal, SupportsIndex
 
 from pydantic import (
     AfterValidator,
-    AliasGenerator,
     BaseModel,
     BeforeValidator,
     ConfigDict,
     GetJsonSchemaHandler,
+    SerializationInfo,
     ValidationInfo,
     field_validator,
     model_serializer,
-    model_validator,
 )
 from pydantic_core import CoreSchema, PydanticCustomError, PydanticKnownError, core_schema
 
@@ -34,7 +33,6 @@ from lmray.config.plugins import (
     load_components,
     restore_plugin,
 )
-from lmray.config.tree import STORED_KEYS, YAML_NAMES
 from lmray.errors import ConfigError
 
 
@@ -66,51 +64,12 @@ class Config(BaseModel):
         return value
 
 
-class _RenamingMetaclass(type(BaseModel)):
-    """A subclass that declares a stored key redefines the renamed field. Otherwise, its default would be ignored."""
-
-    def __new__(cls, title: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> type:
-        inherited = {name for base in bases for name in getattr(base, "model_fields", ())}
-        for key, name in YAML_NAMES.items():
-            for declared in (namespace, namespace.get("__annotations__", {})):
-                if key in declared and name in inherited:
-                    declared[name] = declared.pop(key)
-        return super().__new__(cls, title, bases, namespace, **options)
-
-
-class RenamedFields(Config, metaclass=_RenamingMetaclass):
-    """A config with a field of STORED_KEYS. It dumps the field under its stored key, and accepts that key too."""
-
-    model_config = ConfigDict(
-        alias_generator=AliasGenerator(serialization_alias=lambda name: STORED_KEYS.get(name, name)),
-        serialize_by_alias=True,
-    )
-
-    @model_validator(mode="before")
-    @classmethod
-    def _rename_keys(cls, value: object) -> object:
-        if not isinstance(value, Mapping):
-            return value
-        for key, name in YAML_NAMES.items():
-            if key in value and name in cls.model_fields:
-                if name in value:
-                    raise ValueError(f"`{name}` and `{key}` are the same setting; hint: remove `{key}`")
-                value = {name if written == key else written: item for written, item in value.items()}
-        return value
-
-    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        return super().model_copy(update=self._rename_keys(update), deep=deep)  # type: ignore[operator]
-
-
 def annotate_schema(schema: dict[str, Any], cls: type) -> None:
-    """Adds the field docstrings of `cls` to its JSON schema as descriptions, and its stored keys as properties."""
+    """Adds the field docstrings of `cls` to its JSON schema as descriptions."""
     properties = schema.get("properties", {})
     for name, text in read_field_docs(cls).items():
         if name in properties:
             properties[name].setdefault("description", text)
-    for name, key in STORED_KEYS.items():
-        if name in properties and issubclass(cls, RenamedFields):
-            properties[key] = {**properties[name], "deprecated": True}
 
 
 def _list_types(annotation: object) -> Iterator[Any]:
@@ -156,6 +115,11 @@ class ClassSelector:
         raise NotImplementedError
 
 
+def dump_member(member: Config, info: SerializationInfo) -> dict[str, Any]:
+    """Serializes a field that a `ClassSelector` annotates, by the class of its value."""
+    return member.model_dump(mode="json", exclude_unset=info.exclude_unset)
+
+
 class Component(ClassSelector):
     """Annotation: the field holds an implementation of `component_type`, written `{name: NAME, ...}` or just `NAME`.
 
@@ -170,7 +134,7 @@ class Component(ClassSelector):
         return core_schema.no_info_plain_validator_function(
             lambda value: self.decode(value, source),
             serialization=core_schema.plain_serializer_function_ser_schema(
-                lambda member: member.model_dump(mode="json"), when_used="always"
+                dump_member, info_arg=True, when_used="always"
             ),
         )
 

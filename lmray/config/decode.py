@@ -14,7 +14,7 @@ from lmray.common.redaction import redact_urls
 from lmray.config.base import ClassSelector, ComponentConfig, Config
 from lmray.config.plugins import allow_loaded_plugins
 from lmray.config.reader import parse_value
-from lmray.config.tree import STORED_KEYS, Document, Path_, get_value, set_value
+from lmray.config.tree import Document, Path_, get_value, set_value
 from lmray.errors import ConfigError, Problem, did_you_mean
 
 T = TypeVar("T", bound=Config)
@@ -25,8 +25,6 @@ BOUNDS = {
     "less_than_equal": ("le", "less than or equal to"),
 }
 """Pydantic's error type -> the bound's attribute in field metadata, and its wording."""
-WITH_ALL_DEFAULTS = "with all defaults"
-"""The serialization context of `dump_for_hash`."""
 
 
 def decode(cls: type[T], document: Document) -> T:
@@ -41,15 +39,32 @@ def decode(cls: type[T], document: Document) -> T:
 
 
 def dump(config: Config) -> dict[str, Any]:
-    """The plain tree of `config`, with JSON types only and every default written out, except those that depend on the
-    device. `decode` inverts it."""
+    """The plain tree of `config`, with JSON types only and every default written out. Only a field that is left to the
+    plan or the device is missing. `decode` gives the same values again, all of which then count as written."""
     return config.model_dump(mode="json")
 
 
-def dump_for_hash(config: Config) -> dict[str, Any]:
-    """`dump` with those defaults too, at the values that they have on a CPU, so that leaving them open does not change
-    a hash. A new field or another default still does, as in the submission id of a serve job."""
-    return config.model_dump(mode="json", context=WITH_ALL_DEFAULTS)
+def dump_written(config: Config) -> dict[str, Any]:
+    """The plain tree of the fields that were set in `config`, like a file that a user has written. `decode` inverts
+    it, so this is the form in which to copy, change or send a job."""
+    return config.model_dump(mode="json", exclude_unset=True)
+
+
+def open_sections(tree: dict[str, Any], config: Config, place: Sequence[str | int]) -> None:
+    """Adds the sections on the way to `place` that `tree`, the written form of `config`, leaves to their defaults. A
+    change at `place` then applies to those defaults."""
+    section: Any = config
+    plain: Any = tree
+    for key in place:
+        if isinstance(section, Config) and key in type(section).model_fields and isinstance(plain, dict):
+            section = getattr(section, str(key))
+            if isinstance(section, Config):
+                plain.setdefault(key, dump_written(section))
+        elif isinstance(section, tuple) and str(key).isdigit() and int(key) < len(section):
+            section = section[int(key)]
+        else:
+            section = section.get(key) if isinstance(section, dict) else None
+        plain = get_value(plain, [str(key)])
 
 
 def with_overrides(document: Document, overrides: Sequence[str]) -> Document:
@@ -73,7 +88,7 @@ def _is_secondary(error: ErrorDetails) -> bool:
 
 
 def _to_problem(cls: type[BaseModel], document: Document, error: ErrorDetails) -> Problem:
-    path = _spell_as_written(document, tuple(error["loc"]))
+    path = tuple(error["loc"])
     where = f"{document.where(path)}: {'.'.join(map(str, path))}" if path else document.source
     context = error.get("ctx") or {}
     if error["type"] == "extra_forbidden":
@@ -96,14 +111,6 @@ def _to_problem(cls: type[BaseModel], document: Document, error: ErrorDetails) -
         ends = _describe_bounds([field.annotation, *field.metadata]) if field else []
         allowed = " and ".join(dict.fromkeys(ends)) or allowed
     return Problem(where, f"found {_format_value(error['input'])}", allowed)
-
-
-def _spell_as_written(document: Document, path: Path_) -> Path_:
-    """`path`, with a renamed field's stored key if the document uses that."""
-    section = get_value(document.tree, [str(key) for key in path[:-1]])
-    if path and isinstance(section, dict) and (key := STORED_KEYS.get(str(path[-1]))) in section:
-        return (*path[:-1], str(key))
-    return path
 
 
 def _describe_bounds(parts: Sequence[Any]) -> list[str]:

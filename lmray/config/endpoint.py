@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import Annotated, Literal
 
-from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer, model_validator
+from pydantic import Field, field_validator, model_validator
 
-from lmray.config.annotations import HoldsPath, OmitDefaultFromRunKey
+from lmray.config.annotations import HoldsPath
 from lmray.config.base import Config
 
 Seconds = Annotated[float, Field(gt=0)]
@@ -33,17 +33,17 @@ class HttpLimits(Config):
     send_timeout_s: Seconds = 60.0
     """Timeout for a client to read a streamed chunk; a slower client is disconnected. A rolling update does not change
     it."""
-    max_images: Annotated[int, Field(ge=0), OmitDefaultFromRunKey()] = 16
+    max_images: Annotated[int, Field(ge=0)] = 16
     """Maximum number of images in a conversation. 0: text only."""
-    max_image_bytes: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 20 * 2**20
+    max_image_bytes: Annotated[int, Field(ge=1)] = 20 * 2**20
     """Maximum size of all image files of a conversation together."""
-    max_image_pixels: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 25_000_000
+    max_image_pixels: Annotated[int, Field(ge=1)] = 25_000_000
     """Maximum width times height of one image."""
-    image_timeout_s: Annotated[Seconds, OmitDefaultFromRunKey()] = 10.0
+    image_timeout_s: Seconds = 10.0
     """Timeout for downloading one image from `http.allowed_image_hosts`."""
-    max_inputs: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 2048
+    max_inputs: Annotated[int, Field(ge=1)] = 2048
     """Maximum number of texts in a request to an embedder, or of documents in one to a reranker."""
-    over_long: Annotated[Literal["error", "truncate"], OmitDefaultFromRunKey()] = "error"
+    over_long: Literal["error", "truncate"] = "error"
     """What becomes of such a text if it exceeds the model's length, and the request does not ask for truncation."""
 
 
@@ -110,11 +110,11 @@ class Http(Config):
     """The address to listen on. `0.0.0.0` accepts requests from other machines."""
     port: Annotated[int, Field(ge=1, le=65535)] = 8000
     """All endpoints of a cluster share one `host` and `port`."""
-    route_prefix: Annotated[str, OmitDefaultFromRunKey()] = "/"
+    route_prefix: str = "/"
     """The path below which the endpoint's routes are, such as `/team-a`. Each endpoint of a cluster has its own."""
-    gateways: Annotated[Gateways, OmitDefaultFromRunKey()] = Gateways()
+    gateways: Gateways = Gateways()
     """Number and placement of the processes that check keys, tokenize and stream."""
-    require_api_key: Annotated[bool, OmitDefaultFromRunKey()] = False
+    require_api_key: bool = False
     """Refuse requests without a key even if the store has none for this endpoint. False: only from the first
     `lmray keys create` on, or with `api_keys_file`."""
     api_keys_file: Annotated[str | None, HoldsPath()] = None
@@ -124,9 +124,9 @@ class Http(Config):
     """File with keys for `/admin`, in the same format. Without any admin key, `/admin` is disabled."""
     page: bool = True
     """Serve a web page at `/` to chat with the models and see the load."""
-    separate_reasoning: Annotated[bool, OmitDefaultFromRunKey()] = False
+    separate_reasoning: bool = False
     """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
-    generation_config: Annotated[GenerationConfigUse, OmitDefaultFromRunKey()] = "auto"
+    generation_config: GenerationConfigUse = "auto"
     """The defaults of sampling parameters that a request omits. `auto`: greedy decoding for a version that records it,
     else those in the base model's `generation_config.json`. `ignore`: OpenAI's, such as a `temperature` of 1."""
     limits: HttpLimits = HttpLimits()
@@ -134,24 +134,14 @@ class Http(Config):
     stream_interval_s: Annotated[float, Field(ge=0.0, le=10.0)] = 0.1
     """Interval at which streamed tokens are coalesced; the first token is sent at once. Each message between the
     endpoint's processes costs 2 to 3 ms of CPU time. 0: token by token."""
-    allowed_image_hosts: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    allowed_image_hosts: tuple[str, ...] = ()
     """Hosts from which the endpoint downloads `image_url`s, each exactly `HOST` or `HOST:PORT`; redirects are not
     followed. Empty: only `data:` URLs."""
-    defaults: Annotated[RequestDefaults, OmitDefaultFromRunKey()] = NO_OVERRIDES
+    defaults: RequestDefaults = NO_OVERRIDES
     """Overrides or turns off the system message and the decoding that a request gets from its version."""
-    refuse_when_starved: Annotated[bool, OmitDefaultFromRunKey()] = False
+    refuse_when_starved: bool = False
     """Answer 503 with `Retry-After` while a model has no replica, nothing on the cluster can give way to one, and no
     node will come. False: its requests wait."""
-
-    @model_serializer(mode="wrap")
-    def _omit_unused_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, object]:
-        """A submission's id is a hash of the dump, and must stay what it was before jobs had these fields."""
-        fields = handler(self)
-        if self.defaults == NO_OVERRIDES:
-            fields.pop("defaults", None)
-        if not self.refuse_when_starved:
-            fields.pop("refuse_when_starved", None)
-        return fields
 
     @field_validator("route_prefix")
     @classmethod
@@ -181,7 +171,7 @@ class Autoscaling(Config):
     """0: scale to zero when idle; the next request waits for a replica to start."""
     max_replicas: Annotated[int, Field(ge=1)] = 1
     """Maximum number of replicas. If it equals `min_replicas`, the endpoint does not autoscale."""
-    target_ttft_s: Annotated[Seconds | None, OmitDefaultFromRunKey()] = None
+    target_ttft_s: Seconds | None = None
     """How long a request may wait for its first token, not counting the prefill of its own prompt. A longer wait adds
     replicas, and a much longer one is refused with a 429. None: that of the preset."""
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -53,14 +54,22 @@ _Loader.add_implicit_resolver(
 )
 
 
-def read_document(path: str | Path) -> Document:
+Convert = Callable[[Document], Document]
+"""Is applied to each file as it is read, before the file is merged with others."""
+
+
+def _keep(document: Document) -> Document:
+    return document
+
+
+def read_document(path: str | Path, convert: Convert = _keep) -> Document:
     """Reads `path` and merges it over its parent, if any. Raises ConfigError if it is unreadable."""
-    return _read(find_job(Path(path), path), children=())
+    return _read(find_job(Path(path), path), (), convert)
 
 
-def extend_document(document: Document) -> Document:
+def extend_document(document: Document, convert: Convert = _keep) -> Document:
     """Merges a job that has no file over its parents, which it names from the working directory."""
-    return _resolve_extends(document, Path("job.yaml"), children=())
+    return _resolve_extends(document, Path("job.yaml"), (), convert)
 
 
 def parse_value(text: str, origin: str) -> Any:
@@ -74,11 +83,12 @@ def parse_value(text: str, origin: str) -> Any:
         raise ConfigError(origin, f"malformed YAML: {reason}", hint="quote it as your shell and YAML need it") from None
 
 
-def _read(path: Path, children: tuple[Path, ...]) -> Document:
+def _read(path: Path, children: tuple[Path, ...], convert: Convert) -> Document:
     text = read_config_text(path)
     if not children:
         check_not_other_tool(text, path)
-    return _resolve_extends(parse_document(text, str(path)), path, (*children, path.resolve()))
+    document = convert(parse_document(text, str(path)))
+    return _resolve_extends(document, path, (*children, path.resolve()), convert)
 
 
 def read_config_text(path: Path) -> str:
@@ -180,11 +190,11 @@ def _construct_scalar(node: yaml.Node, loader: _Loader, where: str) -> Any:
         raise ConfigError(where, f"malformed YAML: the value does not fit its tag `{node.tag}`", hint=CHECK) from None
 
 
-def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...]) -> Document:
+def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...], convert: Convert) -> Document:
     """Resolves `extends:` at the top level, in a nested `job:` and in pipeline steps, where a file name means the same.
     A child's value replaces its parent's, and mappings merge. Then applies each step's `changes:`."""
     for prefix in ((), ("job",), ("fine_tuning", "job")):
-        _merge_parent(document, prefix, path, children)
+        _merge_parent(document, prefix, path, children, convert)
 
     steps = document.tree.get("steps")
     if not isinstance(steps, dict):
@@ -193,12 +203,14 @@ def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...])
         if isinstance(step, dict):
             if isinstance(step.get("job"), str):
                 step["job"] = {"extends": step["job"]}
-            _merge_parent(document, ("steps", name, "job"), path, children)
+            _merge_parent(document, ("steps", name, "job"), path, children, convert)
             document = _apply_changes(document, name)
     return document
 
 
-def _merge_parent(document: Document, prefix: tuple[str, ...], path: Path, children: tuple[Path, ...]) -> None:
+def _merge_parent(
+    document: Document, prefix: tuple[str, ...], path: Path, children: tuple[Path, ...], convert: Convert
+) -> None:
     holder = get_value(document.tree, prefix)
     if not isinstance(holder, dict) or "extends" not in holder:
         return
@@ -208,7 +220,7 @@ def _merge_parent(document: Document, prefix: tuple[str, ...], path: Path, child
         raise ConfigError(document.where((*prefix, "extends")), f"`extends: {parent}` leads back to this file")
     if not parent.is_file():
         raise ConfigError(document.where((*prefix, "extends")), f"`extends` names a file that does not exist: {parent}")
-    base = _read(parent, children)
+    base = _read(parent, children, convert)
     merged = merge(base.tree, holder)
     document.lines = {prefix + where: line for where, line in base.lines.items()} | document.lines
     if prefix:

@@ -9,7 +9,6 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, GetJsonSchemaHandler, field_validator, model_validator
 from pydantic_core import CoreSchema
 
-from lmray.config.annotations import OmitDefaultFromRunKey
 from lmray.config.base import Config, Name
 from lmray.errors import did_you_mean
 
@@ -38,15 +37,15 @@ class Space(Config):
     """A float, uniform between the two."""
     loguniform: tuple[float, float] | None = None
     """A float, log-uniform between the two; for learning rates."""
-    integer: Annotated[tuple[int, int] | None, OmitDefaultFromRunKey()] = None
+    integer: tuple[int, int] | None = None
     """An integer, uniform between the two."""
-    loginteger: Annotated[tuple[int, int] | None, OmitDefaultFromRunKey()] = None
+    loginteger: tuple[int, int] | None = None
     """An integer, log-uniform between the two."""
-    step: Annotated[float | None, Field(gt=0.0), OmitDefaultFromRunKey()] = None
+    step: Annotated[float | None, Field(gt=0.0)] = None
     """Step size of `uniform` and `integer`, counted from the lower bound."""
-    grid: Annotated[bool, OmitDefaultFromRunKey()] = False
+    grid: bool = False
     """Grid search: try every combination with the other `grid` keys, even if that exceeds `search.num_trials`."""
-    when: Annotated[dict[str, Any], OmitDefaultFromRunKey()] = Field(default_factory=dict)
+    when: dict[str, Any] = Field(default_factory=dict)
     """Conditional: vary the key only if other keys have these values, as in `{adapter.name: lora}`. A list means any of
     its values."""
 
@@ -150,17 +149,17 @@ class SearchConfig(_Named):
     """`staged` (LoRA's rate, rank and alpha in turn), `optuna` (a tree-structured Parzen estimator), `random`, or a
     Searcher of Ray Tune: by its short name, such as `hyperopt`, or by its import path, such as
     `ray.tune.search.hyperopt.HyperOptSearch`."""
-    args: Annotated[dict[str, Any], OmitDefaultFromRunKey()] = Field(default_factory=dict)
+    args: dict[str, Any] = Field(default_factory=dict)
     """Keyword arguments of that Searcher, other than `space`, `metric` and `mode`."""
     num_trials: Annotated[int, Field(ge=1)] = 8
     """Number of trials. Raising it under the same name extends a sweep."""
     seed: Seed = 0
     """Random seed of the search, which decides the values that are tried. Trials train with `train.seed`."""
-    plateau: Annotated[Plateau | None, OmitDefaultFromRunKey()] = None
+    plateau: Plateau | None = None
     """Stops the search once its best trials plateau. Empty: all `num_trials` run."""
-    start_from: Annotated[Name | None, OmitDefaultFromRunKey()] = None
+    start_from: Name | None = None
     """The name of an earlier sweep in the same store, whose best values are tried first."""
-    keep_weights: Annotated[Literal["front", "all"], OmitDefaultFromRunKey()] = "front"
+    keep_weights: Literal["front", "all"] = "front"
     """The trials that keep their model. `front`: the winner and the Pareto front; adapters always stay. `all`: every
     finished trial, and the others keep their checkpoints."""
 
@@ -210,9 +209,9 @@ class Pick(Config):
     """Of the trials whose first objective is within this fraction of the best, select the best in the second."""
     weights: dict[str, Annotated[float, Field(ge=0.0)]] = Field(default_factory=dict)
     """Weight of each objective's normalized range."""
-    tied: Annotated[bool, OmitDefaultFromRunKey()] = False
+    tied: bool = False
     """Of the trials that are shown to be within `margin` of the best, select the cheapest. Written as `pick: tied`."""
-    margin: Annotated[Annotated[float, Field(gt=0.0, lt=1.0)] | None, OmitDefaultFromRunKey()] = None
+    margin: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
     """How much worse than the best a tied trial may be; implies `tied`. Empty: 0.02, which is two points of a share
     such as accuracy, and 2 % of the best value of a loss or any other metric."""
 

@@ -11,17 +11,6 @@ from typing import Any
 from lmray.errors import ConfigError
 
 Path_ = tuple[str | int, ...]
-YAML_NAMES = {
-    "answer_workers": "rollout_workers",
-    "num_questions": "num_prompts",
-    "detour": "max_loss_increase",
-    "raise_rate": "scale_learning_rate",
-    "off_by": "replan_threshold",
-    "only_in_sums": "require_secure_aggregation",
-}
-"""The key under which a renamed field is stored and hashed -> the field's name. Job files may use either."""
-STORED_KEYS = {name: key for key, name in YAML_NAMES.items()}
-_SYNONYMS = YAML_NAMES | STORED_KEYS
 _COMPONENTS_WITH_DEFAULT = ("method", "adapter", "sharding", "engine")
 """Merged over `engine: vllm`, the mapping `{max_length: 512}` must keep that name, or it would mean the default."""
 _REPLACED_IN_EVAL = {
@@ -62,19 +51,7 @@ def merge(base: object, over: object) -> Any:
         return over
     if "name" in over and "name" in base and over["name"] != base["name"] and not _is_job(base):
         return over
-    return _update(base, {key: _merge_at(base, key, value) for key, value in over.items()})
-
-
-def _update(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
-    """`base | changes`, in which a change also replaces the other spelling of its key."""
-    return {key: value for key, value in base.items() if _SYNONYMS.get(key) not in changes} | changes
-
-
-def to_yaml_names(tree: object) -> Any:
-    """`tree` with field names in place of stored keys, for display."""
-    if isinstance(tree, dict):
-        return {YAML_NAMES.get(key, key): to_yaml_names(value) for key, value in tree.items()}
-    return [to_yaml_names(item) for item in tree] if isinstance(tree, list) else tree
+    return base | {key: _merge_at(base, key, value) for key, value in over.items()}
 
 
 def _is_job(tree: dict[str, Any]) -> bool:
@@ -94,7 +71,7 @@ def set_value(document: Document, path: Sequence[str], value: object, origin: st
             merged = leaf if depth < len(path) - 1 else _merge_at(parent, key, leaf)
             if isinstance(parent, dict):
                 section = _drop_replaced(path[depth - 1], parent, {key: merged}) if depth else parent
-            leaf = _update(section, {key: merged})
+            leaf = section | {key: merged}
     lines = {where: line for where, line in document.lines.items() if where[: len(path)] != tuple(path)}
     return Document(document.source, leaf, {**lines, tuple(path): origin})
 
@@ -125,6 +102,13 @@ def get_value(tree: object, path: Sequence[str]) -> Any:
         else:
             tree = tree.get(key) if isinstance(tree, dict) else None
     return tree
+
+
+def remove_value(tree: object, path: Path_) -> None:
+    """Removes the key at `path` from `tree`, if it is there."""
+    section = get_value(tree, [str(key) for key in path[:-1]])
+    if isinstance(section, dict):
+        section.pop(path[-1], None)
 
 
 def _replace_item(items: list, key: str, value: object, origin: str) -> list:

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Mapping as Mapping_
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
-from lmray.config import ComponentConfig, OmitDefaultFromRunKey
+from lmray.config import ComponentConfig
 from lmray.data.question import Question
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
@@ -227,6 +227,6 @@ class Mapping(ComponentConfig):
 class ChatMapping(Mapping):
     """A mapping whose rows are conversations, which may have images."""
 
-    image: Annotated[str | Literal[False] | None, OmitDefaultFromRunKey()] = None
+    image: str | Literal[False] | None = None
     """Column with a row's image or images: paths, `data:` URLs or `{bytes, path}`. Default: `images` or `image`, if the
     model takes images. False: no column is read as images."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import codecs
 from collections.abc import Iterable
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
-from pydantic import AfterValidator, Field, model_serializer, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from lmray.component_types import MAPPINGS
-from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
+from lmray.config import Component, Config, HoldsPath
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
 from lmray.data.mappings.decision import Decision
@@ -51,31 +51,23 @@ class DataSource(Config):
     assistant_only_loss: bool = True
     """Computes the loss on assistant turns only. False: on every token of a conversation, regardless of `mask_history`.
     Plain text is always fully supervised."""
-    encoding: Annotated[Encoding | None, OmitDefaultFromRunKey()] = None
+    encoding: Encoding | None = None
     """Encoding of files that are not UTF-8 and do not declare one, like `cp1252` or `gb18030`. If unset, such a file is
     rejected with a list of likely encodings."""
-    sheet: Annotated[str | None, OmitDefaultFromRunKey()] = None
+    sheet: str | None = None
     """Sheet of an `.xlsx` file. Default: the first visible one."""
-    header_row: Annotated[RowNumber | None, OmitDefaultFromRunKey()] = None
+    header_row: RowNumber | None = None
     """Number of the row with the column names, in a sheet or a CSV file. Default: found below titles and notes."""
-    image_folder: Annotated[str | None, HoldsPath(), OmitDefaultFromRunKey()] = None
+    image_folder: Annotated[str | None, HoldsPath()] = None
     """Folder that relative image paths start from. Default: the folder of the data file."""
-    image_files: Annotated[bool, OmitDefaultFromRunKey()] = True
+    image_files: bool = True
     """Rows may name images by path. False, for data from others: only images embedded in a row are read."""
-    max_rows: Annotated[Annotated[int, Field(ge=1)] | None, OmitDefaultFromRunKey()] = None
+    max_rows: Annotated[int, Field(ge=1)] | None = None
     """Reads only this many rows, counted from the first, before the validation set is split off. Default: all."""
-    filter: Annotated[RowFilter | None, OmitDefaultFromRunKey()] = None
+    filter: RowFilter | None = None
     """Reads only the rows whose columns all have a given value, one of a list of values, or a number within bounds,
     like `{split: train, language: [en, de], rating: {min: 3}}`. Letter case does not count, and null is an empty cell.
     It applies before `max_rows`. Default: all rows."""
-
-    @model_serializer(mode="wrap")
-    def _omit_unused(self, handler) -> dict[str, Any]:
-        """Digests of dumps from before `filter` are stored."""
-        fields = handler(self)
-        if self.filter is None:
-            fields.pop("filter", None)
-        return fields
 
 
 class EvalData(Config):
@@ -84,9 +76,9 @@ class EvalData(Config):
     by: str | None = None
     """Column to group the split by: rows with the same value stay in the same set. Default: split by row;
     for a reranker, by query."""
-    by_prompt: Annotated[bool, OmitDefaultFromRunKey()] = False
+    by_prompt: bool = False
     """Groups the split by prompt: rows with the same prompt stay in the same set. No effect if all prompts differ."""
-    stratify: Annotated[bool, OmitDefaultFromRunKey()] = False
+    stratify: bool = False
     """Holds out the fraction `split` of each label's rows, but at least one, and never all. The labels are the
     completions."""
     sources: tuple[DataSource, ...] = ()
@@ -94,7 +86,7 @@ class EvalData(Config):
     unless its rows are in another format."""
     seed: int = 0
     """Random seed of the split."""
-    by_content: Annotated[bool, OmitDefaultFromRunKey()] = False
+    by_content: bool = False
     """Splits by each row's normalized input instead of its position, so that a row keeps its side when the data grows
     or is sorted. Rows with the same input and the turns of one conversation stay together. The fraction is met
     approximately, and an empty value of `by` joins no rows."""
@@ -112,16 +104,6 @@ class EvalData(Config):
         if any(source.weight != 1.0 for source in self.sources):
             raise ValueError("validation data cannot have weights; hint: every validation row is evaluated once")
         return self
-
-    @model_serializer(mode="wrap")
-    def _omit_unused(self, handler) -> dict[str, Any]:
-        """Digests of dumps from before `stratify` and `by_content` are stored."""
-        fields = handler(self)
-        if not self.by_content:
-            fields.pop("by_content", None)
-        if not self.stratify:
-            fields.pop("stratify", None)
-        return fields
 
 
 class Replay(DataSource):
@@ -158,21 +140,21 @@ class DataSpec(Config):
     """Handling of an example longer than `max_length`: drop it, truncate its end, or fail. The plan counts them."""
     mask_history: bool = False
     """Computes the loss on the last assistant turn only. False: on every assistant turn."""
-    mask_after_eos: Annotated[bool, OmitDefaultFromRunKey()] = True
+    mask_after_eos: bool = True
     """Masks the whitespace that a chat template writes after a completion's end-of-turn token, such as ChatML's line
     break. False: it is supervised, as in TRL and LLaMA-Factory."""
     packing: bool = False
     """Sequence packing: several examples share a sequence, without cross-example attention."""
-    bad_rows: Annotated[BadRows, OmitDefaultFromRunKey()] = "error"
+    bad_rows: BadRows = "error"
     """Handling of unreadable rows. `error` lists them and does not start the run. `skip` drops them, and lists them in
     the plan and the report."""
-    train_fraction: Annotated[float, Field(gt=0.0, le=1.0), OmitDefaultFromRunKey()] = 1.0
+    train_fraction: Annotated[float, Field(gt=0.0, le=1.0)] = 1.0
     """Trains on this fraction of the training rows: whole groups by `eval.by`, else by prompt. A smaller fraction is a
     subset of a larger one, and the validation set stays the same."""
-    replay: Annotated[Replay | None, OmitDefaultFromRunKey()] = None
+    replay: Replay | None = None
     """General data mixed into supervised training, like `{source: general.jsonl, fraction: 0.1}`. It is never in the
     validation set. Default: none."""
-    seed: Annotated[int, OmitDefaultFromRunKey()] = 0
+    seed: int = 0
     """Random seed of `train_fraction` and `replay`. The split has its own."""
 
     @property
@@ -201,13 +183,13 @@ class PromptSource(Config):
     mapping: Annotated[Mapping, Component(MAPPINGS, default="columns")] | None = None
     """Data format: a mapping's name, or columns like `{prompt: question}`. Completions are optional and ignored. With
     `text`, the column is continued without a chat template. Default: detected from the first rows."""
-    encoding: Annotated[Encoding | None, OmitDefaultFromRunKey()] = None
+    encoding: Encoding | None = None
     """Encoding of files that are not UTF-8 and do not declare one, like `cp1252`. If unset, they are rejected."""
-    sheet: Annotated[str | None, OmitDefaultFromRunKey()] = None
+    sheet: str | None = None
     """Sheet of an `.xlsx` file. Default: the first visible one."""
-    header_row: Annotated[RowNumber | None, OmitDefaultFromRunKey()] = None
+    header_row: RowNumber | None = None
     """Number of the row with the column names, in a sheet or a CSV file. Default: found below titles and notes."""
-    image_folder: Annotated[str | None, HoldsPath(), OmitDefaultFromRunKey()] = None
+    image_folder: Annotated[str | None, HoldsPath()] = None
     """Folder that relative image paths start from. Default: the folder of the data file."""
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import yaml
 
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
@@ -60,6 +59,7 @@ from lmray.evaluate.thumbnails import save_thumbnails
 from lmray.evaluate.versions import make_version_job
 from lmray.inference.engines._native.loading import load_opened_model
 from lmray.job import EvaluateJob, Target
+from lmray.job.stored import write_stored_job
 from lmray.models.chat import HEAD_FILE
 from lmray.models.kinds import enable_feature_cache
 from lmray.models.loading.adapters import ResolvedAdapter
@@ -77,8 +77,9 @@ from lmray.store.artifacts.evaluations import Scores
 from lmray.store.metrics.names import SEEN_ROWS
 from lmray.store.metrics.progress_state import with_label
 from lmray.store.runs.owner import take_over_evaluation
+from lmray.store.runs.results import write_result
 from lmray.store.runs.storage import FolderRunStorage, open_run_storage
-from lmray.store.storage.files import folder_digests, read_json, sha256_json, write_atomic, write_json
+from lmray.store.storage.files import folder_digests, read_json, sha256_json
 
 RESULT = "result.json"
 Adapters = Sequence[ResolvedAdapter | None]
@@ -115,7 +116,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     for old in (ctx.folder / RESULT, ctx.folder / SUMMARY, *ctx.folder.glob("answers-*.jsonl")):
         old.unlink(missing_ok=True)
     remove_error_tables(ctx.folder)
-    write_atomic(ctx.folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
+    write_stored_job(ctx.folder, job, resumes=False)
     pinned = pin_versions(job, artifact_versions)
     results = _evaluate_targets(pinned, prepared, ctx, ctx.folder)
     for label, target in results.items():
@@ -161,7 +162,7 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details)
     completions = {label: target.completions for label, target in results.items()}
     write_comparison(ctx.folder / "comparison.html", name=job.name, result=result, completions=completions)
-    write_json(ctx.folder / RESULT, result.to_json() | {"job": redact_urls(dump(job))})
+    write_result(ctx.folder, result.to_json() | {"job": redact_urls(dump(job))})
     clear_result_cache(ctx.folder)
     return result
 

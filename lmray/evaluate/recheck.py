@@ -22,6 +22,7 @@ from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores
 from lmray.store.metrics.names import SEEN_ROWS, get_metric
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import open_store
+from lmray.store.upgrade.sections import to_digest_form
 
 MAX_CLOCK_SKEW_S = 3600.0
 """Tolerated clock skew within a cluster."""
@@ -145,7 +146,7 @@ def _pin_target(target: Target, version: str | None) -> Target:
 
 def _settings_digest(job: EvaluateJob, target: Target) -> str:
     """Digest of the evaluation settings; independent of other targets and of tolerances."""
-    fields = dump_for_run_key(job)
+    fields = to_digest_form("jobs", dump_for_run_key(job))
     fields["evaluate"].pop("group_by", None)  # it changes no score, so the earlier evaluations stay the baseline
     extra: list[int | str] = []
     if target.num_fewshot:

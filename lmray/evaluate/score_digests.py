@@ -25,6 +25,7 @@ from lmray.evaluate.retention import tokenize_retention
 from lmray.job import EvaluateArgs
 from lmray.store.artifacts.evaluations import SCORING_RULES, make_digest
 from lmray.store.storage.files import sha256_json
+from lmray.store.upgrade.sections import to_digest_form
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -71,7 +72,7 @@ def hash_scores(
 
 def hash_answer_score(task: Task, args: EvaluateArgs, examples: Sequence[Example], rules: int = SCORING_RULES) -> str:
     """The digest that `hash_scores` gives a score of answers or decisions, without few-shot examples or a judge."""
-    parts = [dump_for_run_key(task), *_list_row_inputs(task, args, examples)]
+    parts = [_dump_task(task), *_list_row_inputs(task, args, examples)]
     if task.needs == "answers":
         parts.append(hash_splits([()]))
     return make_digest([*parts, *_list_rules(task, rules)])
@@ -82,8 +83,12 @@ def hash_loss(held_out: EvalData) -> str:
     return make_digest(_list_loss_inputs(held_out))
 
 
+def _dump_task(task: Task) -> dict[str, object]:
+    return to_digest_form("tasks", dump_for_run_key(task))
+
+
 def _list_rules(task: Task, rules: int) -> list[object]:
-    """The digests of the first rules were stored without a version."""
+    """The first rules have no version in a digest."""
     return [f"rules {rules}"] if task.generates and rules > 1 else []
 
 
@@ -99,7 +104,7 @@ def _list_inputs(
     if isinstance(task, Retention):
         return [task.name, _hash_supervised(tokenize_retention(task, tokenizer, stop_token_ids=stop_token_ids))]
 
-    parts: list[object] = [dump_for_run_key(task)]
+    parts: list[object] = [_dump_task(task)]
     if task.needs == "model":  # it brings its own rows, which its settings name
         return parts
 

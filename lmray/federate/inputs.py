@@ -36,13 +36,13 @@ def check_same_inputs(job: FederateJob, folder: Path) -> None:
 
 
 def _find_change_by_plans(job: FederateJob, folder: Path) -> str | None:
-    """A federation of an earlier release has recorded no inputs, but each site's run has the digests in its plan."""
+    """For a federation without `inputs.json`: each site's run has the digests in its plan."""
     if job.partitions_data:
         files = {site.name: get_partition_file(job, site.name) for site in job.sites}
         if not all(path.is_file() for path in files.values()):
             return None
         for name, text in make_partitions(job).items():
-            # Earlier releases did not shuffle the partitions, so their order is not compared.
+            # A stored partition may be shuffled or not, so the order is not compared.
             if sorted(text.split("\n")) != sorted(files[name].read_bytes().decode().split("\n")):
                 return "data: the rows of `job.data.train` have changed"
 

@@ -13,12 +13,15 @@ from lmray.components.aggregators.base import Aggregator
 from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
-from lmray.job.stored import check_same, load_stored_job
+from lmray.job.changes import check_same
+from lmray.job.stored import JOB_FILE, load_stored_job
 from lmray.scheduling.resources.spec import ONE_WORKER
 from lmray.store.runs.storage import open_run_storage
 
-JOB_FILE = "job.yaml"
-MUTABLE_FIELDS = ("name", "storage", "rounds", "protect", "job.name", "job.storage", "job.output", "job.evaluate")
+MUTABLE_FIELDS = (
+    *("name", "storage", "rounds", "protect"),
+    *("job.name", "job.storage", "job.resources", "job.output", "job.evaluate"),
+)
 """Fields that may change when a federation resumes."""
 
 

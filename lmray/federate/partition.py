@@ -37,7 +37,7 @@ def partition_dataset(job: FederateJob) -> None:
             random.Random(index).shuffle(lines)
         write_atomic(files[site.name], "\n".join(lines) + "\n")
 
-        # A site that began under an earlier release, which did not shuffle, gets a lost file back as it was.
+        # A site whose run has trained on the dataset's own order gets a lost file back as it was.
         if index and _has_trained_on_other_data(job, site):
             write_atomic(files[site.name], partitions[site.name])
 

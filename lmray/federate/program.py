@@ -18,18 +18,15 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-import yaml
-
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_seconds
 from lmray.components.aggregators.base import SiteUpdate
 from lmray.components.schedules.base import compute_learning_rate
-from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError
 from lmray.federate.aggregation import SiteUpload, factors_from_arrays, make_aggregation_mode
 from lmray.federate.inputs import check_same_inputs, list_federation_inputs
-from lmray.federate.jobs import JOB_FILE, check_federation, get_aggregator
+from lmray.federate.jobs import check_federation, get_aggregator
 from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, SecureMean, TrainRequest, TrainResult, join_digests
 from lmray.federate.outcome import RESULT_FILE, finalize_federation, make_eval_request
 from lmray.federate.plan import (
@@ -66,9 +63,12 @@ from lmray.federate.weights import (
 )
 from lmray.job import FederateJob, Site
 from lmray.job.inputs import identify_inputs, write_inputs
+from lmray.job.stored import write_stored_job
 from lmray.store.runs.owner import write_owner_if_new
+from lmray.store.runs.results import read_result
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_atomic, write_json
+from lmray.store.upgrade.formats import with_format
 
 PLAN_FILE = "plan.json"
 POLL_S = 0.2
@@ -108,7 +108,7 @@ def read_finished_result(job: FederateJob, folder: Path) -> Result | None:
     path = folder / RESULT_FILE
     if not path.is_file() or stored.rounds != job.rounds:
         return None
-    fields = read_json(path, hint="remove it; the same command writes it again")
+    fields = read_result(folder, hint="remove it; the same command writes it again")
     return Result(**{"details": {}, **fields, "status": "already-done"}).with_run_folder(folder)
 
 
@@ -125,9 +125,9 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_owner_if_new(folder)
     write_inputs(folder, identify_inputs(list_federation_inputs(job), job.storage))
-    write_atomic(folder / JOB_FILE, yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
+    write_stored_job(folder, job)
     coordinator = Coordinator(job, sites, setup, folder)
-    write_json(folder / PLAN_FILE, {"sites": [asdict(plan) for plan in coordinator.plans.values()]})
+    write_json(folder / PLAN_FILE, with_format({"sites": [asdict(plan) for plan in coordinator.plans.values()]}))
     setup.log("\n".join(format_plans(coordinator.plans, setup.capacities)))
     for name in sorted({site.name for site in job.sites} - coordinator.plans.keys()):
         setup.log(f"site `{name}` has not connected; it joins if it is connected when the same command is run again")

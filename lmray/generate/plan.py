@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any
 
 from lmray.common.logs import get_logger
 from lmray.components.recipes._pairs import SCHEMA as PAIR_SCHEMA
@@ -17,7 +17,7 @@ from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.data.images.reader import has_image_processor
 from lmray.data.prompts import PromptDataset, read_prompts
 from lmray.data.responses import check_responses
-from lmray.errors import ArtifactError, ConfigError
+from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.generate.facts import AdapterFacts, DataFacts, ModelFacts
 from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts, describe_synthesis
@@ -33,6 +33,7 @@ from lmray.inference.protocol.sampling_defaults import (
     select_sampling_defaults,
 )
 from lmray.job import BatchJob, GenerateJob, SynthesizeJob
+from lmray.job.changes import check_same_plan
 from lmray.job.synthesize import has_server_teacher
 from lmray.models.call import ModelCall
 from lmray.models.chat import DECISION_FILE, HEAD_FILE
@@ -45,9 +46,9 @@ from lmray.models.pooling.encoder import TextEncoder
 from lmray.models.pooling.spec import LABELS, PoolingSpec, check_no_prompts, read_pooling_spec
 from lmray.models.vision.processor import require_image_processor
 from lmray.store.runs.archive import RESTART_HINT
-from lmray.store.runs.resume_check import check_same_plan, is_same_plan
 from lmray.store.storage.files import check_writable, read_json, sha256_json
 from lmray.store.storage.store import open_store, run_folder
+from lmray.store.upgrade.plans import upgrade_plan
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
@@ -184,11 +185,10 @@ def _read_pinned_adapters(job: BatchJob, plan: GeneratePlan | None) -> dict[str,
     """The version of each adapter in `plan`, or else in the plan of an unfinished run, whose shards must agree."""
     if plan is not None:
         return {text: adapter.name for text, adapter in plan.adapters.items()}
-    path = run_folder(job) / PLAN
-    if not path.is_file() or path.with_name("result.json").is_file():
+    if (run_folder(job) / "result.json").is_file():
         return {}
-    stored = read_json(path, hint=RESTART_HINT)
-    return {text: adapter["name"] for text, adapter in stored["adapters"].items()} if _is_plan(stored) else {}
+    stored = _read_plan(job)
+    return {text: adapter["name"] for text, adapter in stored["adapters"].items()} if stored else {}
 
 
 def _warn_of_decision_models(job: BatchJob, model: ResolvedModel, adapters: Mapping[str, ResolvedAdapter]) -> None:
@@ -237,9 +237,8 @@ def _read_begun_data(job: BatchJob, plan: GeneratePlan | None) -> DataFacts | No
     """The `data` of `plan`, or else of the plan that an earlier attempt of the run has stored."""
     if plan is not None:
         return plan.data
-    path = run_folder(job) / PLAN
-    stored = read_json(path, hint=RESTART_HINT) if path.is_file() else None
-    return DataFacts(stored["data"]) if _is_plan(stored) else None
+    stored = _read_plan(job)
+    return DataFacts(stored["data"]) if stored else None
 
 
 def _plan_pooling(job: BatchJob, model: ResolvedModel) -> PoolingSpec | None:
@@ -353,7 +352,7 @@ def _identity_fields(job: BatchJob) -> dict[str, Any]:
     """The fields that affect completions, which excludes batch sizes, placement and locations."""
     tree = dump_for_run_key(job)
     fields = {"adapter": tree["adapter"]}
-    parts = ("model", "requests") if "requests" in tree else ("model", "data", "sampling")
+    parts = ("model", "requests") if tree.get("requests") else ("model", "data", "sampling")
     if isinstance(job, SynthesizeJob):  # the real data counts through the prompts' digest
         recipe = {name: value for name, value in tree["recipe"].items() if name not in job.recipe.excluded_from_run_key}
         parts = ("model", "recipe", "sampling")
@@ -366,18 +365,25 @@ def _identity_fields(job: BatchJob) -> dict[str, Any]:
 
 def check_worker_plan(plan: GeneratePlan, local: GeneratePlan) -> None:
     """Raise ArtifactError if the plan derived on a worker's node differs from the driver's."""
-    if is_same_plan(plan.to_json(), local.to_json(), extra_keys=["adapters"]):
+    if _list_digests(plan) == _list_digests(local):
         return
     parts = [name for name in ("model", "adapters", "data") if getattr(local, name) != getattr(plan, name)]
     hint = "put model, adapters and data on storage that all nodes share"
-    raise ArtifactError(f"run `{plan.name}`", f"this node differs in: {', '.join(parts) or 'job'}", hint=hint)
+    raise ArtifactError(f"run `{plan.name}`", f"this node differs in: {', '.join(parts)}", hint=hint)
+
+
+def _list_digests(plan: GeneratePlan) -> list[object]:
+    return [plan.model.digest, plan.data.digest, plan.to_json()["adapters"]]
 
 
 def adopt_stored_identity(job: BatchJob, plan: GeneratePlan) -> GeneratePlan:
     """`plan` with the identity of the run that it resumes, whose data may have moved since."""
-    path = run_folder(job) / PLAN
-    stored = read_json(path, hint=RESTART_HINT) if path.is_file() else None
-    if not _is_plan(stored) or not is_same_plan(stored, plan.to_json(), extra_keys=["adapters"]):
+    stored = _read_plan(job)
+    if stored is None:
+        return plan
+    try:
+        _check_same(stored, plan, job)
+    except RunConflictError:  # `check_can_start` reports it
         return plan
     return replace(plan, run_key=stored["run_key"], fields=stored["fields"])
 
@@ -390,7 +396,7 @@ def check_can_start(job: BatchJob, plan: GeneratePlan) -> None:
         raise ConfigError("output.folder", f"`{job.output.folder}` is a URL", allowed="a folder", hint=hint)
     check_writable(run_folder(job))
     check_writable(output_folder(job))
-    _check_run(run_folder(job), plan)
+    _check_run(job, plan)
     output = output_folder(job)
     existing = sorted(path.name for path in output.glob("[!.]*"))[:3]  # leftovers of killed writers are hidden files
     hint = "set `output.folder` to an empty or new folder"
@@ -399,19 +405,28 @@ def check_can_start(job: BatchJob, plan: GeneratePlan) -> None:
         raise ConfigError("output.folder", f"{output} already contains {', '.join(existing)}", hint=hint)
 
 
-def _check_run(folder: Path, plan: GeneratePlan) -> None:
-    """Raise ConfigError if `folder` holds a different run than `plan`."""
-    path = folder / PLAN
-    if not path.is_file():
-        return
-    stored = read_json(path, hint=RESTART_HINT)
-    if not _is_plan(stored):
+def _check_run(job: BatchJob, plan: GeneratePlan) -> None:
+    """Raise ConfigError if the job's run folder holds a different run than `plan`."""
+    path = run_folder(job) / PLAN
+    stored = _read_plan(job)
+    if stored is not None:
+        _check_same(stored, plan, job)
+    elif path.is_file():
         raise ArtifactError(str(path), "is not a batch inference plan", hint=RESTART_HINT)
-    check_same_plan(stored, plan.to_json(), folder, extra_keys=["adapters"])
 
 
-def _is_plan(value: object) -> TypeGuard[dict[str, Any]]:
-    return isinstance(value, dict) and {"run_key", "fields", "model", "adapters", "data"} <= value.keys()
+def _check_same(stored: Mapping[str, Any], plan: GeneratePlan, job: BatchJob) -> None:
+    ignore = [f"engine.{name}" for name in job.engine.excluded_from_run_key]
+    check_same_plan(stored, plan.to_json(), job, run_folder(job), ignore=ignore, extra_keys=["adapters"])
+
+
+def _read_plan(job: BatchJob) -> dict[str, Any] | None:
+    """The plan that an earlier attempt has stored. None if there is none, or if it is of another kind of job."""
+    path = run_folder(job) / PLAN
+    record = read_json(path, hint=RESTART_HINT) if path.is_file() else None
+    if not isinstance(record, dict) or not {"run_key", "fields", "model", "adapters", "data"} <= record.keys():
+        return None
+    return upgrade_plan(record, str(path))
 
 
 def make_sampling_params(job: BatchJob, row: int, index: int, *, prompts: Prompts | None = None) -> SamplingParams:

@@ -13,9 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import yaml
-
-from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import LmrayError
 from lmray.generate.plan import (
@@ -30,13 +27,16 @@ from lmray.generate.shards import ShardRecord, busy_seconds
 from lmray.generate.synthesis import has_current_rows, keep_edited_rows, write_rows
 from lmray.generate.worker import open_shard_store, start_worker
 from lmray.job import BatchJob, SynthesizeJob
+from lmray.job.stored import write_stored_job
 from lmray.scheduling.resources.cuda import select_device
 from lmray.store.metrics.display import ProgressDisplay
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.progress_state import EtaEstimator
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.storage.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
+from lmray.store.runs.results import read_result, write_result
+from lmray.store.storage.files import MANIFEST, read_json, sha256_json, write_json
 from lmray.store.storage.store import run_folder
+from lmray.store.upgrade.formats import with_format
 
 RESULT = "result.json"
 ShardRunner = Callable[[BatchJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]
@@ -78,7 +78,7 @@ def load_finished_result(job: BatchJob, plan: GeneratePlan) -> Result | None:
     hint = "remove it, and the same command rebuilds it from the shards"
     if read_json(manifest, hint=hint).get("run_key") != plan.run_key:
         return None
-    stored = Result(**{"details": {}, **read_json(path, hint=hint), "status": "already-done"})
+    stored = Result(**{"details": {}, **read_result(run_folder(job), hint=hint), "status": "already-done"})
     result = stored.with_run_folder(run_folder(job))
     return None if isinstance(job, SynthesizeJob) and not has_current_rows(job, plan, result.details) else result
 
@@ -93,8 +93,8 @@ def generate(
     folder = run_folder(job)
     shards = open_shard_store(job, plan)
     write_owner_if_new(folder)
-    write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
-    write_json(folder / PLAN, plan.to_json())
+    write_stored_job(folder, job)
+    write_json(folder / PLAN, with_format(plan.to_json()))
     shards.clean_up()
     if isinstance(job, SynthesizeJob):
         keep_edited_rows(job, folder / RESULT)
@@ -172,5 +172,5 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
     write_json(output / MANIFEST, {**header, **totals, "digest": digest, "files": dict(sorted(files.items()))})
     metrics["run.seconds"] = round(seconds, 3)
     result = Result("succeeded", str(folder), metrics=metrics, seconds=seconds, details=details)
-    write_json(folder / RESULT, result.to_json())
+    write_result(folder, result.to_json())
     return result

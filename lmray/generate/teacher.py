@@ -30,6 +30,7 @@ from lmray.models.precision import resolve_dtype
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json, sha256_file, sha256_json
 from lmray.store.storage.store import run_folder
+from lmray.store.upgrade.sections import to_digest_form
 
 MAX_LISTED = 3
 
@@ -77,7 +78,8 @@ class TeacherPrompts(LazySequence[PromptRow]):
         seeds = [request.seed for request in self.requests if request.seed is not None]
         files = [sha256_file(Path(text)) for _, text, _ in list_paths(job.filters) if Path(text).is_file()]
         judges = find_judges(job.filters.rewards)
-        settings = [dump(job.recipe), dump(job.filters), dump(job.data), files]
+        tree = to_digest_form("jobs", dump(job), is_whole=True)
+        settings = [tree["recipe"], tree["filters"], tree["data"], files]
         settings += [hash_judge(judge, job.storage) for judge in judges]
         by = job.data.eval.by if job.data.eval is not None else None
         groups = [ascii(seed.columns.get(by)) for seed in seeds] if by else []

@@ -1,11 +1,12 @@
 """The job types: frozen descriptions of what to run, one file per kind, composed of the components' base classes.
 
-`kind:` selects one. A job is picklable and comparable, and decodes from the tree that `dump` returns. The types of its
-sections are re-exported here.
+`kind:` selects one. A job is picklable and comparable, and decodes from the tree that `dump_written` returns. The types
+of its sections are re-exported here.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from lmray.components.schedules.base import Schedule
 from lmray.components.sharding.base import Sharding
 from lmray.components.tasks.base import Task
 from lmray.components.trackers.base import Tracker
-from lmray.config import Document, decode, read_document, with_overrides
+from lmray.config import Document, decode, dump_written, read_document, with_overrides
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.config.monitor import Monitor
@@ -33,12 +34,14 @@ from lmray.job.federate import FederateJob, Planning, Privacy, Protection, Site,
 from lmray.job.generate import GenerateJob
 from lmray.job.pipeline import Export, PipelineJob, Promotion, Step
 from lmray.job.serve import EndpointMonitor, ScheduledEvaluation, ServeJob
+from lmray.job.stored import StoredJob, restore_job
 from lmray.job.sweep import SweepJob
 from lmray.job.synthesize import BatchJob, RealData, RowFilters, SynthesisOutput, SynthesizeJob, TeacherSampling
 from lmray.job.train import Fraction, TrainArgs, TrainJob
 from lmray.models.spec import ModelSpec
 from lmray.scheduling.resources.spec import Resources
 from lmray.store.artifacts.served import AdapterCache, ServedAdapter
+from lmray.store.upgrade.jobs import is_job_record, upgrade_job
 
 __all__ = [
     "KINDS",
@@ -122,11 +125,27 @@ def load(path: str | Path, *overrides: str) -> Any:
     Raises:
         ConfigError: The job is invalid. The error lists every problem.
     """
-    document = with_overrides(read_document(path), overrides)
+    document = with_overrides(read_document(path, open_stored_job), overrides)
     with decoding_file_in(Path(path).parent):
         job = decode_job(document)
     resolved = resolve_beside_job(job, document)
     return job.changed(resolved) if resolved else job
+
+
+def open_stored_job(document: Document) -> Document:
+    """Returns the `document` of a job file as a user would write it today. That changes only a file which lmray has
+    stored, such as the `job.yaml` of a run: it gets every value that the run had, and none of the record's own keys."""
+    path = Path(document.source)
+    if not is_job_record(document.tree, path.name):
+        return document
+
+    values, written = upgrade_job(document.tree, document.source)
+    tree = values
+    kind = KINDS.get(str(values.get("kind")))
+    if kind is not None:
+        with suppress(ConfigError), decoding_file_in(path.parent):  # an override may still mend the job
+            tree = dump_written(restore_job(kind, StoredJob(values, tuple(written)), document))
+    return Document(document.source, tree, document.lines)
 
 
 def decode_job(document: Document) -> Any:

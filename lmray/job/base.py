@@ -1,8 +1,7 @@
 """The base class of jobs, and the sections that several kinds share.
 
-A job is the validated, frozen form of a job file. The docstring of a field is its help text. A run resumes only under
-the same run key, a hash of the job's fields; `OmitDefaultFromRunKey` leaves a field out of that hash while it has its
-default, so that adding a field does not change the keys of existing runs.
+A job is the validated, frozen form of a job file. The docstring of a field is its help text.
+`lmray/job/changes.py` decides whether a job is that of a stored run.
 """
 
 from __future__ import annotations
@@ -16,8 +15,9 @@ from pydantic import Field, ValidationError, field_validator, model_serializer, 
 
 from lmray.component_types import ENGINES, TASKS
 from lmray.components.tasks.base import Task
-from lmray.config import Component, Config, Document, HoldsPath, Name, OmitDefaultFromRunKey, decode, dump, set_value
+from lmray.config import Component, Config, Document, HoldsPath, Name, decode, dump, set_value
 from lmray.config.annotations import OmitFromRunKey
+from lmray.config.decode import dump_written, open_sections
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
@@ -42,11 +42,11 @@ class EvaluateArgs(Config):
     batch_size: Annotated[int, Field(ge=1)] = 16
     """Sequences that are generated concurrently; fewer if they do not fit the GPU. `lmray evaluate` computes the loss
     of as many at once, up to 8; a training run uses its micro-batch size."""
-    engine: Annotated[Annotated[EngineConfig, Component(ENGINES)] | None, OmitDefaultFromRunKey()] = None
+    engine: Annotated[EngineConfig, Component(ENGINES)] | None = None
     """The engine that runs the model; `vllm` splits one that exceeds a GPU. In an evaluation job it runs all tasks, on
     the worker's GPUs. In a training job it generates completions from the saved result, on the GPUs of rank 0's node.
     Empty: the model is loaded on one device."""
-    group_by: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    group_by: tuple[str, ...] = ()
     """Columns of the data, like `[language]`, for each of whose values the report shows the scores. Scores by source
     and by label need no entry."""
 
@@ -54,14 +54,6 @@ class EvaluateArgs(Config):
     @classmethod
     def _drop_repeated(cls, columns: tuple[str, ...]):
         return tuple(dict.fromkeys(columns))
-
-    @model_serializer(mode="wrap")
-    def _omit_empty_group_by(self, handler) -> dict[str, object]:
-        """A submission's id is a hash of the dump, and earlier releases read the `job.yaml` of a run."""
-        fields = handler(self)
-        if not self.group_by:
-            fields.pop("group_by", None)
-        return fields
 
     @field_validator("tasks")
     @classmethod
@@ -110,17 +102,17 @@ class EvaluateArgs(Config):
 class Output(Config):
     artifact: Name
     """The name under which the result is registered in the model registry."""
-    merge_base: Annotated[str | None, MODEL_PATH, OmitDefaultFromRunKey()] = None
+    merge_base: Annotated[str | None, MODEL_PATH] = None
     """The model that an adapter is merged into, such as the original of a `-bnb-4bit` checkpoint. Default:
     `model.source`, dequantized."""
 
-    quantize: Annotated[Quantization | None, OmitDefaultFromRunKey()] = None
+    quantize: Quantization | None = None
     """Makes the result a quantized full model, which is evaluated as saved. `fp8`, `w8a8` and `w4a16` are in the
     compressed-tensors format, for vLLM; `merged` is not quantized; the others are GGUF types. What was trained is
     registered as well, with the suffix `-unquantized`."""
-    calibration_rows: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 256
+    calibration_rows: Annotated[int, Field(ge=1)] = 256
     """Training sequences on which `w8a8` and `w4a16` are calibrated, at most all."""
-    registry: Annotated[bool, OmitDefaultFromRunKey()] = True
+    registry: bool = True
     """False: a training run leaves its result in the run folder, as the trials of a sweep do."""
 
     def extend_base(self, base: Mapping[str, Any]) -> dict[str, Any]:
@@ -178,16 +170,14 @@ class Job(Config):
         return all(job._can_resume() for job in self.list_inner_jobs())
 
     @model_serializer(mode="wrap")
-    def _omit_default_priority(self, handler) -> Any:
-        """A submission's id is a hash of the dump, and must stay what it was before jobs had these fields."""
-        tree = handler(self)
-        if not self.priority:
-            tree.pop("priority", None)
-        if not self.preemptible:
-            tree.pop("preemptible", None)
-        if tree.get("server") is None:  # a field of synthesis jobs
-            tree.pop("server", None)
+    def _serialize(self, handler) -> Any:
+        """A job that was built in Python has not set its `kind`, without which no dump can be decoded."""
+        tree = {"kind": self.kind, **handler(self)}
+        self._omit_open_fields(tree)
         return tree
+
+    def _omit_open_fields(self, tree: dict[str, Any]) -> None:
+        """Removes the fields from `tree`, a dump of this job, that have no value until a plan chooses one."""
 
     def changed(self, values: dict[str, Any]) -> Any:
         """Returns a validated copy of this job with other values.
@@ -201,7 +191,12 @@ class Job(Config):
         """
         # The copy is dumped and decoded like a job file, because pydantic's `model_copy` would skip validation.
         source = f"job `{self.name}`"  # stands in error messages where a file's name would
-        document = Document(source, dump(self))
+        tree = dump_written(self)
+        for key, value in values.items():
+            place = key.split(".")
+            open_sections(tree, self, place if isinstance(value, Mapping) else place[:-1])
+
+        document = Document(source, tree)
         for key, value in values.items():
             document = set_value(document, key.split("."), value, source)
 

@@ -13,10 +13,10 @@ from lmray.components.tasks.base import Task
 from lmray.components.tasks.retention import Retention
 from lmray.config import dump_for_run_key
 from lmray.job.base import EvaluateArgs
+from lmray.job.changes import SOURCES, list_changes
 from lmray.job.inputs import Input, list_unplanned_inputs
 from lmray.job.train import TrainArgs, TrainJob
 from lmray.scheduling.resources.spec import ONE_WORKER
-from lmray.store.runs.resume_check import SOURCE_FIELD, without_fields
 
 EVALUATE_PREFIX = "evaluate."
 Fields = Mapping[str, Any]
@@ -80,8 +80,7 @@ def has_same_evaluation(job: TrainJob, stored: Fields, *, may_move: bool = True)
     lie elsewhere now, and the caller compares it by content."""
     before = {key: value for key, value in stored.items() if key.startswith(EVALUATE_PREFIX)}
     now = flatten_fields(dump_for_run_key(job)["evaluate"], EVALUATE_PREFIX)
-    ignored = [SOURCE_FIELD] if may_move else []
-    return without_fields(before, ignored) == without_fields(now, ignored)
+    return not list_changes(before, job, now=now, ignore=SOURCES if may_move else ())
 
 
 def has_same_output(job: TrainJob, result: Mapping[str, Any], stored_job: Mapping[str, Any] | None) -> bool:

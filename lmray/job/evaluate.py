@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator, model_serializer, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from lmray.components.methods.base import DataKind
 from lmray.components.tasks._judge.config import ChatServer
-from lmray.config import Config, HoldsPath, Name, OmitDefaultFromRunKey
+from lmray.config import Config, HoldsPath, Name
 from lmray.data.spec import DataSpec
 from lmray.inference.engines.base import EngineConfig
 from lmray.job.base import EvaluateArgs, Job
@@ -32,9 +32,9 @@ class Target(Config):
     """An artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or an adapter folder. Empty: no adapter."""
     num_fewshot: Annotated[int, Field(ge=0)] = 0
     """Few-shot examples from the training data before each prompt."""
-    server: Annotated[ChatServer | None, OmitDefaultFromRunKey()] = None
+    server: ChatServer | None = None
     """A server with OpenAI's chat completions API that runs `model`, and to which the prompts are sent."""
-    system: Annotated[str | None, OmitDefaultFromRunKey()] = None
+    system: str | None = None
     """With `server`: the system message, which explains the task that other targets have learned. Default: that of
     each row."""
 
@@ -49,15 +49,6 @@ class Target(Config):
         elif not self.model or self.model.startswith("artifact:") or self.adapter:
             raise ValueError("`server` needs the model's name there, and no `adapter`; hint: `model: gpt-4.1-mini`")
         return self
-
-    @model_serializer(mode="wrap")
-    def _omit_unused_server(self, handler) -> dict[str, object]:
-        """Digests of dumps from before these fields are stored."""
-        fields = handler(self)
-        if self.server is None:
-            fields.pop("server", None)
-            fields.pop("system", None)
-        return fields
 
 
 class EvaluateJob(Job):
@@ -76,10 +67,10 @@ class EvaluateJob(Job):
     """Regression check: by metric, how much worse an artifact's version may be than in its first evaluation, in the
     metric's unit. A new version is compared with the artifact's latest evaluation. Its metrics are then recorded in the
     registry, and the run fails on a larger regression."""
-    unseen_by: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    unseen_by: tuple[str, ...] = ()
     """Versions, like `faq@production`, whose training rows are left out for all targets. The job fails if fewer than 30
     rows and fewer than half remain. A gate sets this to compare with production."""
-    data_kind: Annotated[DataKind, OmitDefaultFromRunKey()] = "answers"
+    data_kind: DataKind = "answers"
     """Reads and splits the rows as a training does: `pairs` like DPO, `unpaired` like KTO, and `prompts` like GRPO. The
     chosen or desirable completion is the reference. A gate sets this after such a training."""
 

@@ -6,11 +6,11 @@ import math
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, cast
 
-from pydantic import Field, field_validator, model_serializer, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from lmray.component_types import AGGREGATORS
 from lmray.components.aggregators.base import Aggregator
-from lmray.config import Component, Config, HoldsPath, Name, OmitDefaultFromRunKey, RenamedFields
+from lmray.config import Component, Config, HoldsPath, Name
 from lmray.data.spec import DataSource
 from lmray.job.base import Job
 from lmray.job.train import TrainJob
@@ -61,7 +61,7 @@ class Superlink(Config):
         return self.root_certificates is None and self.address.rpartition(":")[0] in ("127.0.0.1", "localhost", "[::1]")
 
 
-class Planning(RenamedFields):
+class Planning(Config):
     """Per-site planning, so that all sites finish a round together."""
 
     ranks: Literal["auto"] | tuple[Annotated[int, Field(ge=0)], ...] = ()
@@ -90,12 +90,12 @@ class Privacy(Config):
     """Privacy budget: a federation whose rounds would spend more is refused."""
 
 
-class Protection(RenamedFields):
+class Protection(Config):
     """Validation of updates and rounds, and privacy."""
 
     max_norm_ratio: Annotated[float, Field(gt=1.0)] | None = 10.0
     """A site's update is rejected if its norm exceeds this multiple of the median. Empty: no limit."""
-    max_rows_ratio: Annotated[Annotated[float, Field(ge=1.0)] | None, OmitDefaultFromRunKey()] = 10.0
+    max_rows_ratio: Annotated[float, Field(ge=1.0)] | None = 10.0
     """A site is weighted by its training rows, up to this multiple of the median site's, since it may overstate them.
     Empty: no limit."""
     tolerance: Annotated[float, Field(ge=0.0)] | None = 0.0
@@ -113,14 +113,6 @@ class Protection(RenamedFields):
     patience: Annotated[float, Field(gt=0.0)] | None = 2.0
     """Straggler timeout: once half of the sites have replied, the others get this multiple of that time, and at least a
     minute. A late update counts in a later round. Empty: wait for all."""
-
-    @model_serializer(mode="wrap")
-    def _omit_default_rows_ratio(self, handler) -> Any:
-        """A submission's id is a hash of the dump, and sites of earlier releases do not know this field."""
-        tree = handler(self)
-        if self.max_rows_ratio == Protection.model_fields["max_rows_ratio"].default:
-            tree.pop("max_rows_ratio", None)
-        return tree
 
 
 class FederateJob(Job):

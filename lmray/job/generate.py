@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, cast
 
-from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import Field, model_validator
 
 from lmray.component_types import ENGINES, FILTERS
-from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
+from lmray.config import Component, Config, HoldsPath
 from lmray.config.endpoint import NO_OVERRIDES, GenerationConfigUse, HttpLimits, RequestDefaults
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.filters.base import TextFilter
@@ -31,20 +31,12 @@ class BatchRequests(Config):
     """Content filters for prompts and completions, as at an endpoint."""
     separate_reasoning: bool = False
     """Return a model's reasoning as `reasoning_content`, apart from `content`."""
-    generation_config: Annotated[GenerationConfigUse, OmitDefaultFromRunKey()] = "auto"
+    generation_config: GenerationConfigUse = "auto"
     """The defaults of sampling parameters that a request omits, as in an endpoint's `http.generation_config`."""
     limits: HttpLimits = HttpLimits()
     """Size limits of each request. The timeouts do not apply."""
-    defaults: Annotated[RequestDefaults, OmitDefaultFromRunKey()] = NO_OVERRIDES
+    defaults: RequestDefaults = NO_OVERRIDES
     """Overrides or turns off what a request gets from its version, as an endpoint's `http.defaults` does."""
-
-    @model_serializer(mode="wrap")
-    def _omit_unused_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, object]:
-        """A submission's id is a hash of the dump, and must stay what it was before jobs had this field."""
-        fields = handler(self)
-        if self.defaults == NO_OVERRIDES:
-            fields.pop("defaults", None)
-        return fields
 
 
 class GenerateJob(Job):
@@ -55,7 +47,7 @@ class GenerateJob(Job):
     """An artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or an adapter folder. Empty: no adapter."""
     data: PromptSpec | None = None
     """The prompts. Required, unless the job has `requests`."""
-    requests: Annotated[BatchRequests | None, OmitDefaultFromRunKey()] = None
+    requests: BatchRequests | None = None
     """OpenAI requests, in place of `data` and `sampling`."""
     engine: Annotated[EngineConfig, Component(ENGINES, default="auto")] = Field(
         default=cast(Any, "auto"), validate_default=True

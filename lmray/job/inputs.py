@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
@@ -19,7 +20,7 @@ from lmray.components.rewards.model import Model as RewardModel
 from lmray.components.tasks.retention import Retention
 from lmray.components.tasks.retrieval import Retrieval
 from lmray.config import Config, HoldsPath, OmitFromRunKey
-from lmray.config.annotations import HoldsCode, Place, find_annotated
+from lmray.config.annotations import HoldsCode, Place, find_annotated, join_place
 from lmray.config.paths import SOURCE_PREFIXES, exists_in
 from lmray.config.plugin_source import hash_code
 from lmray.data.spec import DataSource, PromptSource
@@ -28,6 +29,7 @@ from lmray.job.base import Job
 from lmray.job.federate import FederateJob
 from lmray.job.generate import BatchRequests, GenerateJob
 from lmray.job.pipeline import Export, Promotion
+from lmray.job.stored import keep_chosen_values, read_stored_job
 from lmray.job.sweep import SweepJob
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
@@ -37,10 +39,14 @@ from lmray.store.runs.storage import pull_run_folder
 from lmray.store.storage.files import read_json, sha256_file, sha256_json, write_json
 from lmray.store.storage.store import open_store
 from lmray.store.storage.wheels import get_wheel_folder
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.run_files import upgrade_record
 
 logger = get_logger(__name__)
 
 AnyJob = TypeVar("AnyJob", bound=Job)
+RESUMED_KINDS = ("train", "sweep", "federate", "generate", "synthesize")
+"""The kinds of job that must be their stored run's job. A pipeline decides that for each of its steps."""
 INPUTS_FILE = "inputs.json"
 ARTIFACT_PREFIX = "artifact:"
 VERSION_DIGITS = 12
@@ -138,9 +144,9 @@ def list_inputs(config: Config) -> list[Input]:
             inputs += _classify_path(config, place, text, mark)
     for place, value, _ in find_annotated(config, HoldsCode):
         if isinstance(value, tuple):
-            inputs += [Input(_join((*place, index)), reference, "code") for index, reference in enumerate(value)]
+            inputs += [Input(join_place((*place, index)), reference, "code") for index, reference in enumerate(value)]
         elif value:
-            inputs.append(Input(_join(place), value, "code"))
+            inputs.append(Input(join_place(place), value, "code"))
 
     if isinstance(config, SweepJob):
         inputs += _list_searched_inputs(config, {one.source for one in inputs})
@@ -158,7 +164,7 @@ def _classify_path(config: Config, place: Place, text: str, mark: HoldsPath) -> 
     if any(isinstance(other, OmitFromRunKey) for other in type(holder).model_fields[place[-1]].metadata):
         return
 
-    field = _join(place)
+    field = join_place(place)
     is_own = type(holder).__module__.startswith("lmray.")  # a plug-in reads its files in its own way
     if isinstance(holder, DataSource | PromptSource):
         yield Input(field, text, "data", holder, is_planned=True)
@@ -212,10 +218,6 @@ def list_row_adapters(job: GenerateJob) -> list[Input]:
     return [_classify_adapter(f"data.adapter={name}", name) for name in sorted(names) if name]
 
 
-def _join(place: Place) -> str:
-    return ".".join(map(str, place))
-
-
 def identify_inputs(inputs: Iterable[Input], storage: str | None) -> dict[str, Identity]:
     """What each of `inputs` is now, by field. Artifacts are looked up in the store at `storage`.
 
@@ -265,14 +267,14 @@ def decode_identities(tree: Mapping[str, Mapping[str, str]]) -> dict[str, Identi
 
 
 def read_inputs(folder: Path) -> dict[str, Identity] | None:
-    """The inputs that the run in `folder` has recorded. None if it has recorded none, like a run of an earlier release.
-    Raises ArtifactError for a corrupt file."""
+    """The inputs that the run in `folder` has recorded. None if it has recorded none. Raises
+    ArtifactError for a corrupt file."""
     path = folder / INPUTS_FILE
     if not path.is_file():
         return None
     hint = f"remove it, if the job's inputs have not changed; {RESTART_HINT}"
     try:
-        return decode_identities(read_json(path, hint=hint))
+        return decode_identities(upgrade_record(read_json(path, hint=hint), str(path)))
     except (AttributeError, KeyError, TypeError):
         raise ArtifactError(str(path), "is corrupt: not a list of inputs", hint=hint) from None
 
@@ -286,7 +288,7 @@ def write_inputs(folder: Path, identities: Mapping[str, Identity]) -> None:
         is_same = field in earlier and earlier[field].digest == identity.digest
         entries[field] = asdict(earlier[field] if is_same else identity)
     if entries or earlier:
-        write_json(folder / INPUTS_FILE, entries)
+        write_json(folder / INPUTS_FILE, with_format(entries))
 
 
 def list_unplanned_inputs(config: Config) -> list[Input]:
@@ -315,7 +317,7 @@ def check_unchanged(
     compared = []
     for one in inputs:
         if is_finished and recorded is None and not one.is_planned:
-            logger.warning("%s is of an earlier release, and cannot tell whether `%s` has changed", what, one.source)
+            logger.warning("%s has recorded no inputs, and cannot tell whether `%s` has changed", what, one.source)
         elif is_finished and one.is_gone:
             logger.warning("%s has finished, and `%s` is gone, so it is not compared", what, one.source)
         elif one.field in (recorded or {}):
@@ -333,7 +335,7 @@ def check_unchanged(
 def find_kept_versions(job: Job, folder: Path | None = None) -> dict[str, str]:
     """By field, the version that an unfinished run of `job` has resolved a stage or a bare name to. `folder`
     is the run's folder, if the caller has pulled it."""
-    if job.kind not in ("train", "sweep", "federate", "generate", "synthesize"):
+    if job.kind not in RESUMED_KINDS:
         return {}
     moving = _list_pinnable(job)
     if not moving:
@@ -364,7 +366,7 @@ def pin_current_versions(job: AnyJob) -> AnyJob:
 
 
 def _read_planned_versions(folder: Path) -> dict[str, Identity]:
-    """The versions in the plan of a run that records no inputs: batch inference, or training of an earlier release."""
+    """The versions in the plan of a run, for a run that has recorded no inputs, as batch inference does not."""
     path = folder / "plan.json"
     plan = read_json(path, hint=RESTART_HINT) if path.is_file() else None
     if not isinstance(plan, dict) or not {"fields", "model"} <= plan.keys():
@@ -376,6 +378,17 @@ def _read_planned_versions(folder: Path) -> dict[str, Identity]:
     if adapter in plan.get("adapters", {}):
         versions["adapter"] = Identity(adapter, plan["adapters"][adapter]["name"].rpartition("@")[2])
     return versions
+
+
+def resume_job(job: AnyJob, folder: Path | None = None) -> AnyJob:
+    """Returns `job` as its stored run has it, if there is one: with the values that lmray chose for that run, and with
+    the versions that it began with. `folder` is the run's folder, if the caller has pulled it."""
+    if job.kind not in RESUMED_KINDS:
+        return job
+    folder = folder or pull_run_folder(job)
+    with suppress(ArtifactError):  # the run's own check names a corrupt file, if it needs that file
+        job = keep_chosen_values(job, read_stored_job(folder))
+    return keep_resolved_versions(job, folder)
 
 
 def keep_resolved_versions(job: AnyJob, folder: Path | None = None) -> AnyJob:

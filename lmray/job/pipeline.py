@@ -9,7 +9,6 @@ from pydantic import (
     Field,
     GetCoreSchemaHandler,
     GetJsonSchemaHandler,
-    SerializationInfo,
     StringConstraints,
     ValidationError,
     ValidatorFunctionWrapHandler,
@@ -18,8 +17,8 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema, ErrorDetails, InitErrorDetails, PydanticCustomError, core_schema
 
-from lmray.config import Config, HoldsPath, OmitDefaultFromRunKey, dump
-from lmray.config.base import ClassSelector, annotate_schema
+from lmray.config import Config, HoldsPath, dump
+from lmray.config.base import ClassSelector, annotate_schema, dump_member
 from lmray.errors import did_you_mean
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
@@ -48,10 +47,7 @@ class JobByKind(ClassSelector):
     """Annotation: the field holds a job, whose `kind` selects its type."""
 
     def __get_pydantic_core_schema__(self, source: type, handler: GetCoreSchemaHandler):
-        def serialize(job: Job, info: SerializationInfo) -> dict[str, Any]:
-            return job.model_dump(mode="json", context=info.context)  # `dump_for_hash` must reach the steps
-
-        serialization = core_schema.plain_serializer_function_ser_schema(serialize, info_arg=True, when_used="always")
+        serialization = core_schema.plain_serializer_function_ser_schema(dump_member, info_arg=True, when_used="always")
         return core_schema.no_info_plain_validator_function(self.decode, serialization=serialization)
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
@@ -100,7 +96,7 @@ class Export(Config):
     """Must be new or empty. Default: a folder with the step's name in the pipeline's run folder."""
     format: Literal["hf", "peft", "gguf"] = "hf"
     """`hf`, `gguf`: the merged model; `peft`: the adapter alone."""
-    trust_remote_code: Annotated[bool, OmitDefaultFromRunKey()] = False
+    trust_remote_code: bool = False
     """Lets the model's own Python code run for the merge. Set it only if you trust its authors."""
 
     @model_validator(mode="after")

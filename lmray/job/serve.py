@@ -8,11 +8,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
-from pydantic import Field, SerializationInfo, field_validator, model_serializer, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from lmray.component_types import ENGINES, FILTERS
-from lmray.config import Component, Config, OmitDefaultFromRunKey
-from lmray.config.decode import WITH_ALL_DEFAULTS
+from lmray.config import Component, Config
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
 from lmray.data.filters.base import TextFilter
@@ -94,12 +93,12 @@ class ServeJob(Job):
     kind: Literal["serve"] = "serve"
     model: ModelSpec | None = None
     """The base model of an endpoint that has one."""
-    models: Annotated[tuple[ServedModel, ...], OmitDefaultFromRunKey()] = ()
+    models: tuple[ServedModel, ...] = ()
     """Several base models behind one address, in place of `model` and `adapters`."""
     adapters: tuple[ServedAdapter, ...] = ()
     """The adapters from the model registry that are served on `model`. List the `artifact:NAME@STAGE` of `model.source`
     here too, and its versions that are adapters run unmerged, on their own base model."""
-    initialize_stages: Annotated[bool, OmitDefaultFromRunKey()] = False
+    initialize_stages: bool = False
     """When the endpoint starts, promote the newest version to each stage that the job names and that has never held a
     version. False: such a stage is an error."""
     adapter_cache: AdapterCache = AdapterCache()
@@ -114,12 +113,12 @@ class ServeJob(Job):
     """The number of replicas, and how fast it follows the load."""
     resources: Resources = Resources()
     """The hardware of each replica. Their number is set by `autoscaling`."""
-    cpu_fraction: Annotated[float, Field(ge=0.01, le=1.0), OmitDefaultFromRunKey()] = 1.0
+    cpu_fraction: Annotated[float, Field(ge=0.01, le=1.0)] = 1.0
     """On a cluster, the part of a node's cores that replicas without GPUs and without `cpus_per_worker` share out. The
     rest stays free for jobs. Each replica gets at least one core."""
     monitor: EndpointMonitor = EndpointMonitor()
     """Drift detection and scheduled evaluations."""
-    fine_tuning: Annotated[FineTuning | None, OmitDefaultFromRunKey()] = None
+    fine_tuning: FineTuning | None = None
     """Offers OpenAI's files, fine-tuning and batch API. Empty: off."""
 
     @property
@@ -142,20 +141,11 @@ class ServeJob(Job):
         parts = math.ceil(self.autoscaling.max_replicas * num_models / self.cpu_fraction)
         return replace(super().request_resources(), workers=fewest, max_workers=fewest, parts=parts)
 
-    @model_serializer(mode="wrap")
-    def _omit_open_fields(self, handler, info: SerializationInfo) -> Any:
-        """A field of `engine: vllm` that is left to the GPU must still be open in a copy or a stored job."""
-        tree = self._omit_default_priority(handler)
-        if self.cpu_fraction == 1:  # as for `priority`
-            tree.pop("cpu_fraction", None)
-        if not self.initialize_stages:
-            tree.pop("initialize_stages", None)
-        if info.context == WITH_ALL_DEFAULTS:
-            return tree
+    def _omit_open_fields(self, tree: dict[str, Any]) -> None:
+        """The sizes of `engine: vllm` that the job does not set are left to the GPU."""
         for section, plain in zip((self, *self.models), (tree, *tree.get("models", ())), strict=False):
             for name in list_open_fields(section.engine):
                 plain.get("engine", {}).pop(name, None)
-        return tree
 
     def _select(self, entry: ServedModel) -> SingleModelJob:
         sections = {field: value for field, value in entry if field != "name" and value is not None}

@@ -8,7 +8,6 @@ from typing import Any
 
 from lmray.config import Config, dump
 from lmray.config.search import MAX_ENUMERATED, Space
-from lmray.config.tree import YAML_NAMES
 from lmray.errors import ConfigError
 from lmray.job.train import TrainJob
 
@@ -85,7 +84,7 @@ def value_of(job: TrainJob, key: str, values: Values) -> Any:
         return alpha / rank if alpha and rank else None
     found: Any = job
     for name in key.split("."):
-        found = found.get(name) if isinstance(found, Mapping) else getattr(found, YAML_NAMES.get(name, name), None)
+        found = found.get(name) if isinstance(found, Mapping) else getattr(found, name, None)
     return _to_tree(found)
 
 

@@ -1,25 +1,206 @@
-"""The job stored in a run folder, and the check that a job matches it."""
+"""The job that a run has stored, and the values that the run keeps.
+
+A stored job has the value of every field, and says which fields the user wrote. lmray chose all others. A run keeps
+those values when the same command is given again, even if a default has changed since.
+"""
 
 from __future__ import annotations
 
-import re
-import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
 import yaml
 
-from lmray.config import Document, decode, dump_for_run_key
+from lmray.config import ComponentConfig, Config, Document, OmitFromRunKey, decode, dump, dump_written
+from lmray.config.annotations import Place, join_place, walk_fields
+from lmray.config.decode import open_sections
 from lmray.config.plugins import DIGEST_KEY, find_plugins
-from lmray.errors import ConfigError, RunConflictError
+from lmray.config.tree import get_value, remove_value
+from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.job.base import Job
-from lmray.job.sweep import SweepJob
 from lmray.store.runs.archive import RESTART_HINT
-from lmray.store.storage.store import open_store
+from lmray.store.storage.files import write_atomic
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.jobs import WRITTEN_KEY, upgrade_job
 
+AnyConfig = TypeVar("AnyConfig", bound=Config)
 AnyJob = TypeVar("AnyJob", bound=Job)
-_ARTIFACT = re.compile(r"artifact:(?P<name>[^@]+)(@(?P<version>[0-9a-f]{8,})|@[a-z]+)?")
+
+JOB_FILE = "job.yaml"
+NEVER_KEPT = ("storage", "resources", "max_concurrent_trials", "trust_remote_code")
+"""A run resumes on other hardware, and only the user's own job can allow a model's code to run."""
+
+
+@dataclass(frozen=True)
+class StoredJob:
+    """A job, or the config of a pipeline's step, as it is stored."""
+
+    values: Mapping[str, Any]
+    written: tuple[str, ...]
+    """The dotted keys that the user wrote. The sections around such a key count as written too."""
+
+    @classmethod
+    def from_job(cls, job: Config, earlier: StoredJob | None = None) -> StoredJob:
+        """Describes `job`. A value that it has kept from the `earlier` record of its run still counts as chosen."""
+        values = dump(job)
+        tree = dump_written(job)
+        places = [place for place, _, _ in walk_fields(job) if _has_key(tree, place)]
+        parents = {place[:end] for place in places for end in range(len(place))}
+
+        written = []
+        for place in places:
+            if place not in parents and not (earlier and earlier.has_chosen(place, _get(values, place))):
+                written.append(join_place(place))
+        return cls(values, tuple(written))
+
+    def is_written(self, place: Place) -> bool:
+        prefix = f"{join_place(place)}."
+        return any(f"{key}.".startswith(prefix) for key in self.written)
+
+    def has_chosen(self, place: Place, value: object) -> bool:
+        """Whether lmray chose `value` for the field at `place`."""
+        return _has_key(self.values, place) and _get(self.values, place) == value and not self.is_written(place)
+
+    def to_yaml(self) -> str:
+        record = with_format({**self.values, WRITTEN_KEY: list(self.written)})
+        return yaml.safe_dump(record, sort_keys=False, allow_unicode=True)
+
+
+def _get(tree: object, place: Place) -> Any:
+    return get_value(tree, [str(key) for key in place])
+
+
+def _has_key(tree: object, place: Place) -> bool:
+    section = _get(tree, place[:-1])
+    return isinstance(section, dict) and place[-1] in section
+
+
+def parse_stored_job(content: bytes | str, where: str) -> StoredJob:
+    """Returns the job in the `content` of a stored job file. Raises ArtifactError at `where` if that is corrupt."""
+    try:
+        record = yaml.safe_load(content)
+    except (yaml.YAMLError, ValueError):
+        record = None
+    if not isinstance(record, dict):
+        raise ArtifactError(where, "is corrupt: not a valid job", hint=f"remove it; {RESTART_HINT}")
+    values, written = upgrade_job(record, where)
+    return StoredJob(values, tuple(written))
+
+
+def read_stored_job(folder: Path) -> StoredJob | None:
+    """Returns the job of the run in `folder`, if it has one. Raises like `parse_stored_job`."""
+    path = folder / JOB_FILE
+    return parse_stored_job(path.read_bytes(), str(path)) if path.is_file() else None
+
+
+def write_stored_job(folder: Path, job: Job, *, resumes: bool = True) -> None:
+    """Stores `job` in its run's folder. Unless it `resumes` the run there, it has kept none of that run's values."""
+    earlier = None
+    if resumes:
+        with suppress(ArtifactError):  # the corrupt file is replaced
+            earlier = read_stored_job(folder)
+    write_atomic(folder / JOB_FILE, StoredJob.from_job(job, earlier).to_yaml())
+
+
+def keep_chosen_values(job: AnyConfig, stored: StoredJob | None) -> AnyConfig:
+    """Returns `job` with the values that lmray chose for the `stored` job, in the fields that neither of them has
+    written. A written value that `job` no longer has is not kept: that field gets today's default."""
+    if stored is None or stored.values.get("kind") != getattr(job, "kind", None):
+        return job
+
+    kept = _list_kept(job, dump(job), stored, (), is_written=True, skips_placement=True)
+    try:
+        return _with_values(job, kept)
+    except ConfigError:  # the values do not suit what the job has written, so it is another job, and compares as such
+        return job
+
+
+def _list_kept(
+    section: Config, now: Mapping[str, Any], stored: StoredJob, place: Place, *, is_written: bool, skips_placement: bool
+) -> Iterator[tuple[Place, Any]]:
+    """Yields the place and the stored value of each chosen field that differs from today's value.
+
+    Args:
+        section: The part of the job at `place`. `now` is its dump, and `is_written` says whether the job has it.
+        skips_placement: Whether to leave out the fields that do not affect the result.
+    """
+    before = _get(stored.values, place)
+    for name, field in type(section).model_fields.items():
+        is_placement = name in NEVER_KEPT or OmitFromRunKey() in field.metadata
+        if name not in before or (is_placement and skips_placement):
+            continue
+
+        value = getattr(section, name)
+        field_place = (*place, name)
+        is_set = is_written and name in section.model_fields_set
+        is_chosen = not is_set and not stored.is_written(field_place)
+        if is_chosen and not _is_same_class(value, before[name]):
+            if name not in now or now[name] != before[name]:
+                yield field_place, before[name]
+            continue
+
+        for inner_place, inner in _list_sections(value, field_place):
+            if _is_same_class(inner, _get(stored.values, inner_place)):
+                inner_now = _get(now, inner_place[len(place) :])
+                inner_now = inner_now if isinstance(inner_now, dict) else {}  # a fixed number of workers is no mapping
+                yield from _list_kept(
+                    inner, inner_now, stored, inner_place, is_written=is_set, skips_placement=skips_placement
+                )
+
+
+def _list_sections(value: object, place: Place) -> list[tuple[Place, object]]:
+    """What the field at `place` holds: its value, or the items of a list or a mapping."""
+    if isinstance(value, tuple):
+        return [((*place, index), item) for index, item in enumerate(value)]
+    if isinstance(value, dict):
+        return [((*place, key), item) for key, item in value.items()]
+    return [(place, value)]
+
+
+def _is_same_class(value: object, tree: object) -> bool:
+    """Whether `value` is a section, and `tree` the dump of a section of its class."""
+    if not (isinstance(value, Config) and isinstance(tree, dict)):
+        return False
+    if isinstance(value, ComponentConfig):
+        return tree.get("name") == value.name
+    return not isinstance(value, Job) or tree.get("kind") == value.kind
+
+
+def _with_values(job: AnyConfig, values: Iterable[tuple[Place, Any]]) -> AnyConfig:
+    changes = list(values)
+    if not changes:
+        return job
+
+    tree = dump_written(job)
+    for place, value in changes:
+        open_sections(tree, job, place[:-1])
+        _get(tree, place[:-1])[place[-1]] = value
+    return decode(type(job), Document("the stored job", tree))
+
+
+def restore_job(kind: type[AnyJob], stored: StoredJob, document: Document) -> AnyJob:
+    """Returns the job that has all `stored` values, and has set only those that were written or are no default today.
+
+    Raises:
+        ConfigError: The values are invalid. `document` gives the error the lines of their file.
+    """
+    whole = decode(kind, Document(document.source, dict(stored.values), document.lines))
+    tree = deepcopy(dict(stored.values))
+    for place, _, _ in walk_fields(whole):
+        if not stored.is_written(place):
+            remove_value(tree, place)
+
+    # The values decide. If the file was edited, its list of written keys may no longer lead to them.
+    with suppress(ConfigError):
+        job = decode(kind, Document(document.source, tree))
+        job = _with_values(job, _list_kept(job, dump(job), stored, (), is_written=True, skips_placement=False))
+        if dump(job) == dump(whole):
+            return job
+    return whole
 
 
 def load_stored_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
@@ -28,12 +209,13 @@ def load_stored_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
     if not path.is_file():
         return None
     try:
-        tree = _without_missing_trackers(yaml.safe_load(path.read_text(encoding="utf-8")))
-        if (name := next(_find_missing_plugins(tree), None)) is None:
-            return decode(kind, Document(str(path), tree))
+        stored = parse_stored_job(path.read_bytes(), str(path))
+        values = _without_missing_trackers(stored.values)
+        if (name := next(_find_missing_plugins(values), None)) is None:
+            return restore_job(kind, StoredJob(values, stored.written), Document(str(path), {}))
         found = f"was started with the plug-in `{name}`, whose source has changed or which the job no longer has"
-    except yaml.YAMLError:
-        found = "is corrupt: not a valid job"
+    except ArtifactError as error:
+        found = error.found
     except ConfigError as error:  # a search space names plug-ins without their digest
         found = error.found if "plug-in" in error.found else "is corrupt: not a valid job"
     raise RunConflictError(str(path), found, hint=RESTART_HINT)
@@ -55,55 +237,3 @@ def _without_missing_trackers(tree: Any) -> Any:
     if not isinstance(job, dict) or not isinstance(trackers := job.get("report_to"), list):
         return tree
     return tree | {"job": job | {"report_to": [one for one in trackers if not any(_find_missing_plugins(one))]}}
-
-
-def check_one_store(sweep: SweepJob) -> None:
-    """Raises ConfigError if only the job names a store. The sweep would run in the default store, where the user does
-    not expect it."""
-    if sweep.storage or not sweep.job.storage:
-        return
-    default = open_store(sweep.storage)
-    if open_store(sweep.job.storage).root.resolve() == default.root.resolve():  # a bucket has one mirror
-        return
-
-    found = f"is {sweep.job.storage}, but the sweep has no `storage`, so it would run in {default.location}"
-    override = shlex.quote(f"storage={sweep.job.storage}")
-    hint = f"add `{override}` to the command to use the job's store, or remove the job's `storage`"
-    raise ConfigError("job.storage", found, allowed="one store for a sweep and its trials", hint=hint)
-
-
-def check_same(what: str, stored: Job | None, job: Job, *, ignore: Collection[str]) -> None:
-    """Raises ConfigError at `what` if `job` would compute something else than `stored`; the dotted keys in `ignore` may
-    differ."""
-    if stored is not None and (changed := list_differences(stored, job, ignore=ignore)):
-        raise RunConflictError(what, f"already exists with a different {', '.join(changed)}", hint=RESTART_HINT)
-
-
-def list_differences(stored: Job, job: Job, *, ignore: Collection[str]) -> list[str]:
-    """The dotted keys that `check_same` refuses."""
-    return sorted(_find_differences(dump_for_run_key(stored), dump_for_run_key(job), "", ignore))
-
-
-def _find_differences(before: object, now: object, key: str, but: Collection[str]) -> Iterator[str]:
-    if key in but:
-        return
-    if isinstance(before, dict) and isinstance(now, dict):
-        for name in {*before, *now}:
-            yield from _find_differences(before.get(name), now.get(name), f"{key}.{name}".lstrip("."), but)
-    elif not _is_same_value(before, now):
-        yield key
-
-
-def _is_same_value(before: object, now: object) -> bool:
-    """A resumed job names the version that its stage was resolved to. Whether that is the stored run's version is a
-    matter of content, which the digests of its inputs decide."""
-    if isinstance(before, list) and isinstance(now, list):
-        return len(before) == len(now) and all(map(_is_same_value, before, now))
-    if isinstance(before, dict) and isinstance(now, dict):
-        return before.keys() == now.keys() and all(_is_same_value(before[name], now[name]) for name in now)
-    if isinstance(before, str) and isinstance(now, str):
-        old = _ARTIFACT.fullmatch(before)
-        new = _ARTIFACT.fullmatch(now)
-        if old and new and bool(old["version"]) != bool(new["version"]):
-            return old["name"] == new["name"]
-    return before == now

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -15,13 +16,12 @@ from pydantic import (
     ValidationInfo,
     ValidatorFunctionWrapHandler,
     field_validator,
-    model_serializer,
     model_validator,
 )
 
 from lmray.component_types import TASKS
 from lmray.components.methods.base import get_data_kind, list_validation_metrics
-from lmray.config import OmitDefaultFromRunKey, dump
+from lmray.config import dump
 from lmray.config.search import MAX_ENUMERATED, Pick, SchedulerConfig, SearchConfig, Space
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.base import Job
@@ -31,9 +31,10 @@ from lmray.job.space import MODEL_KEY, list_combinations, with_values
 from lmray.job.train import TrainJob
 from lmray.scheduling.queue import ResourceRequest
 from lmray.store.metrics.names import METRICS, get_metric, is_metric
+from lmray.store.storage.store import open_store
 
 EARLY_STOPPING_METRIC = "eval.loss"
-"""The validation metric of supervised methods, and the `rung_metric` of all sweeps that earlier releases stored."""
+"""The validation metric of supervised methods."""
 SIZE_METRICS = ("model.parameters", "model.trainable_parameters", "model.bytes")
 """Objectives that follow from a trial's values."""
 FRACTION_KEY = "data.train_fraction"
@@ -75,16 +76,16 @@ class SweepJob(Job):
     """The metrics to optimize, with their directions. Several give a Pareto front, from which `pick` selects one
     trial. Default: the job's `train.metric_for_best_model`, else the method's main validation metric, such as
     `eval.loss` or `eval.reward`."""
-    extra_metrics: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    extra_metrics: tuple[str, ...] = ()
     """Scores that are measured for each finished trial and shown beside the objectives, but select nothing. Trials
     skip the tasks whose metrics the sweep does not name."""
-    constraints: Annotated[dict[str, str], OmitDefaultFromRunKey()] = Field(default_factory=dict)
+    constraints: dict[str, str] = Field(default_factory=dict)
     """By metric, a bound that the selected trial must meet: `model.bytes: "<= 60e6"`."""
-    pick: Annotated[Pick, OmitDefaultFromRunKey()] = Pick()
+    pick: Pick = Pick()
     """How one trial is selected from the Pareto front. Default: the knee."""
-    confirm_seeds: Annotated[int, Field(ge=0, le=20), OmitDefaultFromRunKey()] = 0
+    confirm_seeds: Annotated[int, Field(ge=0, le=20)] = 0
     """Further seeds with which the winner, the runner-up and the baseline are trained before one of them is picked."""
-    prune_after_tuning: Annotated[bool, OmitDefaultFromRunKey()] = False
+    prune_after_tuning: bool = False
     """With `method: prune`: `search` tunes the dense model, whose winner is pruned to every value of the space's
     `method` keys without any step. Only the sizes that may win are then recovered. False: each trial prunes, then
     tunes."""
@@ -95,10 +96,10 @@ class SweepJob(Job):
     max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = 2
     """Maximum number of trials that run at the same time. `auto`: one, and as many more as idle resources hold and the
     search can use; these give way to other jobs and to endpoints."""
-    time_budget_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitDefaultFromRunKey()] = None
+    time_budget_s: Annotated[float, Field(gt=0.0)] | None = None
     """Wall-clock seconds for each start of the sweep. Then running trials are checkpointed, and the best finished one
     is registered. Empty: no limit."""
-    search_fraction: Annotated[Annotated[float, Field(gt=0.0, lt=1.0)] | None, OmitDefaultFromRunKey()] = None
+    search_fraction: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
     """Searches the learning rate on this fraction of the training rows, in complete short runs. The best rate is scaled
     to all rows, and trained once beside the baseline. Empty: every trial trains on all rows."""
 
@@ -133,8 +134,6 @@ class SweepJob(Job):
     def quality_metric(self) -> str:
         """The objective that is measured on validation examples; without one, the first."""
         return next((name for name in self.objectives if name.startswith("eval.")), next(iter(self.objectives)))
-
-    halves = stops_early  # its name in earlier releases
 
     @property
     def is_learning_curve(self) -> bool:
@@ -249,22 +248,6 @@ class SweepJob(Job):
                     jobs.append(with_values(self.job, {key: value}))
         return all(job.sharding.can_resume for job in jobs)
 
-    @model_serializer(mode="wrap")
-    def _omit_new_defaults(self, handler) -> Any:
-        """As for `priority`: the dump of a sweep that an earlier release submitted must stay what it was."""
-        tree = self._omit_default_priority(handler)
-        if not self.prune_after_tuning:
-            tree.pop("prune_after_tuning", None)
-        if self.search_fraction is None:
-            tree.pop("search_fraction", None)
-        if not self.extra_metrics:
-            tree.pop("extra_metrics", None)
-        if self.pick.margin is None:
-            tree.get("pick", {}).pop("margin", None)
-        if self.search.keep_weights == "front":
-            tree.get("search", {}).pop("keep_weights", None)
-        return tree
-
     @field_validator("max_concurrent_trials", mode="wrap")
     @classmethod
     def _check_concurrency(cls, value: object, handler: ValidatorFunctionWrapHandler):
@@ -292,7 +275,7 @@ class SweepJob(Job):
         if self.job.data.eval is None:  # `check_sweep` names that cause
             reported += list_validation_metrics(self.job.method)
         for name in (*self.objectives, *self.constraints, *self.extra_metrics):
-            # Earlier releases stored sweeps of any method by `eval.loss`. They must load; `check_sweep` refuses them.
+            # `check_sweep` refuses this metric where no trial reports it. A finished sweep may have it, and must load.
             if name == EARLY_STOPPING_METRIC:
                 continue
             if not is_metric(name) or not any(fnmatchcase(name, pattern) for pattern in reported):
@@ -403,6 +386,21 @@ def is_known_at_rungs(job: TrainJob, metric: str) -> bool:
         return True
     task = job.validation_task
     return task is not None and metric.startswith("eval.") and task.reports(metric)
+
+
+def check_one_store(sweep: SweepJob) -> None:
+    """Raises ConfigError if only the job names a store. The sweep would run in the default store, where the user does
+    not expect it."""
+    if sweep.storage or not sweep.job.storage:
+        return
+    default = open_store(sweep.storage)
+    if open_store(sweep.job.storage).root.resolve() == default.root.resolve():  # a bucket has one mirror
+        return
+
+    found = f"is {sweep.job.storage}, but the sweep has no `storage`, so it would run in {default.location}"
+    override = shlex.quote(f"storage={sweep.job.storage}")
+    hint = f"add `{override}` to the command to use the job's store, or remove the job's `storage`"
+    raise ConfigError("job.storage", found, allowed="one store for a sweep and its trials", hint=hint)
 
 
 def get_default_objectives(job: TrainJob) -> dict[str, str]:

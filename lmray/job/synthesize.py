@@ -10,7 +10,7 @@ from lmray.component_types import ENGINES, RECIPES, REWARDS
 from lmray.components.recipes.base import Recipe
 from lmray.components.rewards.base import Reward
 from lmray.components.tasks._judge.config import ChatServer
-from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
+from lmray.config import Component, Config, HoldsPath
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.bad_rows import BadRows
 from lmray.data.spec import DataSource, EvalData
@@ -79,7 +79,7 @@ class SynthesizeJob(Job):
     model: ModelSpec
     """The teacher. With `engine: openai`, only its tokenizer and config are loaded. With `server`, `source` is its
     name there, and nothing is loaded."""
-    server: Annotated[ChatServer | None, OmitDefaultFromRunKey()] = None
+    server: ChatServer | None = None
     """A server with OpenAI's chat completions API that runs the teacher, and to which the prompts are sent. Default:
     `engine`."""
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, cast, get_args
 
-from pydantic import BeforeValidator, Field, SerializationInfo, field_validator, model_serializer, model_validator
+from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from lmray.component_types import ADAPTERS, CALLBACKS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
 from lmray.components.adapters.base import Adapter
@@ -17,8 +17,7 @@ from lmray.components.schedules.base import Schedule
 from lmray.components.sharding.base import Sharding
 from lmray.components.tasks.base import Task
 from lmray.components.trackers.base import Tracker
-from lmray.config import Component, ComponentConfig, Config, OmitDefaultFromRunKey, OmitFromRunKey
-from lmray.config.decode import WITH_ALL_DEFAULTS
+from lmray.config import Component, ComponentConfig, Config, OmitFromRunKey
 from lmray.config.search import Seed
 from lmray.data.mappings.decision import Decision
 from lmray.data.spec import DataSpec
@@ -56,7 +55,7 @@ class WeightAveraging(Config):
 
 
 class TrainArgs(Config):
-    global_batch_size: Annotated[Annotated[int, Field(ge=1)] | None, OmitDefaultFromRunKey()] = None
+    global_batch_size: Annotated[int, Field(ge=1)] | None = None
     """Sequences per optimizer step, on all workers together. It keeps the steps and the loss curve at any number of
     workers, which share out each step and accumulate gradients as needed. Empty: the product of
     `per_device_train_batch_size`, `gradient_accumulation_steps` and the number of workers."""
@@ -79,30 +78,28 @@ class TrainArgs(Config):
     """The learning rate schedule after the warmup; see `lmray show schedules`. Default with `grpo`: `constant`."""
     warmup_ratio: Fraction = 0.05
     """Fraction of all steps over which the learning rate rises from zero."""
-    warmup_steps: Annotated[Annotated[int, Field(ge=0)] | None, OmitDefaultFromRunKey()] = None
+    warmup_steps: Annotated[int, Field(ge=0)] | None = None
     """Length of the warmup in optimizer steps; overrides `warmup_ratio`."""
     weight_decay: Annotated[float, Field(ge=0.0)] = 0.0
     """Weight decay of the trained matrices. Biases and norms get none."""
     max_grad_norm: Annotated[float, Field(gt=0.0)] = 1.0
     """Gradient clipping: the maximum global L2 norm."""
-    gradient_checkpointing: bool | None = None
+    gradient_checkpointing: Annotated[bool | None, OmitFromRunKey()] = None
     """Recompute the decoder layers' activations in the backward pass: less memory, about a third more time. Empty: on
     if the job does not fit its GPUs without it, or would have to be sharded."""
-    activation_offloading: Annotated[bool, OmitDefaultFromRunKey()] = False
+    activation_offloading: bool = False
     """With `gradient_checkpointing`, keep each layer's saved input in host memory instead of on the GPU. If neither is
     set, the plan turns on both when nothing else fits a GPU. Not part of the run key."""
     neftune_noise_alpha: Annotated[float, Field(gt=0.0)] | None = None
     """NEFTune noise on the embeddings during training; its paper uses 5 to 15. Empty: off."""
     torch_compile: bool = False
     """Compile the decoder layers with `torch.compile`; `train.compile_seconds` reports the time."""
-    tf32: Annotated[bool, OmitDefaultFromRunKey()] = False
+    tf32: bool = False
     """Run float32 matmuls in TF32 on Ampere and newer GPUs: faster, with a 10-bit mantissa."""
-    profile: Annotated[bool, OmitDefaultFromRunKey()] = False
+    profile: bool = False
     """Write a PyTorch profiler trace of three steps to `trace-RANK.json.gz` in the run folder. Not part of the run
     key."""
-    prefix_sharing: Annotated[Literal["auto", "on", "off"], BeforeValidator(_name_switch), OmitDefaultFromRunKey()] = (
-        "auto"
-    )
+    prefix_sharing: Annotated[Literal["auto", "on", "off"], BeforeValidator(_name_switch)] = "auto"
     """Compute a prefix that examples of a micro-batch share only once. `auto`: where that is exact and saves work.
     `on`: also where it saves little, and an error where it is not exact. Not part of the run key."""
     num_train_epochs: Annotated[float, Field(gt=0.0)] = 1.0
@@ -116,7 +113,7 @@ class TrainArgs(Config):
     save_interval_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitFromRunKey()] = 600.0
     """Also save once this many seconds have passed since the last checkpoint. Empty: by steps only. Not part of the run
     key."""
-    metric_for_best_model: Annotated[str | None, OmitDefaultFromRunKey()] = None
+    metric_for_best_model: str | None = None
     """The metric that selects the best step and stops early, such as `accuracy`: one of the method, or of a task in
     `evaluate.tasks`. That task then runs at each validation, on `evaluate.max_examples` rows or else on 256. Empty: the
     method's validation loss or reward."""
@@ -126,13 +123,13 @@ class TrainArgs(Config):
     """Minimum gain over the best `metric_for_best_model` that counts as an improvement, in that metric's unit."""
     load_best_model_at_end: bool = False
     """Return the model with the best `metric_for_best_model` instead of the last."""
-    weight_averaging: Annotated[WeightAveraging | None, OmitDefaultFromRunKey()] = None
+    weight_averaging: WeightAveraging | None = None
     """Evaluate and save an average of the weights (SWA or EMA) instead of the last step's, such as `{last_fraction:
     0.5}`. Takes 4 bytes per trained parameter. Empty: off."""
     divergence_factor: Annotated[float, Field(gt=1.0)] | None = 3.0
     """The run fails if its loss exceeds this multiple of its running median, and by at least one nat/token, for five
     consecutive steps. Empty: no limit. A NaN or infinite loss always fails it."""
-    router_aux_loss_coef: Annotated[Annotated[float, Field(ge=0.0)] | None, OmitDefaultFromRunKey()] = None
+    router_aux_loss_coef: Annotated[float, Field(ge=0.0)] | None = None
     """Weight of the load-balancing loss of a mixture of experts. Default: the model's own if its router is trained,
     else 0."""
     seed: Seed = 0
@@ -142,11 +139,11 @@ class TrainArgs(Config):
         """The warmup as a fraction of a run of `steps`."""
         return self.warmup_ratio if self.warmup_steps is None else self.warmup_steps / steps
 
-    def with_defaults(self, defaults: Mapping[str, Any], *, are_set: bool = False) -> TrainArgs:
-        """A copy with these values. Unless they `are_set`, a dump of the job leaves them open."""
+    def with_defaults(self, defaults: Mapping[str, Any]) -> TrainArgs:
+        """A copy with these values, which do not count as written."""
         validated = TrainArgs.model_validate(defaults)
         values = dict(self) | {name: getattr(validated, name) for name in defaults}
-        return TrainArgs.model_construct({*self.model_fields_set, *(defaults if are_set else ())}, **values)
+        return TrainArgs.model_construct(set(self.model_fields_set), **values)
 
     @field_validator("metric_for_best_model")
     @classmethod
@@ -189,7 +186,7 @@ class TrainJob(Job):
     """Registers the result in the model registry. Empty: it stays in the run folder."""
     report_to: tuple[Annotated[Tracker, Component(TRACKERS)], ...] = ()
     """Experiment trackers, in addition to the run's own report; see `lmray show trackers`."""
-    callbacks: Annotated[tuple[Annotated[ComponentConfig, Component(CALLBACKS)], ...], OmitDefaultFromRunKey()] = ()
+    callbacks: tuple[Annotated[ComponentConfig, Component(CALLBACKS)], ...] = ()
     """Plug-ins that run around the training steps, in this order; see `lmray show callbacks`."""
 
     @property
@@ -332,38 +329,11 @@ class TrainJob(Job):
             raise ValueError(f"names a tracker twice: {', '.join(names)}")
         return value
 
-    @model_serializer(mode="wrap")
-    def _omit_open_fields(self, handler, info: SerializationInfo) -> Any:
-        """What is left to the plan or to the method must still be open in a copy or a stored job."""
-        tree = self._omit_default_priority(handler)
-        if self.train.global_batch_size is None:  # as for `priority`
-            tree.get("train", {}).pop("global_batch_size", None)
-        if self.train.metric_for_best_model is None:
-            tree.get("train", {}).pop("metric_for_best_model", None)
-        if self.method.prunes and not getattr(self.method, "keep_heads", False):
-            tree.get("method", {}).pop("keep_heads", None)
-        if info.context == WITH_ALL_DEFAULTS:
-            if self.train.gradient_checkpointing is None and "train" in tree:  # the former default, which hashes hold
-                tree["train"]["gradient_checkpointing"] = False
-            return tree
-
-        if self.train.gradient_checkpointing is None:
-            tree.get("train", {}).pop("gradient_checkpointing", None)
-            if "activation_offloading" not in self.train.model_fields_set:
-                tree.get("train", {}).pop("activation_offloading", None)
+    def _omit_open_fields(self, tree: dict[str, Any]) -> None:
+        if self.train.gradient_checkpointing is None and "activation_offloading" not in self.train.model_fields_set:
+            tree.get("train", {}).pop("activation_offloading", None)
         if getattr(self.method, "counts_calibration_tokens", False):
             tree.get("method", {}).pop("calibration_rows", None)
-        defaults = self.method_defaults
-        for name in defaults:
-            tree.get("train", {}).pop(name, None)
-        if "gradient_accumulation_steps" in defaults:  # it is open only while the batch size is
-            tree.get("train", {}).pop("per_device_train_batch_size", None)
-
-        for task, fields in zip(self.evaluate.tasks, tree.get("evaluate", {}).get("tasks", ()), strict=False):
-            if isinstance(task, EpisodeArgs) and not task.model_fields_set & {"tools", "environment"}:
-                for name in SHARED_EPISODE_FIELDS - task.model_fields_set:
-                    fields.pop(name, None)
-        return tree
 
     @model_validator(mode="after")
     def _apply_method_defaults(self):

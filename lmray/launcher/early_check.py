@@ -65,7 +65,7 @@ def check_inputs(job: Job, restart: bool = False) -> None:
         DataError: A source is missing, or its first rows cannot be read.
     """
     from lmray.job import PipelineJob, ServeJob, SweepJob
-    from lmray.job.stored import check_one_store
+    from lmray.job.sweep import check_one_store
 
     if isinstance(job, SweepJob):  # a pipeline gives its steps their store
         check_one_store(job)
@@ -379,28 +379,34 @@ def has_finished(job: Job) -> bool:
     That does not say that the result is this job's, which takes the tokenizer to know. But the driver either answers
     `already-done`, or refuses a job that differs from the run.
     """
-    import yaml
-
     from lmray.job import TrainJob
     from lmray.job.ending import EVALUATE_PREFIX, has_same_evaluation, has_same_output
     from lmray.job.inputs import list_inputs
+    from lmray.job.stored import JOB_FILE, keep_chosen_values, parse_stored_job
+    from lmray.store.upgrade.plans import upgrade_plan
 
     if not isinstance(job, TrainJob):
         return False
     result = _read_result(job)
     if result is None:
         return False
+    content = _read_run_file(job, JOB_FILE)
+    stored_job = parse_stored_job(content, f"runs/{job.name}/{JOB_FILE}") if content else None
+    job = keep_chosen_values(job, stored_job)
+
     # The ending is repeated if a task's file or its judge has changed, which only the driver finds out.
     if any(one.field.startswith(EVALUATE_PREFIX) for one in list_inputs(job)):
         return False
     if job.evaluate.group_by:  # the same holds for the cells of these columns
         return False
 
-    stored_job = yaml.safe_load(_read_run_file(job, "job.yaml") or b"")
-    if not has_same_output(job, json.loads(result), stored_job):
+    if not has_same_output(job, json.loads(result), stored_job.values if stored_job else None):
         return False
     plan = _read_run_file(job, "plan.json")
-    return plan is None or has_same_evaluation(job, json.loads(plan)["fields"], may_move=False)
+    if plan is None:
+        return True
+    fields = upgrade_plan(json.loads(plan), f"runs/{job.name}/plan.json")["fields"]
+    return has_same_evaluation(job, fields, may_move=False)
 
 
 def _read_result(job: Job) -> bytes | None:

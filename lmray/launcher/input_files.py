@@ -14,12 +14,13 @@ from pathlib import Path
 
 import yaml
 
-from lmray.config import dump
+from lmray.config import dump, dump_written
 from lmray.config.paths import ENTRY, SOURCE_PREFIXES, glob_files, is_relative, list_paths
 from lmray.config.plugin_source import find_source, follow_imports, list_files
 from lmray.config.plugins import REFERENCE, Plugin, check_source
 from lmray.config.uploaded import find_uploaded_root
 from lmray.job import Job
+from lmray.job.stored import StoredJob
 from lmray.launcher.state import JobFiles
 from lmray.store.storage.files import raise_unless_missing
 
@@ -36,7 +37,11 @@ IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".ti
 
 def format_job(job: Job) -> str:
     """Returns `job` as the text of a self-contained job file."""
-    return yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
+    return yaml.safe_dump(dump_written(job), allow_unicode=True, sort_keys=False)
+
+
+def _format_record(job: Job) -> str:
+    return StoredJob.from_job(job).to_yaml()
 
 
 def collect_job_files(job: Job) -> JobFiles:
@@ -56,13 +61,13 @@ def collect_job_files(job: Job) -> JobFiles:
     root = find_uploaded_root(here)
     if root is not None:
         files |= list_uploaded_inputs(job, root)
-        return JobFiles(format_job(_make_uploads_relative(job, root)), files, here.relative_to(root).as_posix())
+        return JobFiles(_format_record(_make_uploads_relative(job, root)), files, here.relative_to(root).as_posix())
 
     for _, text, annotation in list_paths(job):
         is_name = annotation.or_name and not Path(text).exists()
         if is_relative(text) and not is_name:
-            return JobFiles(format_job(job), files, str(here))
-    return JobFiles(format_job(job), files)
+            return JobFiles(_format_record(job), files, str(here))
+    return JobFiles(_format_record(job), files)
 
 
 def _make_uploads_relative(job: Job, root: Path) -> Job:

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, JsonValue, field_validator
 
-from lmray.config import Config, HoldsPath, OmitDefaultFromRunKey
+from lmray.config import Config, HoldsPath
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.chat import ChatSettings, read_template
 from lmray.models.rope import RopeScaling
@@ -45,24 +45,24 @@ class ModelSpec(Config):
     """RoPE scaling, to extend the context beyond the length that the model was trained with. Default: none."""
     trust_remote_code: bool = False
     """Allow the model's own Python code (remote code) to run, on every worker, as the user who runs the job."""
-    chat_template: Annotated[Annotated[str, AfterValidator(read_template)] | None, OmitDefaultFromRunKey()] = None
+    chat_template: Annotated[str, AfterValidator(read_template)] | None = None
     """Chat template: a name that `lmray show templates` lists, or a `.jinja` file. Special tokens of a named template
     are added to the tokenizer if missing. Default: the model's own."""
-    add_tokens: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    add_tokens: tuple[str, ...] = ()
     """Special tokens to add to the tokenizer, or existing ones to learn. Their input and output embeddings are trained
     and saved, also with an adapter."""
-    chat_template_kwargs: Annotated[dict[str, JsonValue], OmitDefaultFromRunKey()] = Field(default_factory=dict)
+    chat_template_kwargs: dict[str, JsonValue] = Field(default_factory=dict)
     """Variables of the chat template, such as `enable_thinking: false`, for training, evaluation and serving. They are
     saved as the template's defaults, so exports carry them; a request may override them."""
-    vocabulary: Annotated[Vocabulary | None, OmitDefaultFromRunKey()] = None
+    vocabulary: Vocabulary | None = None
     """Added tokens, EOS and embedding size of an imported adapter, so that it runs unmerged. `lmray new serve`, `lmray
     evaluate` and `lmray chat` take it from the artifact."""
-    split_special_tokens: Annotated[bool, OmitDefaultFromRunKey()] = True
+    split_special_tokens: bool = True
     """Encode special tokens such as `<|im_end|>` in messages as ordinary text, except those in `add_tokens`. False:
     encode them as special tokens, which lets any message end its turn and start another."""
-    vision: Annotated[VisionSpec, OmitDefaultFromRunKey()] = VisionSpec()
+    vision: VisionSpec = VisionSpec()
     """Settings of a vision-language model."""
-    prompts: Annotated[dict[Role, str], OmitDefaultFromRunKey()] = Field(default_factory=dict)
+    prompts: dict[Role, str] = Field(default_factory=dict)
     """Of an embedder: what precedes a `query` and a `document`, such as E5's `"query: "` and `"passage: "`. A trained
     model keeps them. Default: the model's own."""
 

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from lmray.common.redaction import redact_urls
-from lmray.config import Config, Document, decode, dump
-from lmray.config.paths import entry_file, glob_files, is_partition, list_paths
-from lmray.config.uploaded import find_uploaded_root
+from lmray.config import Config, dump
+from lmray.config.paths import entry_file, glob_files
 from lmray.errors import ConfigError
 from lmray.evaluate.prepare import prepare_evaluation, select_shortest
 from lmray.evaluate.score_digests import ALL_SCORING_RULES, hash_scores
 from lmray.job import EvaluateJob, GenerateJob, Job, PipelineJob
+from lmray.job.changes import list_changes
 from lmray.job.graph import find_dependencies
 from lmray.job.inputs import (
     VERSION_DIGITS,
@@ -30,30 +30,31 @@ from lmray.job.inputs import (
     read_inputs,
     write_inputs,
 )
+from lmray.job.stored import keep_chosen_values
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.pipeline.record import SUCCEEDED, StepRecord
-from lmray.pipeline.resolve import compute_step_key, dump_settings, hash_settings
+from lmray.pipeline.resolve import PLACEMENT, compute_step_key
 from lmray.programs import JobRunner
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.stages import StageLog
 from lmray.store.runs.archive import is_run_conflict
 from lmray.store.runs.storage import open_run_storage, pull_run_folder
-from lmray.store.storage.files import sha256_file, sha256_json
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import open_store
 
 
 @dataclass(frozen=True)
 class StepIdentity:
-    """What a step is now. The fields are those of `StepRecord`."""
+    """What a step is now."""
 
+    config: Config
+    """The step's config. If its settings have not changed, it has the values that lmray chose for it before."""
     key: str
     """The earlier record's key, if the step has not changed."""
-    settings: str
     inputs: Mapping[str, Identity]
     """What the step reads if it runs now."""
     earlier: StepRecord | None
-    """The earlier record. An unchanged record of an earlier release has gained its settings and inputs."""
+    """The earlier record. If it had no inputs and the step is unchanged, it has gained them."""
     changed_sources: tuple[str, ...] = ()
     """The inputs whose content is the reason for a new key."""
 
@@ -63,7 +64,7 @@ class ChangeDetector:
 
     Args:
         was_interrupted: Whether the last attempt was stopped or killed.
-        run: Runs a job. It is asked only whether a finished run of an earlier release is still the job's.
+        run: Runs a job. It is asked only whether a finished run is still the job's, if its step has recorded no inputs.
     """
 
     def __init__(self, job: PipelineJob, earlier: Mapping[str, StepRecord], *, was_interrupted: bool, run: JobRunner):
@@ -85,16 +86,19 @@ class ChangeDetector:
     def complete_inputs(self, name: str, record: StepRecord) -> StepRecord:
         """The `record` of step `name`, with the wheels that its job has downloaded."""
         fetched = [one for one in self._deferred[name] if not one.is_unfetched_wheel]
-        return replace(record, inputs={**record.inputs, **identify_inputs(fetched, self._job.storage)})
+        return replace(record, inputs={**(record.inputs or {}), **identify_inputs(fetched, self._job.storage)})
 
     def _identify(self, name: str, config: Config, dependency_keys: Mapping[str, str]) -> StepIdentity:
+        earlier = self._earlier.get(name)
+        kept = _continue_step(earlier, config, dependency_keys) if earlier else None
+        config = kept or config
+
         inputs = list_inputs(config)
         if isinstance(config, GenerateJob):
             inputs += list_row_adapters(config)
 
         # The step's job downloads a wheel by itself, so that is done here only if there is a digest to compare with.
-        earlier = self._earlier.get(name)
-        known = earlier.inputs if earlier else {}
+        known = (earlier and earlier.inputs) or {}
         self._deferred[name] = [one for one in inputs if one.is_unfetched_wheel and one.field not in known]
         inputs = [one for one in inputs if one not in self._deferred[name]]
 
@@ -103,23 +107,25 @@ class ChangeDetector:
             for field, version in find_kept_versions(config).items():
                 current[field] = replace(current[field], digest=version)
 
-        settings = hash_settings(config, dependency_keys)
         key = compute_step_key(config, dependency_keys, current)
-        if earlier is not None and not earlier.settings:
-            began_with = self._find_former_inputs(name, config, dependency_keys, inputs, current)
-            if began_with is not None:
-                earlier = replace(earlier, settings=settings, inputs=began_with)
-        if earlier is None or earlier.settings != settings:
-            return StepIdentity(key, settings, current, earlier)
+        if earlier is None or kept is None:
+            return StepIdentity(config, key, current, earlier)
 
-        changed = list_changed(earlier.inputs, current)
+        began_with = earlier.inputs
+        if began_with is None:
+            began_with = self._infer_inputs(earlier, config, inputs, current)
+            if began_with is None:
+                return StepIdentity(config, key, current, earlier)
+            earlier = replace(earlier, inputs=began_with)
+
+        changed = list_changed(began_with, current)
         sources = []
         for one in inputs:
             if one.field in changed and not self._is_ignored_move(name, one, current[one.field].digest):
                 sources.append(current[one.field].source)
         if sources:
-            return StepIdentity(key, settings, current, earlier, tuple(dict.fromkeys(sources)))
-        return StepIdentity(earlier.key, settings, current, earlier)
+            return StepIdentity(config, key, current, earlier, tuple(dict.fromkeys(sources)))
+        return StepIdentity(config, earlier.key, current, earlier)
 
     def _is_ignored_move(self, name: str, one: Input, version: str) -> bool:
         """Whether the finished step `name` stays finished, although its input `one` now means `version`."""
@@ -158,59 +164,34 @@ class ChangeDetector:
         direct = {other for other, needed in self._needs.items() if name in needed}
         return direct.union(*map(self._list_dependents, direct))
 
-    def _find_former_inputs(
-        self,
-        name: str,
-        config: Config,
-        dependency_keys: Mapping[str, str],
-        inputs: list[Input],
-        current: Mapping[str, Identity],
+    def _infer_inputs(
+        self, earlier: StepRecord, config: Config, inputs: list[Input], current: Mapping[str, Identity]
     ) -> dict[str, Identity] | None:
-        """The inputs with which a step of an earlier release ran, which its record does not have. None if the step's
-        settings or its data have changed since."""
-        earlier = self._earlier[name]
-        has_same_key = earlier.key == _compute_former_key(config, dependency_keys)
-        if not has_same_key and not self._has_same_settings(name, config, dependency_keys):
-            return None
-
-        former = dict(current)
+        """The inputs of a step whose `earlier` record has none. None if its data may have changed since."""
+        inferred = dict(current)
         pins = {}
         for one in inputs:
             version = self._find_version_at(one, earlier.began) if one.can_move else None
             if version is not None and version != current[one.field].digest:
-                former[one.field] = replace(current[one.field], digest=version)
+                inferred[one.field] = replace(current[one.field], digest=version)
                 if "=" not in one.field:
                     pins[one.field] = one.pin(version)
 
         if not isinstance(config, Job):
-            return former
-        # The former key covered the sizes and times of local files, and nothing else.
+            return inferred
         downloads = [one for one in inputs if one.category == "data" and re.match(r"hf:|.+://", one.source)]
-        is_covered = has_same_key and not downloads
+        is_covered = not downloads and not _has_newer_files(inputs, earlier.began)
         if earlier.state != SUCCEEDED or not (pull_run_folder(config) / "result.json").is_file():
-            return former if is_covered else None
+            return inferred if is_covered else None
 
         job = config.changed(pins) if pins else config
         if isinstance(job, EvaluateJob):
-            return former if is_covered or _has_same_scored_inputs(job, earlier, inputs) else None
+            is_same = _has_same_scored_inputs(job, earlier, inputs) if earlier.digests else is_covered
+            return inferred if is_same else None
         if not self._is_already_done(job):
             return None
         _record_unplanned_inputs(config, current)
-        return former
-
-    def _has_same_settings(self, name: str, config: Config, dependency_keys: Mapping[str, str]) -> bool:
-        """Compares with the config in the record, for a step whose files have other times."""
-        earlier = self._earlier[name]
-        for dependency, key in dependency_keys.items():
-            record = self._earlier.get(dependency)
-            if record is None or record.key != key or record.began > earlier.began:
-                return False
-        try:
-            # Decoding gives the fields that later releases have added their defaults.
-            stored = decode(type(config), Document(f"the record of step `{name}`", dict(earlier.job or {})))
-        except ConfigError:  # such as for a plug-in that has been edited
-            return False
-        return redact_urls(dump_settings(stored)) == redact_urls(dump_settings(config))
+        return inferred
 
     def _find_version_at(self, one: Input, time: float) -> str | None:
         """The version that the stage or the bare name `one` meant at `time`."""
@@ -233,15 +214,30 @@ class ChangeDetector:
             raise
 
 
+def _continue_step(earlier: StepRecord, config: Config, dependency_keys: Mapping[str, str]) -> Config | None:
+    """Returns `config` with the values that lmray chose for the step before. None if the step's settings or its
+    dependencies differ from those of its `earlier` record."""
+    stored = earlier.stored_job
+    if stored is None or any(earlier.needs.get(name) != key for name, key in dependency_keys.items()):
+        return None
+    kept = keep_chosen_values(config, stored)
+    return None if list_changes(stored.values, kept, now=redact_urls(dump(kept)), ignore=PLACEMENT) else kept
+
+
+def _has_newer_files(inputs: Iterable[Input], time: float) -> bool:
+    """Whether a local file of `inputs` was written after `time`."""
+    for one in inputs:
+        if one.category in ("data", "model", "files") and not one.is_remote:
+            path = Path(entry_file(one.source) or one.source).expanduser()
+            files = path.rglob("*") if path.is_dir() else [path, *glob_files(path)]
+            if any(file.is_file() and file.stat().st_mtime > time for file in files):
+                return True
+    return False
+
+
 def _has_same_scored_inputs(job: EvaluateJob, earlier: StepRecord, inputs: list[Input]) -> bool:
     """An evaluation has no plan. The digests of its scores cover its rows, and file times its local models."""
-    for one in inputs:
-        if one.category in ("model", "files"):
-            path = Path(one.source).expanduser()
-            files = path.rglob("*") if path.is_dir() else [path]
-            if any(file.is_file() and file.stat().st_mtime > earlier.began for file in files):
-                return False
-    if not earlier.digests:
+    if _has_newer_files([one for one in inputs if one.category != "data"], earlier.began):
         return False
 
     prepared = prepare_evaluation(job)
@@ -259,25 +255,9 @@ def _has_same_scored_inputs(job: EvaluateJob, earlier: StepRecord, inputs: list[
 
 
 def _record_unplanned_inputs(job: Job, current: Mapping[str, Identity]) -> None:
-    """Gives a run of an earlier release today's digests of its code, so that the run notices the next edit too."""
+    """Gives a run without recorded inputs today's digests of its code, so that the run notices the next edit too."""
     identities = {one.field: current[one.field] for one in list_unplanned_inputs(job)}
     storage = open_run_storage(job)
     if identities and job.kind != "federate" and read_inputs(storage.folder) is None:
         with storage.write_lock(), storage.syncing_up(Retry()):
             write_inputs(storage.folder, identities)
-
-
-def _compute_former_key(config: Config, dependency_keys: Mapping[str, str]) -> str:
-    """The key that earlier releases gave a step, from the name, size and time of each local file that it names."""
-    stamps = []
-    for _, text, annotation in list_paths(config):
-        if annotation.is_output or text.startswith("${"):
-            continue
-        path = Path(entry_file(text) or text).expanduser()
-        files = path.rglob("*") if path.is_dir() else [path, *glob_files(path)]
-        is_uploaded = find_uploaded_root(path) is not None  # such a file gets a new time on each cluster
-        for file in filter(Path.is_file, files):
-            name = file.name if annotation.or_name else "/".join([*filter(is_partition, file.parent.parts), file.name])
-            status = file.stat()
-            stamps.append((name, status.st_size, int(sha256_file(file), 16) if is_uploaded else status.st_mtime_ns))
-    return sha256_json([dump_settings(config), sorted(stamps), sorted(dependency_keys.items())])

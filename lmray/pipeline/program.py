@@ -15,8 +15,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-import yaml
-
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
 from lmray.common.units import human_seconds
@@ -25,6 +23,7 @@ from lmray.context import Result, RunContext
 from lmray.errors import LmrayError
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import find_dependencies, sort_into_levels
+from lmray.job.stored import StoredJob, write_stored_job
 from lmray.pipeline.changes import ChangeDetector, StepIdentity
 from lmray.pipeline.gates import check_gates
 from lmray.pipeline.graph import format_graph, render_graph
@@ -45,12 +44,12 @@ from lmray.store.metrics.page import (
 )
 from lmray.store.runs.changes import join_some
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.storage.files import write_atomic, write_json
+from lmray.store.runs.results import write_result
+from lmray.store.storage.files import write_atomic
 
 logger = get_logger(__name__)
 
 POLL_INTERVAL_S = 0.2
-JOB = "job.yaml"
 RESULT = "result.json"
 REPORTS = ("report.html", "comparison.html", "sweep.png")
 """The report files of the different job kinds."""
@@ -107,10 +106,9 @@ class _Pipeline:
     def run(self) -> Result:
         complete = {name for name, record in self._earlier.items() if record.state == SUCCEEDED}
         check_gates(self._job, self._tree, [name for name in self._order if name not in complete])
-        text = yaml.safe_dump(dump(self._job), sort_keys=False, allow_unicode=True)
         write_owner_if_new(self._ctx.folder)
         (self._ctx.folder / RESULT).unlink(missing_ok=True)  # lists and reports would take it for this attempt's
-        write_atomic(self._ctx.folder / JOB, text)
+        write_stored_job(self._ctx.folder, self._job, resumes=False)  # each step's record has what that step keeps
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
             while self._start_ready_steps(threads):
                 write_report(self._ctx.folder, self._job, self._all_records())
@@ -145,9 +143,15 @@ class _Pipeline:
         return bool(self._running)
 
     def _start(self, step: ReadyStep, identity: StepIdentity, threads: ThreadPoolExecutor) -> None:
-        job = redact_urls(dump(step.config))
+        stored = StoredJob.from_job(step.config, step.earlier.stored_job if step.earlier else None)
         started = StepRecord(
-            RUNNING, step.key, time.time(), job=job, settings=identity.settings, inputs=identity.inputs
+            RUNNING,
+            step.key,
+            time.time(),
+            job=redact_urls(stored.values),
+            written=stored.written,
+            needs={name: record.key for name, record in step.completed.items()},
+            inputs=identity.inputs,
         )
         self._records[step.name] = started
         if step.done is None:  # or only its gates are left, and a kill must not lose its metrics
@@ -193,7 +197,9 @@ class _Pipeline:
         completed = {parent: self._records[parent] for parent in self._needs[name]}
         identity = self._changes.identify(name, config, {parent: record.key for parent, record in completed.items()})
         is_promoted = self._is_promoted(name)
-        ready = ReadyStep(name, self._job, self._tree, config, identity.key, identity.earlier, completed, is_promoted)
+        ready = ReadyStep(
+            name, self._job, self._tree, identity.config, identity.key, identity.earlier, completed, is_promoted
+        )
         return ready, identity
 
     def _is_promoted(self, name: str) -> bool:
@@ -255,7 +261,7 @@ class _Pipeline:
             status = "already-done"
         result = Result(status, str(self._ctx.folder), artifact, metrics, seconds, details)
         write_report(self._ctx.folder, self._job, steps)
-        write_json(self._ctx.folder / RESULT, result.to_json())
+        write_result(self._ctx.folder, result.to_json())
         self._executor.log(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/report.html")
         return result
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from lmray.errors import ArtifactError
 from lmray.job.inputs import Identity, decode_identities
+from lmray.job.stored import StoredJob
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json, write_json
+from lmray.store.upgrade.formats import with_format
+from lmray.store.upgrade.pipelines import upgrade_step
 
 STEPS = "steps"
 WAITING = "waiting"
@@ -38,22 +41,38 @@ class GateResult:
     digest: str | None = None
     """The digest that the step's score shares with that of production."""
     problem: str = ""
-    """Why the score cannot be compared with that of production, and what to do. For a gate on groups, also what the
-    comparison has found: earlier releases read these records, and would refuse another field."""
+    """Why the score cannot be compared with that of production, and what to do."""
+    finding: str = ""
+    """For a gate on groups, what the comparison has found."""
+    worse_groups: str = ""
+    """The groups in which the step is worse, with their scores. Their names are text of the rows."""
+
+    @property
+    def explanation(self) -> str:
+        """The problem, or else the finding with its groups. Empty if the numbers say all."""
+        if self.worse_groups:
+            return f"{self.finding}{GROUP_NAMES}{self.worse_groups}"
+        return self.problem or self.finding
 
     def describe(self) -> str:
         """The outcome as a sentence, with the numbers."""
         source = f" by {self.version}" if self.version else ""
         numbers = f"{_format_number(self.value)} against {_format_number(self.bound)}{source}"
-        if self.problem:
-            numbers = f"{self.version} {self.problem}"
+        if self.explanation:
+            numbers = f"{self.version} {self.explanation}"
         elif self.bound is None:
             numbers = f"{self.version} has no such metric" if self.version else "nothing is in production yet"
         return f"{'passes' if self.passed else 'does not pass'} `{self.gate}`: {numbers}"
 
     def describe_without_groups(self) -> str:
         """`describe` for the registry and the audit log. They outlast the run, so they get no text of its rows."""
-        return self.describe().partition(GROUP_NAMES)[0]
+        return replace(self, worse_groups="").describe().partition(GROUP_NAMES)[0]
+
+    def to_json(self) -> dict[str, Any]:
+        """The verdict's entry in the output of `lmray run --json`."""
+        entry = asdict(self) | {"problem": self.explanation}
+        del entry["finding"], entry["worse_groups"]
+        return entry
 
 
 def _format_number(value: float | None) -> str:
@@ -67,7 +86,7 @@ class StepRecord:
     state: str = WAITING
     """`waiting`, `running`, `succeeded`, `failed` or `stopped`."""
     key: str = ""
-    """Cache key: a digest of the step and its dependencies. The step reruns if it changes."""
+    """An id that the step keeps for as long as it is unchanged."""
     began: float = 0.0
     """Start time, in seconds since the epoch."""
     seconds: float = 0.0
@@ -77,15 +96,21 @@ class StepRecord:
     verdicts: tuple[GateResult, ...] = ()
     error: str = ""
     job: Mapping[str, Any] | None = None
-    """The step's config as it ran, with references resolved."""
+    """The values of the step's config as it ran, with references resolved."""
+    written: Sequence[str] = ()
+    """The dotted keys of `job` that the user wrote."""
     digests: Mapping[str, str] = field(default_factory=dict)
     """The digest of each score among `metrics`."""
     version: str | None = None
     """`NAME@VERSION` of the version that the metrics are of."""
-    settings: str = ""
-    """The part of `key` that covers the step's config and its dependencies. Empty in a record of an earlier release."""
-    inputs: Mapping[str, Identity] = field(default_factory=dict)
-    """The inputs that the step ran with, by field."""
+    needs: Mapping[str, str] = field(default_factory=dict)
+    """The key that each of the step's dependencies had when the step ran."""
+    inputs: Mapping[str, Identity] | None = field(default_factory=dict)
+    """The inputs that the step ran with, by field. None: they are not recorded."""
+
+    @property
+    def stored_job(self) -> StoredJob | None:
+        return None if self.job is None else StoredJob(self.job, tuple(self.written))
 
     @property
     def failed_gate(self) -> bool:
@@ -109,25 +134,30 @@ class StepRecord:
     def to_json(self) -> dict[str, Any]:
         """The step's entry in the output of `lmray run --json`."""
         entry = {"state": self.effective_state, "seconds": self.seconds, **self.gives, "metrics": dict(self.metrics)}
-        entry |= {"gate": [asdict(verdict) for verdict in self.verdicts]} if self.verdicts else {}
+        entry |= {"gate": [verdict.to_json() for verdict in self.verdicts]} if self.verdicts else {}
         return entry | ({"error": self.error} if self.error else {})
 
 
 def read_steps(folder: Path) -> dict[str, StepRecord]:
     """The step records of the pipeline in `folder`, by name. Raises ArtifactError for a corrupt record."""
-    return {path.stem: _read(path) for path in sorted((folder / STEPS).glob("[!.]*.json"))}
-
-
-def _read(path: Path) -> StepRecord:
     hint = f"remove it and rerun the command to repeat the step; {RESTART_HINT}"
-    fields = read_json(path, hint=hint)
-    try:
-        verdicts = tuple(GateResult(**verdict) for verdict in fields["verdicts"])
-        inputs = decode_identities(fields.get("inputs", {}))
-        return StepRecord(**{**fields, "verdicts": verdicts, "inputs": inputs})
-    except (AttributeError, TypeError, KeyError):
-        raise ArtifactError(str(path), "is not a step record", hint=hint) from None
+    paths = {path.stem: path for path in sorted((folder / STEPS).glob("[!.]*.json"))}
+    stored = {name: read_json(path, hint=hint) for name, path in paths.items()}
+
+    records = {}
+    for name, path in paths.items():
+        try:
+            records[name] = _decode(upgrade_step(stored[name], stored, str(path)))
+        except (AttributeError, TypeError, KeyError, ValueError):
+            raise ArtifactError(str(path), "is not a step record", hint=hint) from None
+    return records
+
+
+def _decode(fields: Mapping[str, Any]) -> StepRecord:
+    verdicts = tuple(GateResult(**verdict) for verdict in fields["verdicts"])
+    inputs = None if fields["inputs"] is None else decode_identities(fields["inputs"])
+    return StepRecord(**{**fields, "verdicts": verdicts, "written": tuple(fields["written"]), "inputs": inputs})
 
 
 def write_step(folder: Path, name: str, record: StepRecord) -> None:
-    write_json(folder / STEPS / f"{name}.json", asdict(record))
+    write_json(folder / STEPS / f"{name}.json", with_format(asdict(record)))

@@ -7,19 +7,21 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from lmray.config import Config, Document, decode, dump, dump_for_run_key
+from lmray.config import Config, Document, decode, dump_for_run_key, dump_written
 from lmray.config.paths import list_paths
+from lmray.config.tree import remove_value
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import REFERENCE, find_references
-from lmray.job.inputs import Identity, identify_inputs, list_inputs
+from lmray.job.inputs import Identity
 from lmray.store.runs.mirror import is_synced
 from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import run_folder
 
 C = TypeVar("C", bound=Config)
-PLACEMENT = ("name", "storage", "resources", "sharding", "report_to", "max_concurrent_trials")
+_JOB_PLACEMENT = ("name", "storage", "resources", "sharding", "report_to", "max_concurrent_trials")
+PLACEMENT = (*_JOB_PLACEMENT, *(f"job.{name}" for name in _JOB_PLACEMENT))
 """Fields of a job, or of a sweep's inner job, that do not affect its result."""
 _RUN_PATH = re.compile(r"\$\{\s*steps\.(?P<step>[^.]+)\.run\s*\}(?P<trial>/trials/[^/]+)?/+(?P<folder>[^/]+)")
 """A path into the run of a step, or of one of its trials."""
@@ -45,7 +47,7 @@ def download_named_folders(job: PipelineJob, config: Config) -> None:
 
 def resolve_references(config: C, outputs: Mapping[str, Mapping[str, str]]) -> C:
     """`config` with its references replaced by the steps' `outputs`."""
-    tree = dump(config)
+    tree = dump_written(config)
     if not any(find_references(tree)):
         return config
     return decode(type(config), Document(f"step `{getattr(config, 'name', '')}`", _substitute(tree, outputs)))
@@ -71,31 +73,14 @@ def extract_outputs(result: Result) -> dict[str, str]:
     return {name: str(value) for name, value in outputs.items() if value}
 
 
-def compute_step_key(
-    config: Config, dependency_keys: Mapping[str, str], inputs: Mapping[str, Identity] | None = None
-) -> str:
-    """A step's cache key: a digest of its config, its dependencies' keys, and the content of its `inputs`. The
-    default of `inputs` is the local data that `config` names."""
-    if inputs is None:
-        local = [one for one in list_inputs(config) if one.category in ("data", "files") and not one.is_remote]
-        inputs = identify_inputs(local, None)
-    digests = {field: identity.digest for field, identity in inputs.items()}
-    return sha256_json([hash_settings(config, dependency_keys), digests])
-
-
-def hash_settings(config: Config, dependency_keys: Mapping[str, str]) -> str:
-    """The part of a step's key that does not depend on the content of its inputs."""
-    return sha256_json([dump_settings(config), sorted(dependency_keys.items())])
-
-
-def dump_settings(config: Config) -> dict[str, Any]:
-    """The fields of a step's config that affect its result."""
+def compute_step_key(config: Config, dependency_keys: Mapping[str, str], inputs: Mapping[str, Identity]) -> str:
+    """The id of a new or changed step, which differs with its config, its dependencies' keys and its `inputs`. An
+    unchanged step keeps its stored key."""
     tree = dump_for_run_key(config)
-    for part in (tree, tree.get("job")):
-        if isinstance(part, dict):
-            for name in PLACEMENT:
-                part.pop(name, None)
-    return tree
+    for key in PLACEMENT:
+        remove_value(tree, tuple(key.split(".")))
+    digests = {field: identity.digest for field, identity in inputs.items()}
+    return sha256_json([tree, dict(dependency_keys), digests])
 
 
 def export_folder(job: PipelineJob, name: str) -> Path:

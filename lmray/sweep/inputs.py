@@ -127,7 +127,8 @@ def _check_unreadable(sweep: SweepJob, error: LmrayError) -> None:
 
 
 def check_same_references(sweep: SweepJob, folder: Path, trials: Sequence[Trial]) -> None:
-    """Raises ConfigError if an earlier release scored one of `trials` on rows that new trials leave out."""
+    """Raises ConfigError if one of `trials` was scored on rows that new trials leave out. A trial without a digest of
+    its references was scored on all rows."""
     earlier = []
     for trial in trials:
         digests = read_validation_digests(folder / "trials" / trial.id)
@@ -148,7 +149,7 @@ def check_same_references(sweep: SweepJob, folder: Path, trials: Sequence[Trial]
         if kind == "prompts" and wanted & {"eval.loss", "eval.perplexity"}:  # KTO's loss always read only references
             scored = prepared.references
         if len(scored) < len(prepared.examples.eval):
-            found = f"an earlier release scored trial {trial.id} against undesirable or empty answers too"
+            found = f"trial {trial.id} was scored against undesirable or empty answers too"
             found += ", so new trials would not compare with it"
             raise RunConflictError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 

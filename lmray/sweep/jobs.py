@@ -5,23 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-import yaml
-
-from lmray.common.logs import get_logger
-from lmray.components.methods._pruning import DEFAULT_CALIBRATION_ROWS
-from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
 from lmray.data.mappings.decision import UNKNOWN_LABEL
-from lmray.errors import ArtifactError, ConfigError, DataError, RunConflictError
+from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
-from lmray.job.space import CALIBRATION_KEY, check_space, counts_calibration_tokens, value_of
-from lmray.job.stored import check_one_store, check_same, list_differences, load_stored_job
-from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC
+from lmray.job.changes import check_same, list_changes
+from lmray.job.space import check_space, value_of
+from lmray.job.stored import JOB_FILE, load_stored_job
+from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, check_one_store
 from lmray.scheduling.resources.spec import ONE_WORKER
 from lmray.store.artifacts.artifact import UNQUANTIZED
-from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.storage import make_run_storage
-from lmray.store.storage.files import write_atomic
 from lmray.store.storage.store import open_store
 from lmray.sweep.record import RESULT_FILE, Trial, read_trials
 from lmray.sweep.trial_jobs import apply_values, get_train_job, make_trial_job, produces_any, resolve_trial_job
@@ -34,7 +28,6 @@ PLACEMENT_FIELDS = (
 """Fields of a sweep that do not change what its trials compute."""
 MUTABLE_FIELDS = ("space", "search", "scheduler", "constraints", "pick", "confirm_seeds", "time_budget_s")
 """Fields that may change when a sweep resumes, because its stored trials remain valid."""
-logger = get_logger(__name__)
 
 
 def check_sweep(sweep: SweepJob, folder: Path) -> None:
@@ -64,9 +57,6 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     if stored is not None:
         _check_sources(stored, sweep, folder, ignore)
     check_same(f"sweep `{sweep.name}`", stored, sweep, ignore=ignore)
-    if stored is not None and counts_calibration_tokens(stored.job) and not counts_calibration_tokens(sweep.job):
-        found = f"already exists without `job.{CALIBRATION_KEY}`"
-        raise RunConflictError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
     trials = ()
     if stored is not None:
@@ -99,7 +89,7 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
 def _check_sources(stored: SweepJob, sweep: SweepJob, folder: Path, ignore: Sequence[str]) -> None:
     from lmray.sweep.inputs import explain_other_sources
 
-    changed = list_differences(stored, sweep, ignore=ignore)
+    changed = list_changes(dump(stored), sweep, ignore=ignore)
     if "job.data.train" in changed or "job.data.eval.sources" in changed:
         TrialStore(sweep).pull()
         raise explain_other_sources(stored, sweep, folder, [key for key in changed if not key.startswith("job.data.")])
@@ -138,55 +128,9 @@ def is_pruned_after_tuning(sweep: SweepJob, trial: Trial) -> bool:
     return sweep.get_phase(trial.values) in ("prune", "recover")
 
 
-def inherit_calibration(sweep: SweepJob, folder: Path) -> SweepJob:
-    """Returns `sweep` with the stored sweep's number of calibration rows, if `sweep` sets no number and the stored
-    number is the default of earlier releases. New trials must calibrate as the stored trials did."""
-    stored = read_sweep(folder)
-    if stored is None or not counts_calibration_tokens(sweep.job):
-        return sweep
-    rows = value_of(stored.job, CALIBRATION_KEY, {})
-    if rows != DEFAULT_CALIBRATION_ROWS:  # the number is unset there too, or `check_sweep` reports the difference
-        return sweep
-    return sweep.changed({f"job.{CALIBRATION_KEY}": rows})
-
-
-def inherit_objectives(sweep: SweepJob, folder: Path) -> SweepJob:
-    """Returns `sweep` with the stored sweep's objective `eval.loss`, if `sweep` has today's default objective.
-
-    This applies to online methods with a quantized result. Earlier releases ranked their trials by the loss, so the
-    stored trials have no other metric.
-    """
-    job = sweep.job
-    if not job.quantize or job.method.rollout_config is None or sweep.is_learning_curve:
-        return sweep
-    stored = read_sweep(folder)
-    if stored is None or stored.objectives != {"eval.loss": "min"}:
-        return sweep
-    default = list_validation_metrics(job.method)[0]
-    if list(sweep.objectives) != [default]:
-        return sweep
-
-    logger.warning("sweep `%s` keeps its objective `eval.loss`; `--restart` ranks by `%s`", sweep.name, default)
-    return sweep.model_copy(update={"objectives": stored.objectives})
-
-
-def write_sweep(sweep: SweepJob, folder: Path) -> None:
-    """Stores `sweep` in `folder`. Earlier releases would call a file with `auto` or `preemptible` corrupt. No stored
-    result depends on these settings, so they are written as comments."""
-    tree = dump(sweep)
-    comments = ""
-    if sweep.max_concurrent_trials == "auto":
-        del tree["max_concurrent_trials"]
-        comments += "# The sweep was started with `max_concurrent_trials: auto`.\n"
-    if tree.pop("preemptible", False):
-        comments += "# The sweep was started with `preemptible: true`.\n"
-    tree["job"].pop("preemptible", None)  # the setting has no effect in an inner job
-    write_atomic(folder / "job.yaml", comments + yaml.safe_dump(tree, sort_keys=False, allow_unicode=True))
-
-
 def read_sweep(folder: Path) -> SweepJob | None:
     """The sweep stored in `folder`, if any. Raises ConfigError if its file is corrupt."""
-    return load_stored_job(SweepJob, folder / "job.yaml")
+    return load_stored_job(SweepJob, folder / JOB_FILE)
 
 
 def get_timed_metrics(sweep: SweepJob) -> set[str]:

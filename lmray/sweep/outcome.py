@@ -11,17 +11,16 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-import yaml
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from lmray.common.logs import get_logger
 from lmray.common.redaction import redact_urls
-from lmray.config import dump
 from lmray.config.paths import list_paths
 from lmray.config.search import Space
 from lmray.errors import LmrayError
 from lmray.job import SweepJob, TrainJob
+from lmray.job.stored import StoredJob
 from lmray.job.sweep import RATE_KEY
 from lmray.store.metrics.plots import set_fonts
 from lmray.store.runs.layout import UPLOAD_FOLDER
@@ -56,7 +55,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
     if best is not None:
         best_job = make_best_job(job, best)
         keep_uploads(best_job, folder)
-        text = yaml.safe_dump(dump(best_job), sort_keys=False, allow_unicode=True)
+        text = StoredJob.from_job(best_job).to_yaml()
         _keep_edited_best_job(folder / "best.yaml", text, best_digest)
         write_atomic(folder / "best.yaml", text)
         best_digest = sha256_file(folder / "best.yaml")

@@ -29,6 +29,7 @@ from lmray.context import Result
 from lmray.errors import ArtifactError, LmrayError
 from lmray.job import EvaluateJob, SweepJob
 from lmray.job.inputs import pin_current_versions
+from lmray.job.stored import write_stored_job
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.display import display_polled
 from lmray.store.metrics.names import ANSWER_SHARES
@@ -46,7 +47,7 @@ from lmray.sweep.curve.report import write_curve
 from lmray.sweep.failures import list_failed, summarize_failures
 from lmray.sweep.formatting import format_value, list_shown_metrics, tabulate_trials
 from lmray.sweep.inputs import record_sweep_inputs
-from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep, write_sweep
+from lmray.sweep.jobs import get_timed_metrics, make_timing_job, read_sweep
 from lmray.sweep.outcome import log_outcome, make_no_eligible_trial_error, write_outcome
 from lmray.sweep.overview import register_trial
 from lmray.sweep.pareto import list_results, pick_best, rank_trials
@@ -135,7 +136,7 @@ def run_sweep(
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_owner_if_new(folder)
     record_sweep_inputs(job, folder)
-    write_sweep(job, folder)
+    write_stored_job(folder, job)
     job = pin_current_versions(job)  # only now, since a resumed sweep finds its versions by the recorded stages
 
     log = logger.info if progress else lambda text: None

@@ -10,7 +10,9 @@ from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
 from lmray.job import SweepJob, Task, TrainJob
 from lmray.job.space import with_values
+from lmray.job.stored import keep_chosen_values, read_stored_job
 from lmray.job.sweep import QUANTIZE_KEY
+from lmray.store.storage.store import run_folder
 
 
 def get_train_job(sweep: SweepJob) -> TrainJob:
@@ -62,6 +64,9 @@ def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) ->
     if job.evaluate.engine is not None and "eval.loss" in wanted and apply_values(sweep, values).quantize:
         changes["evaluate.tasks"] = ["loss", *tasks]
     job = job.changed(changes)
+
+    # The space may name a component, whose defaults the sweep's own job does not have.
+    job = keep_chosen_values(job, read_stored_job(run_folder(sweep) / "trials" / trial_id))
     trackers = tuple(tracker.with_group(sweep.name) for tracker in job.report_to)
     return job.model_copy(update={"report_to": trackers, "output": job.unregistered_output})
 

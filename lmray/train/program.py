@@ -36,13 +36,16 @@ from lmray.evaluate.groups import has_same_groups
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
 from lmray.job.ending import evaluates_on_shards
-from lmray.job.inputs import keep_resolved_versions, record_run_inputs
+from lmray.job.inputs import record_run_inputs, resume_job
+from lmray.job.stored import write_stored_job
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
 from lmray.scheduling.resources.hardware import Machine, limit_onednn_cache
 from lmray.store.runs.owner import write_owner_if_new
-from lmray.store.storage.files import read_json, write_atomic, write_json
+from lmray.store.runs.results import read_result
+from lmray.store.storage.files import write_json
 from lmray.store.storage.store import open_store, run_folder
+from lmray.store.upgrade.formats import with_format
 from lmray.train.allocator import enable_expandable_segments
 from lmray.train.callbacks.base import Callback, TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
@@ -87,7 +90,6 @@ from lmray.train.planning.identity import (
     has_same_ending,
     has_same_ending_inputs,
     load_stored_plan,
-    resume_defaults,
     resume_recovery,
 )
 from lmray.train.planning.plan import TrainPlan, make_plan
@@ -97,7 +99,7 @@ from lmray.train.planning.references import drop_unscorable_tasks
 from lmray.train.planning.statistics import compute_statistics
 from lmray.train.pooling import PoolingBatchSource
 from lmray.train.probe import BestProbeCallback, save_probe
-from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT, TRAINED, VALIDATION
+from lmray.train.record import DATA, DIVERGED, PLAN, RESULT, TRAINED, VALIDATION
 from lmray.train.recovery import Recovery, prepare_recovery
 from lmray.train.reference_cache import ReferenceCache
 from lmray.train.reporting.report import write_report
@@ -140,7 +142,7 @@ def read_finished_result(
     path = folder / RESULT
     if not path.is_file():
         return None
-    fields = read_json(path, hint="remove it, and the same command evaluates and saves the run's result again")
+    fields = read_result(folder, hint="remove it, and the same command evaluates and saves the run's result again")
     if job is not None and not has_same_ending(job, fields, folder):
         return None
     if job is not None and prepared is not None and not has_same_groups(folder, job.evaluate, prepared.scored_examples):
@@ -161,7 +163,6 @@ def train(
     promote: Promote | None = None,
     federated_round: LocalRound | None = None,
     callbacks: Sequence[TrainerCallback] = (),
-    part: LocalRound | None = None,
     may_hand_over: bool = False,
     handover: Handover | None = None,
 ) -> Result:
@@ -175,7 +176,6 @@ def train(
         promote: Is asked at step `until`, and may name a later step at which to stop.
         federated_round: Trains only this round of a federation.
         callbacks: They run after the built-in callbacks and the job's callbacks.
-        part: The former name of `federated_round`.
         may_hand_over: Lets rank 0 return a `Handover` instead of the result, once the ending needs no other rank.
         handover: What an earlier call has returned. This call ends that run, and may have fewer ranks.
 
@@ -183,7 +183,6 @@ def train(
         ConfigError: The job cannot be planned, or the run folder holds another run. See `make_plan` for other errors.
         OutOfMemoryError: This rank ran out of memory. A single rank retries first, if `resources.on_oom` allows it.
     """
-    federated_round = federated_round or part
     started = time.time()
     torch.set_num_threads(ctx.threads)
     limit_onednn_cache()
@@ -191,9 +190,9 @@ def train(
     with ctx.sync_errors():
         if not is_trained(job, ctx.folder):  # an ending may need fewer workers
             _check_workers(job, ctx)
-        # A caller that brings a plan or the data has resolved the job's artifacts, and a trial's are its sweep's.
+        # A caller that brings a plan or the data has resumed the job already, and so has a trial's sweep.
         if plan is None and prepared is None and ctx.folder == run_folder(job):
-            job = keep_resolved_versions(job, ctx.folder)
+            job = resume_job(job, ctx.folder)
         prepared = prepared or prepare_training(job)
     should_hand_over = partial(_can_end_elsewhere, job, ctx) if may_hand_over else lambda: False
 
@@ -209,7 +208,7 @@ def train(
         _check_same_data(planned, prepared, ctx)
         if federated_round is None and record is None:  # a federated round saves no final result
             check_worker_disk(job, planned, ctx)
-    job = resume_recovery(resume_defaults(job, planned.fields), planned.model)
+    job = resume_recovery(job, planned.model)
     job = drop_unscorable_tasks(add_quantized_loss(job), has_references=bool(prepared.references))
     planned = _check_kernels(job, planned, prepared, ctx)
     if federated_round is not None:
@@ -556,7 +555,7 @@ def _plan_run(
         ctx.retry(f"writing to {ctx.folder}", reopen, hint=get_resume_hint(ctx))
         ctx.flush()  # beside the new plan in a bucket, the old result would pass for this job's result
 
-    write = partial(_init_run_folder, resume_defaults(job, final_plan.fields), final_plan, prepared, ctx.folder)
+    write = partial(_init_run_folder, job, final_plan, prepared, ctx.folder)
     ctx.retry(f"writing {ctx.folder}/plan.json", write, hint=get_resume_hint(ctx))
     return final_plan
 
@@ -585,7 +584,7 @@ def _choose_recomputation(job: TrainJob, plan: TrainPlan, ctx: RunContext) -> Tr
 
 
 def _rewrite_plan(plan: TrainPlan, ctx: RunContext) -> None:
-    write = partial(write_json, ctx.folder / PLAN, plan.to_json())
+    write = partial(write_json, ctx.folder / PLAN, with_format(plan.to_json()))
     ctx.retry(f"writing {ctx.folder / PLAN}", write, hint=get_resume_hint(ctx))
 
 
@@ -678,9 +677,9 @@ def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining,
     if not has_same_ending_inputs(job, folder):  # the key of a cache has only the paths of a task's files
         clear_result_cache(folder)
     record_run_inputs(job, folder)
-    write_json(folder / PLAN, plan.to_json())
-    write_json(folder / DATA, redact_urls(compute_statistics(prepared)))
+    write_json(folder / PLAN, with_format(plan.to_json()))
+    write_json(folder / DATA, with_format(redact_urls(compute_statistics(prepared))))
     if prepared.eval_sequences:
         write_json(folder / VALIDATION, hash_validation(prepared).to_json())
     write_owner_if_new(folder)
-    write_atomic(folder / JOB, _to_yaml(job))
+    write_stored_job(folder, job)

@@ -14,6 +14,7 @@ from lmray.errors import ArtifactError
 from lmray.evaluate.error_table import ERROR_SHEETS
 from lmray.store.metrics.events import Attempt, extract_metrics, read_attempts, read_events
 from lmray.store.storage.files import write_atomic
+from lmray.store.upgrade.plans import upgrade_plan
 from lmray.store.upgrade.run_files import upgrade_record
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ def read_record(folder: Path) -> RunRecord:
     from lmray.train.planning.plan import TrainPlan
 
     try:
-        plan = TrainPlan(**redact_urls(json.loads((folder / PLAN).read_text(encoding="utf-8"))))
+        plan = TrainPlan(**redact_urls(upgrade_plan(json.loads((folder / PLAN).read_bytes()), str(folder / PLAN))))
         result = read_optional_record(folder / RESULT)
         return RunRecord(
             folder=folder,

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from lmray.component_types import COMPONENT_TYPES
-from lmray.config.tree import YAML_NAMES, to_yaml_names
 from lmray.config.writer import to_inline_yaml
 from lmray.job import KINDS
 from lmray.models.architectures import render_support_matrix
@@ -100,7 +99,7 @@ class FieldTable:
 
 def describe_default(field: dict[str, Any]) -> str:
     """Empty for a section with its own defaults."""
-    default = to_yaml_names(field.get("default", {}))
+    default = field.get("default", {})
     if isinstance(default, dict):
         default = default.get("name", {})
     return "" if default == {} else f"`{to_inline_yaml(default)}`"
@@ -109,7 +108,7 @@ def describe_default(field: dict[str, Any]) -> str:
 def read_table(heading: str, schema: dict[str, Any], defs: dict[str, Any], sections: dict[str, Any]) -> FieldTable:
     rows = []
     for name, field in schema.get("properties", {}).items():
-        if name not in YAML_NAMES and name != "kind":
+        if name != "kind":
             default = "required" if name in schema.get("required", ()) else describe_default(field)
             rows.append(FieldRow(name, describe_type(field, defs, sections), default, field.get("description", "")))
     return FieldTable(heading, schema.get("description", "").partition("\n\n")[0], tuple(rows))

@@ -53,7 +53,7 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
     from lmray.api.runner.kinds import open_data_pool
     from lmray.data.parallel import use_pool
     from lmray.data.sampling import sample_large_data
-    from lmray.job.inputs import keep_resolved_versions
+    from lmray.job.inputs import resume_job
     from lmray.on_ray.auto_gpus import resolve_auto_gpus
     from lmray.store.runs.kind import check_same_kind
     from lmray.store.runs.owner import name_owner_in_refusals
@@ -65,7 +65,7 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         sample_large_data(enabled=not full),
         name_owner_in_refusals(job),
     ):
-        report = CHECKS[job.kind](keep_resolved_versions(job), cluster=cluster, examples=examples)
+        report = CHECKS[job.kind](resume_job(job), cluster=cluster, examples=examples)
         if job.kind != "serve":  # an endpoint has no run
             check_same_kind(job, job.kind)
     report.lines += check_engines(job, cluster=cluster)
@@ -508,12 +508,12 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
     """
     from lmray.api.runner.server_checks import describe_teacher_requests
     from lmray.job import TrainJob
-    from lmray.job.inputs import keep_resolved_versions
+    from lmray.job.inputs import resume_job
     from lmray.job.synthesize import has_server_teacher
     from lmray.store.runs.archive import is_run_conflict
 
     try:
-        return CHECKS[job.kind](keep_resolved_versions(job), cluster=cluster, examples=0)
+        return CHECKS[job.kind](resume_job(job), cluster=cluster, examples=0)
     except LmrayError as error:
         if not is_run_conflict(error):
             raise

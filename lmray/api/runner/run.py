@@ -16,7 +16,7 @@ from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.data.parallel import use_pool
 from lmray.job import Job
-from lmray.job.inputs import keep_resolved_versions
+from lmray.job.inputs import resume_job
 from lmray.launcher.failures import unwrap_errors
 from lmray.launcher.preemption import find_inbox
 from lmray.launcher.signals import treat_sigterm_as_interrupt
@@ -79,7 +79,7 @@ def run(
             result = launch(job, reload_job=reload_job)
         else:
             with _prepare_launch(job, report, restart=restart) as launch:
-                result = launch(keep_resolved_versions(job), progress=progress)
+                result = launch(resume_job(job), progress=progress)
 
         report(Returned(result.to_json()))
 

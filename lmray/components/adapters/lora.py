@@ -22,7 +22,6 @@ from pydantic import Field, PrivateAttr, model_validator
 
 from lmray.components.adapters._peft import ADAPTER_NAME, WEIGHTS, PeftAdapter
 from lmray.components.adapters.base import ALL_LINEAR
-from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -48,7 +47,7 @@ class Lora(PeftAdapter):
     target_modules: str | tuple[str, ...] = "all-linear"
     """Names of the linear layers to adapt; `all-linear` means all of the language model but the output head and
     routers, and includes routed experts."""
-    target_parameters: Annotated[tuple[str, ...] | None, OmitDefaultFromRunKey()] = None
+    target_parameters: tuple[str, ...] | None = None
     """Names of matrices to adapt that are not in a linear layer: stacked experts (`experts.gate_up_proj`,
     `experts.down_proj`) and routers (`gate.weight`). Default: with `all-linear`, the experts. `[]`: none."""
     use_rslora: bool = False
@@ -64,7 +63,7 @@ class Lora(PeftAdapter):
     """LoRA initialization. `true`: A random, B zero. `pissa`: from the weight's largest singular values;
     `pissa_niter_16`: the same with 16 iterations of randomized SVD. `olora`: from its QR decomposition. `loftq`: from
     the quantization error of `model.quantization: nf4`."""
-    init_from: Annotated[str | None, OmitDefaultFromRunKey()] = None
+    init_from: str | None = None
     """`NAME@VERSION` of a registered adapter with this rank and scale, whose weights the run starts from. The job
     may train more layers than it has. The reference model of `dpo`, `kto` and `grpo` is still the base model."""
     modules_to_save: tuple[str, ...] = ()
@@ -77,7 +76,7 @@ class Lora(PeftAdapter):
     """Per-layer overrides of `lora_alpha`, keyed by a layer name's suffix or a regular expression."""
     bias: Literal["none", "all", "lora_only"] = "none"
     """Biases of the base model to train as well."""
-    freeze_a: Annotated[bool, OmitDefaultFromRunKey()] = False
+    freeze_a: bool = False
     """Freeze A and train only B, about half the parameters. Federated sites that share A can then average B exactly."""
 
     _token_ids: tuple[int, ...] = PrivateAttr(default=())

@@ -10,12 +10,13 @@ from pydantic import Field
 from lmray.component_types import ENGINES, REWARDS
 from lmray.components.methods.base import DataKind, Method, RolloutConfig
 from lmray.components.rewards.base import Reward
-from lmray.config import Component, RenamedFields, dump, dump_for_run_key
+from lmray.config import Component, dump, dump_for_run_key
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.args import EpisodeArgs
+from lmray.store.upgrade.sections import to_digest_form
 
 
-class OnlineMethod(EpisodeArgs, Method, RenamedFields):
+class OnlineMethod(EpisodeArgs, Method):
     """Base of the methods that train on the policy's own completions (rollouts). Fields have TRL's names."""
 
     data_kind: ClassVar[DataKind] = "prompts"
@@ -52,8 +53,8 @@ class OnlineMethod(EpisodeArgs, Method, RenamedFields):
         depend on how the method learns from the completions."""
         episodes = self.rollout_config.episodes
         return {
-            **(dump_for_run_key(episodes) if episodes else {}),
-            "rewards": [dump(reward) for reward in self.rewards],
+            **(to_digest_form("tasks.episodes", dump_for_run_key(episodes)) if episodes else {}),
+            "rewards": [to_digest_form("rewards", dump(reward), is_whole=True) for reward in self.rewards],
             "temperature": self.sampling_temperature,
             "max_completion_length": self.max_completion_length,
         }

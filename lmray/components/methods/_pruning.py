@@ -11,7 +11,6 @@ from pydantic import Field, model_validator
 from lmray.components.methods._distill import PruningTeacher
 from lmray.components.methods.base import Collectives, Method, MethodCallback, Objective, Policy, TeacherConfig
 from lmray.components.methods.sft import sft_loss
-from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -26,7 +25,7 @@ MAX_REMOVED_AT_ONCE = 1 / 3
 """Fraction of the prunable weights above which pruning at once loses more quality than pruning progressively."""
 
 DEFAULT_CALIBRATION_ROWS = 32
-"""What earlier releases took. It stays the field's default because run keys and submission ids hash it."""
+"""It only stands in until the plan has chosen a number; see `counts_calibration_tokens`."""
 REMAINING_TOLERANCE = 0.001
 """Tolerance by which `remaining` may exceed the fraction of remaining layers, so that three digits can express it."""
 OMIT_LAYERS_HINT = "omit `layers`, so that all layers remain"
@@ -53,21 +52,21 @@ class PruningMethod(Method):
     are removed first (block influence, arXiv 2403.03853); width pruning meets the rest of the budget."""
     tensor_parallel: Annotated[int, Field(ge=1)] = 1
     """Tensor-parallel size for serving. The remaining key-value heads and the MLP width will be divisible by it."""
-    keep_heads: Annotated[bool, OmitDefaultFromRunKey()] = False
+    keep_heads: bool = False
     """Keep all attention heads, and meet the budget with MLP channels alone. A Qwen2 needs this for llama.cpp, and for
     vLLM before 0.35."""
-    calibration_rows: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = DEFAULT_CALIBRATION_ROWS
+    calibration_rows: Annotated[int, Field(ge=1)] = DEFAULT_CALIBRATION_ROWS
     """Training sequences on which importance is measured and layers are reconstructed, at most all. They are trained on
     as well. If it is left out, a new run counts tokens instead: four for each MLP channel, and at least 4,096."""
-    reconstruct: Annotated[bool, OmitDefaultFromRunKey()] = True
+    reconstruct: bool = True
     """After slicing, refit each layer's `o_proj` and `down_proj` to the dense model by ridge regression."""
-    recovery: Annotated[Literal["sliced", "masked"], OmitDefaultFromRunKey()] = "sliced"
+    recovery: Literal["sliced", "masked"] = "sliced"
     """The model that is fine-tuned once the masks are final. `sliced`: the smaller one. `masked`: the dense one with
     LoRA under its masks, without reconstruction, which is slower. A run that began that way resumes that way."""
     distill: Annotated[float, Field(ge=0.0)] = 0.0
     """Self-distillation weight: the coefficient of the KL divergence (nats/token) from the same weights without masks.
     Implies `recovery: masked`. 0 turns it off."""
-    teacher: Annotated[PruningTeacher | None, OmitDefaultFromRunKey()] = None
+    teacher: PruningTeacher | None = None
     """A frozen model to distill from, usually the dense model after fine-tuning: `{source: "artifact:NAME"}`. Also
     takes `alpha`, `divergence`, `temperature`, `beta` and `top_k`, as `method: distill` does."""
 

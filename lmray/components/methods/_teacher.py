@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, cast
 from pydantic import Field
 
 from lmray.component_types import ENGINES
-from lmray.config import Component, Config, RenamedFields
+from lmray.config import Component, Config
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
 
@@ -23,7 +23,7 @@ class TeacherSpec(Config):
     """Quantization of its linear layers to 4 or 8 bits."""
 
 
-class OnPolicy(RenamedFields):
+class OnPolicy(Config):
     """A rollout round samples one completion for each of its prompts, and then trains on them."""
 
     num_prompts: Annotated[int, Field(ge=1)] = 16

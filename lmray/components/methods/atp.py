@@ -19,7 +19,6 @@ from pydantic import Field, model_validator
 
 from lmray.components.methods._pruning import PruningMethod
 from lmray.components.methods.base import Collectives
-from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -32,10 +31,10 @@ if TYPE_CHECKING:
 class Atp(PruningMethod):
     """Joint fine-tuning and structured pruning. The result is a smaller full model."""
 
-    search: Annotated[Literal["first", "joint"], OmitDefaultFromRunKey()] = "first"
+    search: Literal["first", "joint"] = "first"
     """When the masks are searched. `first`: on the frozen weights, before the first optimizer step. `joint`: while LoRA
     is trained, as in the paper; `recovery: masked` implies it."""
-    search_loss: Annotated[Literal["completion", "all_tokens"], OmitDefaultFromRunKey()] = "completion"
+    search_loss: Literal["completion", "all_tokens"] = "completion"
     """The tokens whose loss the search minimizes: those that are trained on, or the prompt's too."""
     search_fraction: Annotated[float, Field(gt=0.0, le=1.0)] = 0.1
     """Fraction of the training examples that is reserved for the mask search, and not used to train weights. 1 reserves

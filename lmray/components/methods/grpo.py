@@ -28,7 +28,6 @@ from pydantic import Field
 
 from lmray.components.methods._online import OnlineMethod
 from lmray.components.methods.base import Objective, Policy, RolloutConfig
-from lmray.config import OmitDefaultFromRunKey
 
 if TYPE_CHECKING:
     import torch
@@ -64,7 +63,7 @@ class Grpo(OnlineMethod):
     scale_rewards: Literal["group", "batch", "none"] = "group"
     """Advantage scaling: divides by the standard deviation of the rewards within the `group`, within the round
     (`batch`), or not at all (`none`, as in Dr. GRPO)."""
-    max_staleness: Annotated[Annotated[int, Field(ge=0, le=1)], OmitDefaultFromRunKey()] = 0
+    max_staleness: Annotated[int, Field(ge=0, le=1)] = 0
     """Rounds by which the sampling policy may lag behind the trained one. 1: asynchronous (one-step off-policy) RL, in
     which `resources.rollout_workers` sample the next round during training. 0: sampling and training alternate."""
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated
 from pydantic import Field
 
 from lmray.components.methods.base import Method, Objective, Policy
-from lmray.config import OmitDefaultFromRunKey
 
 if TYPE_CHECKING:
     import torch
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 class Sft(Method):
     """Supervised fine-tuning."""
 
-    kl_to_base: Annotated[float, Field(ge=0.0), OmitDefaultFromRunKey()] = 0.0
+    kl_to_base: Annotated[float, Field(ge=0.0)] = 0.0
     """Coefficient of a KL penalty (nats/token) that holds the model close to its base, the same model with the adapter
     disabled. 0 turns it off, and saves a forward pass."""
 

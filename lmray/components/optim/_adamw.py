@@ -7,17 +7,16 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from lmray.components.optim.base import OptimizerConfig
-from lmray.config import OmitDefaultFromRunKey
 
 
 class AdamwConfig(OptimizerConfig):
     """An AdamW variant. The defaults are PyTorch's."""
 
-    beta1: Annotated[float, Field(ge=0.0, lt=1.0), OmitDefaultFromRunKey()] = 0.9
+    beta1: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.9
     """Decay of the gradient's moving average (`adam_beta1`)."""
-    beta2: Annotated[float, Field(ge=0.0, lt=1.0), OmitDefaultFromRunKey()] = 0.999
+    beta2: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.999
     """Decay of the squared gradient's moving average (`adam_beta2`)."""
-    eps: Annotated[float, Field(gt=0.0), OmitDefaultFromRunKey()] = 1e-8
+    eps: Annotated[float, Field(gt=0.0)] = 1e-8
     """Term added to the denominator of the update (`adam_epsilon`)."""
 
     @property

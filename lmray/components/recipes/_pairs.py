@@ -6,10 +6,8 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Annotated
 
 from lmray.components.recipes.base import Candidate, Recipe, Turns
-from lmray.config.annotations import OmitDefaultFromRunKey
 from lmray.data.base import Prompt
 
 FORM = "Question: ...\nAnswer: ..."
@@ -36,7 +34,7 @@ _DROPPED: Pair = ("", "")
 class PairRecipe(Recipe):
     """Base of the recipes whose teacher writes questions with their answers."""
 
-    structured_output: Annotated[bool | None, OmitDefaultFromRunKey()] = None
+    structured_output: bool | None = None
     """Whether a JSON schema constrains each completion to one pair. Default: with the default `prompt`, if the engine
     runs the teacher itself and supports it."""
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, ClassVar
 
-from pydantic import Field, field_validator, model_serializer
+from pydantic import Field, field_validator
 
 from lmray.components.recipes.base import (
     Candidate,
@@ -25,7 +25,6 @@ from lmray.components.recipes.base import (
 )
 from lmray.components.tasks._labels import ask_for_label, read_asked_label
 from lmray.components.tasks._words import tokenize_answer
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example, Prompt
 from lmray.data.conversations import normalize_json
 from lmray.data.spec import PromptSource, PromptSpec
@@ -39,7 +38,7 @@ class Label(Recipe):
 
     unlabeled: Annotated[tuple[PromptSource, ...], Field(min_length=1)]
     """The prompts. Completions in these files are ignored."""
-    labels: Annotated[tuple[Annotated[str, Field(min_length=1)], ...], OmitDefaultFromRunKey()] = ()
+    labels: tuple[Annotated[str, Field(min_length=1)], ...] = ()
     """For classification: the labels, which the teacher is told. A completion becomes the first label that it names,
     and is dropped if it names none. Default: free text."""
     min_agreement: Fraction | None = None
@@ -61,14 +60,6 @@ class Label(Recipe):
         if not isinstance(value, list | tuple):
             return value
         return tuple(json.dumps(label) if isinstance(label, int) else label for label in value)
-
-    @model_serializer(mode="wrap")
-    def _with_name(self, handler) -> dict[str, Any]:
-        """Unused `labels` are left out, since digests of dumps from before that field are stored."""
-        fields = super()._with_name(handler)  # type: ignore[operator]
-        if not self.labels:
-            fields.pop("labels", None)
-        return fields
 
     @property
     def needs_logprobs(self) -> bool:

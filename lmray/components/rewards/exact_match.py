@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Self
+from typing import Self
 
 from lmray.components.rewards.base import Reward, RewardInput
 from lmray.components.tasks._numbers import DecimalSeparator
 from lmray.components.tasks.exact_match import ExactMatch as Task
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example
 
 
@@ -19,7 +18,7 @@ class ExactMatch(Reward):
 
     strict: bool = False
     """Strict comparison: ignore only surrounding whitespace, not case, punctuation or articles."""
-    decimal_separator: Annotated[DecimalSeparator, OmitDefaultFromRunKey()] = "auto"
+    decimal_separator: DecimalSeparator = "auto"
     """`.` reads `1,234.5`, and `,` reads `1.234,5`. `auto`: as the expected answers write their numbers."""
 
     def needs_expected(self) -> bool:

@@ -10,7 +10,6 @@ from lmray.components.sharding.base import MakeOptimizer, ModelNeeds, ParallelMo
 from lmray.components.sharding.ddp import Ddp
 from lmray.components.sharding.fsdp2 import Fsdp2
 from lmray.components.sharding.single import Single
-from lmray.config import OmitDefaultFromRunKey
 
 if TYPE_CHECKING:
     import torch
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
 class Auto(Sharding):
     """Chooses a strategy when the job is planned. The plan names it and gives the reason."""
 
-    context_parallel: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 1
+    context_parallel: Annotated[int, Field(ge=1)] = 1
     """Workers that share each sequence, for sequences too long for one (Ulysses). It must divide the workers and the
     model's key-value heads. Such a group counts as one worker in the global batch size."""
 

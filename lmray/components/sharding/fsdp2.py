@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, get_args
 from pydantic import Field
 
 from lmray.components.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, ShardedState, Sharding
-from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import CapacityError, ConfigError
 
 if TYPE_CHECKING:
@@ -34,10 +33,10 @@ class Fsdp2(Sharding):
     reshard_after_forward: bool = True
     """Frees all-gathered weights between the forward and the backward pass. False is faster, but the backward pass
     starts with all weights in memory."""
-    dp_shard_size: Annotated[Annotated[int, Field(ge=2)] | None, OmitDefaultFromRunKey()] = None
+    dp_shard_size: Annotated[int, Field(ge=2)] | None = None
     """Hybrid sharding (HSDP): each group of this many workers, usually a node's, holds the whole state in shards, and
     only gradients cross between groups, once per step. Empty: one group of all workers."""
-    context_parallel: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 1
+    context_parallel: Annotated[int, Field(ge=1)] = 1
     """Workers that share each sequence, for sequences too long for one (Ulysses). It must divide the workers and the
     model's key-value heads. Such a group counts as one worker in the global batch size."""
 

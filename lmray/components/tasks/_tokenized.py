@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Self
+from typing import Self
 
 from lmray.components.tasks._numbers import DecimalSeparator, choose_decimal_separator, find_decimal_separator
 from lmray.components.tasks._words import sample_references, tokenize_answer
 from lmray.components.tasks.base import Task
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example
 
 
 class TokenizedTask(Task):
     """Base class of tasks that compare normalized tokens, with numbers in the notation of the references."""
 
-    decimal_separator: Annotated[DecimalSeparator, OmitDefaultFromRunKey()] = "auto"
+    decimal_separator: DecimalSeparator = "auto"
     """`.` reads `1,234.5`, and `,` reads `1.234,5`. `auto`: as the reference answers write their numbers."""
 
     needs = "answers"

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Annotated, Literal, Self
+from typing import TYPE_CHECKING, Literal, Self
 
 from lmray.components.tasks._sacrebleu import SacrebleuTask, to_fraction
 from lmray.components.tasks._words import UNSPACED, sample_references
 from lmray.components.tasks.base import ScoredExample
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example
 
 if TYPE_CHECKING:
@@ -27,7 +26,7 @@ class Bleu(SacrebleuTask):
     without spaces; `intl`: also splits at non-ASCII punctuation; `char`: every character; `none`: at spaces only."""
     lowercase: bool = False
     """Compare case-insensitively."""
-    effective_order: Annotated[bool, OmitDefaultFromRunKey()] = False
+    effective_order: bool = False
     """Skip n-gram orders for which the completions are too short. Enabled automatically if no reference has four
     tokens, because correct completions would score 0."""
 

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Protocol, Self
+from typing import Any, ClassVar, Protocol, Self
 
-from lmray.config import ComponentConfig, Name, OmitDefaultFromRunKey
+from lmray.config import ComponentConfig, Name
 from lmray.errors import ConfigError
 
 
@@ -60,7 +60,7 @@ class Tracker(ComponentConfig):
     package: ClassVar[str] = ""
     """The optional package that the tracker needs. It is empty if lmray's dependencies suffice."""
 
-    group: Annotated[Name | None, OmitDefaultFromRunKey()] = None
+    group: Name | None = None
     """Run group: its runs are shown side by side, with their hyperparameters. Default for a trial: its sweep's name."""
 
     def with_group(self, group: str) -> Self:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.cells import read_cell, read_optional_cell, read_reply
 from lmray.data.chat.turns import Turn, get_text, get_tools, prepend_system, read_history
@@ -17,7 +14,7 @@ class Alpaca(ChatMapping):
     """Column with the instruction, which becomes the user turn."""
     input: str | None = "input"
     """Optional column that is appended to the instruction, after `separator`."""
-    separator: Annotated[str, OmitDefaultFromRunKey()] = "\n"
+    separator: str = "\n"
     """Text between the instruction and the input. Default: a line break."""
     output: str = "output"
     """Column with the completion."""

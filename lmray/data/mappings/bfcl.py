@@ -9,9 +9,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import DataRow, Example, Mapping
 from lmray.errors import DataError
 
@@ -28,7 +27,7 @@ class Bfcl(Mapping):
     )
     """The categories whose questions are read from the package `bfcl-eval`."""
 
-    pairs: Annotated[bool, OmitDefaultFromRunKey()] = False
+    pairs: bool = False
     """Builds preference pairs: the rejected completion is the call without its last argument."""
 
     def list_archive_members(self) -> tuple[str, ...]:

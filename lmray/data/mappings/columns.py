@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
-from pydantic import model_serializer, model_validator
+from pydantic import model_validator
 
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import ChatMapping, DataRow, Example, Prompt
 from lmray.data.cells import (
     ColumnNames,
@@ -39,12 +38,12 @@ class Columns(ChatMapping):
     """Column with the completion: a text, a number, JSON or messages."""
     system: str | None = None
     """Column with a system message. Default: no system message."""
-    choices: Annotated[ColumnNames | None, OmitDefaultFromRunKey()] = None
+    choices: ColumnNames | None = None
     """Column with a row's choices, or a list of columns with one each. The prompt lists them, `completion` holds the
     index or letter of one, and the model learns that choice's text. Default: no choices."""
-    first_index: Annotated[Literal[0, 1] | None, OmitDefaultFromRunKey()] = 0
+    first_index: Literal[0, 1] | None = 0
     """Index of the first of `choices`. Null: `completion` holds the choice's text."""
-    rename: Annotated[Renames | None, OmitDefaultFromRunKey()] = None
+    rename: Renames | None = None
     """Replaces whole completions, like `{"0": bad, "1": good, "-1": null}`. Null drops the row. Default: none."""
 
     @model_validator(mode="after")
@@ -52,17 +51,6 @@ class Columns(ChatMapping):
         if self.choices is None and self.first_index != 0:
             raise ValueError("`first_index` needs `choices`; hint: name their columns, like `choices: [a, b, c]`")
         return self
-
-    @model_serializer(mode="wrap")
-    def _with_name(self, handler) -> dict[str, Any]:
-        """Unused fields are left out, since digests of dumps from before these fields are stored."""
-        fields = super()._with_name(handler)  # type: ignore[operator]
-        if self.choices is None:
-            fields.pop("choices", None)
-            fields.pop("first_index", None)
-        if self.rename is None:
-            fields.pop("rename", None)
-        return fields
 
     @property
     def input_columns(self) -> tuple[str, ...]:

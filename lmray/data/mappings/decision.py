@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import lru_cache
-from typing import Annotated, Any
+from typing import Annotated
 
-from pydantic import Field, field_validator, model_serializer
+from pydantic import Field, field_validator
 
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import DataRow, Example, Mapping, Prompt
 from lmray.data.cells import ColumnNames, Renames, format_names, list_names, read_input, read_label
 from lmray.data.class_labels import describe_renamed_class
@@ -37,7 +36,7 @@ class Decision(Mapping):
     """All labels, 2 to 255. A row with another one is a bad row."""
     list_choices: bool = True
     """Whether the prompt lists the choices. False: a shorter prompt, and the model learns them from the rows alone."""
-    rename: Annotated[Renames | None, OmitDefaultFromRunKey()] = None
+    rename: Renames | None = None
     """The choice that a cell stands for, like `{"0": bad, Good: good, "-1": null}`. Null drops the row. Default: cells
     are choices."""
 
@@ -58,14 +57,6 @@ class Decision(Mapping):
             if not label or label != split_reasoning(label)[1].strip():
                 raise ValueError(f"{label!r} is empty, or has space or reasoning markers around it")
         return value
-
-    @model_serializer(mode="wrap")
-    def _with_name(self, handler) -> dict[str, Any]:
-        """An unused `rename` is left out, since digests of dumps from before that field are stored."""
-        fields = super()._with_name(handler)  # type: ignore[operator]
-        if self.rename is None:
-            fields.pop("rename", None)
-        return fields
 
     @property
     def input_columns(self) -> tuple[str, ...]:

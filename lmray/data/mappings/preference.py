@@ -8,9 +8,8 @@ Each may be text or turns (`role`/`content` or `from`/`value`). If `chosen` and 
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Literal, TypeGuard
+from typing import Any, Literal, TypeGuard
 
-from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import ChatMapping, DataRow, Example
 from lmray.data.cells import format_cell
 from lmray.data.chat.turns import (
@@ -48,7 +47,7 @@ class Preference(ChatMapping):
     """Boolean column that marks `completion` as desirable, for rows without `chosen`."""
     system: str | None = None
     """Column with a system message. Default: no system message."""
-    history: Annotated[str | None, OmitDefaultFromRunKey()] = "history"
+    history: str | None = "history"
     """Optional column with earlier turns, as `[[instruction, output], ...]`."""
     tools: str | None = "tools"
     """Optional column with function schemas."""

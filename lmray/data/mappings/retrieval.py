@@ -6,7 +6,6 @@ from typing import Annotated, Any
 
 from pydantic import Field, model_validator
 
-from lmray.config import OmitDefaultFromRunKey
 from lmray.config.writer import to_inline_yaml
 from lmray.data.base import DataRow, Example, Mapping
 from lmray.data.retrieval_cells import is_blank, is_conversation, parse_labels, parse_texts, read_document, read_texts
@@ -27,15 +26,15 @@ class Retrieval(Mapping):
     document: str | None = "positive"
     """Column with the document or a list of them, which are positives unless `label` says otherwise. `a.b` is the field
     `b` of the column `a`. Empty: the rows are texts with a class."""
-    positives: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
+    positives: tuple[str, ...] = ()
     """Columns with more positives: each holds a text, a list of texts, or nothing."""
     negatives: tuple[str, ...] = ()
     """Columns with hard negatives: each holds a text, a list of texts, or nothing."""
     label: str | None = None
     """Column with the relevance of each document, as a number or as yes or no; without `document`, with the class."""
-    label_range: Annotated[tuple[float, float], OmitDefaultFromRunKey()] = (0.0, 1.0)
+    label_range: tuple[float, float] = (0.0, 1.0)
     """The labels of an irrelevant and of a fully relevant document, like `[0, 3]`: a relevance of 0 and of 1."""
-    min_relevance: Annotated[Annotated[float, Field(gt=0.0, le=1.0)] | None, OmitDefaultFromRunKey()] = None
+    min_relevance: Annotated[float, Field(gt=0.0, le=1.0)] | None = None
     """For an embedder: documents of at least this relevance, from 0 to 1, are positives, and the row's others are hard
     negatives. Rows without a positive are left out, and counted. Empty: every document keeps its relevance."""
 

@@ -7,11 +7,12 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from lmray.common.redaction import redact_urls
-from lmray.config.tree import YAML_NAMES, get_value
+from lmray.config.tree import get_value
 from lmray.federate.flower import allowlist
 from lmray.federate.flower.allowlist import Consent, Implementations, OnlyIfListed, Replaced, Rule, Simple
 from lmray.federate.flower.error_codes import PolicyError
 from lmray.federate.messages import PLANNED_KEYS
+from lmray.store.upgrade.jobs import rename_fields
 
 WORD = re.compile(r"[\w-]{0,32}")
 MAX_QUOTED_CHARS = 80
@@ -57,6 +58,7 @@ class InboundFilter:
         if not isinstance(tree, dict):
             raise self._refuse("", "is not a job")
 
+        tree = rename_fields(tree)  # a server belongs to another organization, which upgrades at its own pace
         evaluate = get_value(tree, ("job", "evaluate"))
         if isinstance(evaluate, dict) and _is_evaluated_centrally(tree):
             kept = {key: value for key, value in evaluate.items() if key not in ("tasks", "engine")}
@@ -115,13 +117,12 @@ class InboundFilter:
             raise self._refuse(field, "is not a mapping")
 
         kept = {}
-        for key, value in section.items():
-            name = YAML_NAMES.get(key) or key
+        for name, value in section.items():
             if name not in rules:
-                found = f"has the key {_quote(key)}, which a server may not set"
+                found = f"has the key {_quote(name)}, which a server may not set"
                 raise PolicyError(self._describe_place(field), found, code="unknown_field", field=field)
             if rules[name] is not Simple.UNUSED:
-                kept[key] = self._filter(rules[name], value, f"{field}.{name}".removeprefix("."))
+                kept[name] = self._filter(rules[name], value, f"{field}.{name}".removeprefix("."))
         return kept
 
     def _filter_component(self, rule: Implementations, value: object, field: str) -> Any:

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
-from lmray.config import Document, HoldsPath, RenamedFields, decode, read_document
+from lmray.config import Config, Document, HoldsPath, decode, read_document
 from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
 from lmray.config.plugins import allow_plugins
 from lmray.errors import ConfigError
@@ -34,7 +34,7 @@ Hour = Annotated[int, Field(ge=0, le=23)]
 TextField = Literal["job.model.chat_template_kwargs", "job.model.vision.processor_kwargs", "job.model.vocabulary"]
 
 
-class SiteLimits(RenamedFields):
+class SiteLimits(Config):
     """Limits on what a federation may request of the site."""
 
     models: Annotated[tuple[str, ...], Field(min_length=1)]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field, PrivateAttr, field_validator
 
-from lmray.config import HoldsPath, OmitDefaultFromRunKey
+from lmray.config import HoldsPath
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.inference.engines._vllm.arguments import (
     check_heads,
@@ -59,7 +59,7 @@ class Vllm(EngineConfig):
     arguments: tuple[str, ...] = ()
     """Extra arguments for the vLLM server, such as `--enforce-eager`. The product of its parallel sizes must be the
     replica's GPUs; `--tensor-parallel-size` defaults to what the others leave."""
-    nnodes: Annotated[Annotated[int, Field(ge=1)], OmitDefaultFromRunKey()] = 1
+    nnodes: Annotated[int, Field(ge=1)] = 1
     """Endpoints only: nodes that one replica spans, each with the job's `resources`; by default as pipeline stages."""
     max_lora_rank: Literal[1, 8, 16, 32, 64, 128, 256, 320, 512] = 64
     """Maximum LoRA rank. Every adapter costs as much memory and time as one of this rank."""

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field, model_validator
 
-from lmray.config import Config, OmitDefaultFromRunKey, OmitFromRunKey
+from lmray.config import Config, OmitFromRunKey
 from lmray.config.annotations import HoldsCode
 
 
@@ -24,16 +24,16 @@ Seconds = Annotated[float, Field(gt=0.0, le=86_400.0)]
 class EpisodeArgs(Config):
     """The tools and limits of episodes. Fields have TRL's names where TRL has them."""
 
-    tools: Annotated[tuple[Reference, ...], HoldsCode(), OmitDefaultFromRunKey()] = ()
+    tools: Annotated[tuple[Reference, ...], HoldsCode()] = ()
     """Functions that the model may call, each `PACKAGE.MODULE:FUNCTION`, sync or `async`. Their type hints and
     docstrings describe them to the model. They run with the job's privileges."""
-    environment: Annotated[Reference | None, HoldsCode(), OmitDefaultFromRunKey()] = None
+    environment: Annotated[Reference | None, HoldsCode()] = None
     """A class, `PACKAGE.MODULE:CLASS`, of which each episode gets an instance. `reset` receives the row's columns, and
     may return text that is appended to the prompt. `get_reward` scores the episode, and `close` ends it; both are
     optional. Its other public methods are tools."""
-    max_tool_calling_iterations: Annotated[Annotated[int, Field(ge=1)] | None, OmitDefaultFromRunKey()] = None
+    max_tool_calling_iterations: Annotated[int, Field(ge=1)] | None = None
     """Maximum turns of an episode whose tool calls are run. Empty: only the token limit ends it."""
-    max_tool_result_length: Annotated[int, Field(ge=1), OmitDefaultFromRunKey()] = 4000
+    max_tool_result_length: Annotated[int, Field(ge=1)] = 4000
     """Maximum characters of a tool's result. The model is told that a longer one was truncated."""
     tool_timeout_s: Annotated[Seconds, OmitFromRunKey()] = 60.0
     """Deadline of one tool call, in seconds. An episode that misses it is left out. Not part of the run key."""

@@ -22,6 +22,7 @@ from lmray.context import Result
 from lmray.errors import CapacityError
 from lmray.job import EvaluateJob, Resources, SweepJob
 from lmray.job.space import with_values
+from lmray.job.stored import keep_chosen_values, read_stored_job
 from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
 from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
@@ -49,7 +50,7 @@ from lmray.store.storage.store import open_store
 from lmray.sweep.concurrency import CPU_TRIALS_PER_NODE, estimate_concurrency
 from lmray.sweep.curve.jobs import check_curve
 from lmray.sweep.estimate import find_largest_trial
-from lmray.sweep.jobs import check_sweep, get_train_job, inherit_calibration, inherit_objectives, localize_timing_job
+from lmray.sweep.jobs import check_sweep, get_train_job, localize_timing_job
 from lmray.sweep.pareto import pick_best
 from lmray.sweep.program import read_finished_result, run_sweep
 from lmray.sweep.record import Trial, read_trials
@@ -90,8 +91,7 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
     """
     storage = open_run_storage(job)
     storage.pull()
-    job = inherit_calibration(job, storage.folder)
-    job = inherit_objectives(job, storage.folder)
+    job = keep_chosen_values(job, read_stored_job(storage.folder))
     check_sweep(job, storage.folder)
     if job.is_learning_curve:
         check_curve(job, storage.folder)

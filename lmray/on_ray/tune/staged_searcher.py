@@ -8,7 +8,7 @@ from typing import Any
 from ray.tune.search import Searcher
 from ray.tune.search.sample import Categorical, Float, Integer, LogUniform, Quantized
 
-from lmray.config import Document, decode, dump
+from lmray.config import Document, decode, dump_written
 from lmray.errors import ConfigError
 from lmray.job import SweepJob, TrainJob
 from lmray.sweep.record import Trial
@@ -38,7 +38,7 @@ class StagedSearcher(Searcher):
     ):
         metric, mode = next(iter(objectives.items())) if objectives else (None, None)
         super().__init__(metric=metric, mode=mode)
-        self._tree = {"name": job.name, "job": dump(job), "objectives": objectives}
+        self._tree = {"name": job.name, "job": dump_written(job), "objectives": objectives}
         self._tree["search"] = {"name": "staged", **search}
         self._tree["max_concurrent_trials"] = max_concurrent_trials
         self._sweep: SweepJob | None = None

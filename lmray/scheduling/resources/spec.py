@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, PlainValidator, field_serializer, model_serializer, model_validator
 
-from lmray.config import Config, OmitDefaultFromRunKey, RenamedFields
+from lmray.config import Config
 
 
 class Workers(Config):
@@ -107,7 +107,7 @@ def _check_selector(selector: dict[str, str]) -> dict[str, str]:
     return selector
 
 
-class Resources(RenamedFields):
+class Resources(Config):
     """The number of workers, and the hardware that each of them reserves."""
 
     workers: Workers = ONE_WORKER
@@ -119,19 +119,17 @@ class Resources(RenamedFields):
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
     """CPU cores that each worker reserves and uses. Default: its GPUs' share of a node's cores, or without GPUs the
     smallest node's cores, split evenly; fewer if the cluster's endpoints do not leave that many."""
-    memory_per_worker_gib: Annotated[Annotated[float, Field(gt=0)] | None, OmitDefaultFromRunKey()] = None
+    memory_per_worker_gib: Annotated[float, Field(gt=0)] | None = None
     """Host memory that Ray reserves per worker, in GiB. It affects placement and is not a limit."""
-    accelerator_type: Annotated[Annotated[str, Field(pattern=r"^[\w.-]+$")] | None, OmitDefaultFromRunKey()] = None
+    accelerator_type: Annotated[str, Field(pattern=r"^[\w.-]+$")] | None = None
     """GPU type, as Ray names it: `H100`, `A100-80G`, `L4`. Default: any."""
-    label_selector: Annotated[dict[str, str], AfterValidator(_check_selector), OmitDefaultFromRunKey()] = Field(
-        default_factory=dict
-    )
+    label_selector: Annotated[dict[str, str], AfterValidator(_check_selector)] = Field(default_factory=dict)
     """Labels that a worker's node must have, in Ray's syntax: `{ray.io/market-type: spot, zone: "in(a,b)", pool:
     "!serving"}`."""
-    rollout_workers: Annotated[Annotated[int, Field(ge=0)], OmitDefaultFromRunKey()] = 0
+    rollout_workers: Annotated[int, Field(ge=0)] = 0
     """Online RL: number of extra workers that only generate rollouts. 0: the training workers alternate between
     rollouts and steps."""
-    gpus_per_rollout_worker: Annotated[Annotated[int, Field(ge=1)] | None, OmitDefaultFromRunKey()] = None
+    gpus_per_rollout_worker: Annotated[int, Field(ge=1)] | None = None
     """GPUs of one node across which `vllm` splits a rollout worker's model. For each, the worker gets the cores and the
     memory of a training worker. Default: it has the size of a training worker."""
     max_failures: Annotated[int, Field(ge=0)] = 3

@@ -11,7 +11,7 @@ from lmray.common.redaction import redact_urls
 MAX_LISTED = 8
 MAX_VALUE_CHARS = 80
 _SOURCE_LINE = re.compile(r"(?P<source>.+?): .*?; (?P<rows>\d+) rows")
-"""A line of a plan's `formats`, which is where every release has recorded the rows of each source."""
+"""A line of a plan's `formats`, which has the rows of each source."""
 _UPLOAD = re.compile(r"(.*/)?(uploads/[0-9a-f]{16}|_ray_pkg_\w+)/")
 """The folder of an uploaded file, which changes with its content and which its user has never seen."""
 

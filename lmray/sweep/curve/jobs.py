@@ -9,7 +9,7 @@ from pathlib import Path
 from lmray.component_types import TASKS
 from lmray.components.methods.base import get_data_kind, list_validation_metrics
 from lmray.components.tasks.base import Task
-from lmray.config import Document, decode, dump
+from lmray.config import Document, decode, dump, dump_written
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
@@ -56,7 +56,7 @@ def make_curve_sweep(
         SEED_KEY: {"choice": [job.train.seed + offset for offset in range(num_seeds)], "grid": True},
     }
     trained = job.changed({"output": None, "evaluate.tasks": [dump(task) for task in tasks]})
-    fields = {"name": f"{job.name[:58]}-curve", "storage": job.storage, "job": dump(trained), "space": space}
+    fields = {"name": f"{job.name[:58]}-curve", "storage": job.storage, "job": dump_written(trained), "space": space}
     fields |= {"objectives": {name: get_metric(name).better or "max"}, "scheduler": "none"}
     fields |= {"priority": job.priority, "preemptible": job.preemptible}  # they count only at the top
     sweep = decode(SweepJob, Document(where, fields | {"max_concurrent_trials": max_concurrent_trials}))
@@ -68,7 +68,7 @@ def make_curve_sweep(
 
 
 def _lacks_example_values(sweep: SweepJob, metric: str) -> bool:
-    """Whether a stored trial is of a release that kept no per-example values of the method's own `metric`."""
+    """Whether a stored trial has no per-example values of the method's own `metric`, or will end without them."""
     TrialStore(sweep).pull()
     folder = run_folder(sweep)
     for trial in read_trials(folder):

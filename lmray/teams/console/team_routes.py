@@ -19,7 +19,6 @@ from pydantic import ValidationError
 from lmray.common.redaction import redact_urls
 from lmray.config import dump, is_name
 from lmray.config.endpoint import HttpLimits
-from lmray.config.tree import to_yaml_names
 from lmray.config.writer import to_inline_yaml
 from lmray.data.spec import READER_FIELDS
 from lmray.errors import LmrayError
@@ -243,7 +242,7 @@ def format_job_file(job: Mapping[str, Any], *, name: str, filenames: Sequence[st
     tree = {"kind": "train", "name": name, "model": model, "data": data}
     hidden = ("storage", *(("report_to",) if base is not None else ()))
     tree |= {key: value for key, value in job.items() if key not in (*tree, *hidden)} | {"output": {"artifact": name}}
-    lines = _format_lines(to_yaml_names(redact_urls(tree)))
+    lines = _format_lines(redact_urls(tree))
     return "\n".join(["# Keep the data in the same folder as this file.", *lines, ""])
 
 

@@ -129,7 +129,7 @@ class _Forwarder:
         if self._status == "succeeded":
             in_events = {name for event in read_events(tail.path) for name in event}
             final = {name: value for name, value in self._final.items() if name not in in_events}
-            if "train.metric_for_best_model" in self.run.fields:
+            if self.run.fields.get("train.metric_for_best_model"):
                 # These curves end with a sample's score at the last step, which is not the score of the result.
                 curved = [name for name in self._final if name in in_events and name.startswith("eval.")]
                 final |= rename_scores({name: self._final[name] for name in curved}, FINAL_PREFIX)

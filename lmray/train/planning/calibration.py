@@ -12,10 +12,8 @@ from typing import Any
 
 from lmray.components.methods._pruning import PruningMethod
 from lmray.data.batching.sampler import ShuffleSampler
-from lmray.errors import RunConflictError
 from lmray.job import TrainJob
 from lmray.models.shape import ModelShape
-from lmray.store.runs.archive import RESTART_HINT
 from lmray.train.planning.data_facts import count_sequences
 from lmray.train.planning.prepare import PreparedTraining
 
@@ -49,20 +47,7 @@ def resume_calibration(job: TrainJob, model_facts: Mapping[str, Any]) -> TrainJo
     method = _get_calibrated_method(job)
     if method is None:
         return job
-    # Earlier releases recorded none, and took the field's value whether or not the job set it.
-    return _with_rows(job, model_facts.get("calibration_rows", method.calibration_rows))
-
-
-def check_same_calibration(job: TrainJob, model_facts: Mapping[str, Any]) -> None:
-    """Raises ConfigError if `job` sets other rows than the plan with these facts has chosen. The run key cannot tell:
-    rows that are left out hash as the field's default."""
-    method = _get_calibrated_method(job)
-    if method is None or method.counts_calibration_tokens:
-        return
-    planned = model_facts.get("calibration_rows", method.calibration_rows)
-    if planned != method.calibration_rows:
-        found = f"already exists with {planned} `method.calibration_rows`, not {method.calibration_rows}"
-        raise RunConflictError(f"run `{job.name}`", found, hint=RESTART_HINT)
+    return _with_rows(job, model_facts["calibration_rows"])
 
 
 def record_calibration(job: TrainJob) -> dict[str, int]:

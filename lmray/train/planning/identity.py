@@ -1,4 +1,4 @@
-"""The run key, which identifies a run, and the parts of its first plan that a resumed run inherits."""
+"""Whether a training job is the job of a stored run, and the parts of its first plan that a resumed run inherits."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from lmray.config import dump_for_run_key
 from lmray.errors import ArtifactError, RunConflictError
 from lmray.job import TrainJob
+from lmray.job.changes import check_same_plan
 from lmray.job.ending import (
     EVALUATE_PREFIX,
     flatten_fields,
@@ -20,11 +19,12 @@ from lmray.job.ending import (
     reset_changeable_fields,
 )
 from lmray.job.inputs import INPUTS_FILE, check_unchanged, list_unplanned_inputs, read_inputs
-from lmray.job.train import TrainArgs
+from lmray.job.space import CALIBRATION_KEY
+from lmray.job.stored import read_stored_job
 from lmray.store.runs.archive import RESTART_HINT
-from lmray.store.runs.resume_check import check_same_plan
 from lmray.store.storage.files import read_json, sha256_json
-from lmray.train.planning.calibration import check_same_calibration, resume_calibration
+from lmray.store.upgrade.plans import upgrade_plan
+from lmray.train.planning.calibration import resume_calibration
 from lmray.train.planning.judges import JUDGES_PREFIX, hash_judges, name_reward_judges
 from lmray.train.planning.prepare import UNKNOWN, PreparedTraining
 
@@ -42,11 +42,10 @@ INHERITED_FIELDS = ("run_key", "fields", "rows_per_step", "samples", "steps", "d
 
 def compute_identity(job: TrainJob, prepared: PreparedTraining, *, data_digest: str | None = None) -> dict[str, Any]:
     """The input of `check_same_plan`: `name`, `run_key`, `fields`, and the digests of `model` and `data`.
-    `data_digest` replaces that of `prepared`. The key covers only those `fields` that decide the weights."""
+    `data_digest` replaces that of `prepared`. The key is the id of a new run; a resumed run keeps its own."""
     job = job.model_copy(update={"adapter": job.adapter.with_tokens(prepared.model.token_ids)})
     fields = flatten_fields({key: value for key, value in dump_for_run_key(job).items() if key not in PLACEMENT_FIELDS})
-    changeable = tuple(f"{name}." for name in (*FAILURE_FIELDS, *SPEED_FIELDS))
-    fields = {key: value for key, value in fields.items() if not f"{key}.".startswith(changeable)}
+    fields = _without_neutral_fields(fields)
     if prepared.teacher is not None:
         fields["method.teacher.digest"] = prepared.teacher.digest
     fields |= hash_judges(job)
@@ -55,6 +54,11 @@ def compute_identity(job: TrainJob, prepared: PreparedTraining, *, data_digest: 
     digests = {"model": {"digest": model}, "data": {"digest": data}}
     run_key = UNKNOWN if data == UNKNOWN else sha256_json([_select_key_fields(fields, job, prepared), model, data])
     return {"name": job.name, "run_key": run_key, "fields": fields, **digests}
+
+
+def _without_neutral_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    neutral = tuple(f"{name}." for name in (*FAILURE_FIELDS, *SPEED_FIELDS))
+    return {key: value for key, value in fields.items() if not f"{key}.".startswith(neutral)}
 
 
 def _select_key_fields(fields: Mapping[str, Any], job: TrainJob, prepared: PreparedTraining) -> dict[str, Any]:
@@ -79,10 +83,12 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
     if not path.is_file():
         return None
     hint = f"remove it, and the unchanged job resumes from its last checkpoint; {RESTART_HINT}"
-    stored = read_json(path, hint=hint)
-    if not isinstance(stored, dict) or not {"model", "data", *INHERITED_FIELDS} <= stored.keys():
+    record = read_json(path, hint=hint)
+    stored = upgrade_plan(record, str(path)) if isinstance(record, dict) else {}
+    if not {"model", "data", *INHERITED_FIELDS} <= stored.keys():
         raise ArtifactError(str(path), "is corrupt: not a valid plan", hint=hint)
-    job = resume_defaults(job, stored["fields"])
+    stored["fields"] = _without_neutral_fields(stored["fields"])
+
     if prepared.examples.samples:  # all but the data can be compared
         identity = compute_identity(job, prepared, data_digest=stored["data"]["digest"])
     else:
@@ -90,10 +96,9 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
         identity["data"]["formats"] = prepared.examples.formats
     before = stored | {"fields": _select_key_fields(stored["fields"], job, prepared)}
     now = identity | {"fields": _select_key_fields(identity["fields"], job, prepared)}
-    check_same_plan(before, now, folder)
+    check_same_plan(before, now, job, folder, ignore=_list_ignored(job, stored))
     if prepared.examples.samples:
         stored["run_key"] = UNKNOWN
-    check_same_calibration(job, stored["model"])
 
     # A run may have failed because of the very bug that its user has now fixed, and its checkpoints may be worth days.
     hint = RESTART_HINT
@@ -105,15 +110,28 @@ def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) ->
     return stored
 
 
+def _list_ignored(job: TrainJob, stored: Mapping[str, Any]) -> list[str]:
+    """The further fields in which `job` may differ from the `stored` plan."""
+    ignored = []
+    if job.method.pooling:  # its columns may be guessed or named, and the data's digest tells which were read
+        ignored.append("*.mapping")
+
+    planned_rows = stored["model"].get("calibration_rows")
+    if CALIBRATION_KEY not in stored["fields"] and getattr(job.method, "calibration_rows", None) == planned_rows:
+        ignored.append(CALIBRATION_KEY)  # the job names the number that the plan has chosen
+    return ignored
+
+
 def has_same_ending(job: TrainJob, result: Mapping[str, Any], folder: Path) -> bool:
     """Whether the finished run in `folder`, which has `result`, was scored and registered as `job` asks."""
-    if not has_same_output(job, result, _read_stored_job(folder)):
+    stored_job = read_stored_job(folder)
+    if not has_same_output(job, result, stored_job.values if stored_job else None):
         return False
     path = folder / "plan.json"
     if not path.is_file():
         return True
 
-    fields = read_json(path, hint=RESTART_HINT)["fields"]
+    fields = upgrade_plan(read_json(path, hint=RESTART_HINT), str(path))["fields"]
     judges = {key: digest for key, digest in fields.items() if key.startswith(JUDGES_PREFIX)}
     # Data may have moved only if it can be compared by content: the run has a digest of it, and the job still names it.
     recorded = {field for field in read_inputs(folder) or {} if field.startswith(EVALUATE_PREFIX)}
@@ -132,31 +150,8 @@ def has_same_ending_inputs(job: TrainJob, folder: Path) -> bool:
     return True
 
 
-def _read_stored_job(folder: Path) -> Mapping[str, Any] | None:
-    path = folder / "job.yaml"
-    if not path.is_file():
-        return None
-    try:
-        return dict(yaml.safe_load(path.read_text(encoding="utf-8")))
-    except (yaml.YAMLError, TypeError, ValueError):
-        raise ArtifactError(str(path), "is corrupt: not a valid job", hint=f"remove it; {RESTART_HINT}") from None
-
-
-def resume_defaults(job: TrainJob, fields: Mapping[str, Any]) -> TrainJob:
-    """`job` with the defaults that the plan with these `fields` began with. Earlier releases gave every method those of
-    SFT, and the default gradient accumulation depends on the number of workers."""
-    train_fields = {key.removeprefix("train."): value for key, value in fields.items()}
-    defaults = {}
-    for name in job.method_defaults:
-        stored = train_fields.get(name, train_fields.get(f"{name}.name"))
-        is_former_default = stored == TrainArgs.model_fields[name].default
-        if is_former_default or (name == "gradient_accumulation_steps" and stored):
-            defaults[name] = stored
-    return job.model_copy(update={"train": job.train.with_defaults(defaults, are_set=True)}) if defaults else job
-
-
 def resume_recovery(job: TrainJob, model_facts: Mapping[str, Any]) -> TrainJob:
     """`job` with the recovery and the calibration rows of the plan whose `model` has these facts."""
-    if job.method.slices and model_facts.get("recovery") != "sliced":  # earlier releases trained under masks
+    if job.method.slices and model_facts.get("recovery") != "sliced":  # the run has trained under masks
         job = job.model_copy(update={"method": job.method.model_copy(update={"recovery": "masked"})})
     return resume_calibration(job, model_facts)

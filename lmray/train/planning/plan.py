@@ -47,7 +47,7 @@ from lmray.train.planning.duration import (
 from lmray.train.planning.episodes import check_episodes
 from lmray.train.planning.evaluation import check_decisions, check_evaluation_engine, plan_generation
 from lmray.train.planning.facts import DataFacts, Flops, ModelFacts
-from lmray.train.planning.identity import compute_identity, resume_defaults, resume_identity, resume_recovery
+from lmray.train.planning.identity import compute_identity, resume_identity, resume_recovery
 from lmray.train.planning.job_memory import add_evaluation_memory, plan_ending
 from lmray.train.planning.judges import plan_judges, read_judges
 from lmray.train.planning.kernels import choose_attention, describe_gpu_attention
@@ -390,7 +390,7 @@ def _build_plan(
     job: TrainJob, prepared: PreparedTraining, machines: Sequence[Machine], previous: Mapping[str, Any] | None
 ) -> TrainPlan:
     """Makes the plan's decisions, each from those before it: dtype, attention, schedule, model shape, placement."""
-    # The run key is that of the job as written, from which `load_stored_plan` computes it too.
+    # The fields are those of the job as it was given, which is what `load_stored_plan` compares.
     identity = compute_identity(job, prepared)
     job = _amend_job(job, prepared, previous)
 
@@ -452,7 +452,7 @@ def _amend_job(job: TrainJob, prepared: PreparedTraining, previous: Mapping[str,
     """`job` as it will run: with what it inherits from its first plan, the loss task of a quantized result, and an
     adapter that also trains the embeddings of added tokens."""
     if previous:
-        job = resume_recovery(resume_defaults(job, previous["fields"]), previous["model"])
+        job = resume_recovery(job, previous["model"])
     job = add_quantized_loss(job)
     adapter = job.adapter.with_tokens(prepared.model.token_ids)
     return job.model_copy(update={"adapter": resume_targets(adapter, previous)})

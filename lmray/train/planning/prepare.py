@@ -138,7 +138,7 @@ class PreparedTraining:
         if self.examples.samples:
             return UNKNOWN
 
-        # Stored run keys depend on this order, and on a part that a job lacks adding nothing.
+        # Stored plans depend on this order, and on a part that a job lacks adding nothing.
         processor = get_image_processor(self.tokenizer) if self.has_images else None
         digests = [self.examples.digest, hash_tokenizer(self.tokenizer)]
         if processor:

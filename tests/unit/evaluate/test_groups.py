@@ -12,7 +12,7 @@ from lmray.api.runner.in_process import run_in_process
 from lmray.cli.summary import format_summary
 from lmray.components.tasks.accuracy import Accuracy
 from lmray.components.tasks.base import ScoredExample
-from lmray.config import dump, dump_for_run_key
+from lmray.config import dump
 from lmray.data.base import Example
 from lmray.data.examples import read_examples
 from lmray.errors import ConfigError
@@ -20,7 +20,7 @@ from lmray.evaluate.evaluator import EvalData
 from lmray.evaluate.group_report import render_groups_section
 from lmray.evaluate.group_scores import GROUPS_FILE
 from lmray.evaluate.groups import check_group_columns, save_group_scores
-from lmray.job import EvaluateArgs, EvaluateJob
+from lmray.job import EvaluateJob
 from lmray.store.runs.layout import list_foreign_files
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.record import read_record
@@ -193,10 +193,6 @@ def test_a_column_must_be_in_some_row_and_a_task_must_score_rows():
     assert refusal.value.allowed == "label, language"
     with pytest.raises(ConfigError, match="one by one"):
         check_group_columns(make_job(["decode_speed"], group_by=["language"]), examples)
-
-
-def test_a_job_without_columns_keeps_its_dumps():
-    assert "group_by" not in dump(EvaluateArgs()) | dump_for_run_key(EvaluateArgs())
 
 
 @pytest.mark.integration

@@ -24,8 +24,7 @@ def test_every_spelling_has_one_run_key(name):
     assert job.validation_task.name == "accuracy"
 
 
-def test_the_default_is_not_stored_and_runs_no_task():
-    assert "metric_for_best_model" not in dump(JOB)["train"] | dump_for_run_key(JOB)["train"]
+def test_the_default_runs_no_task():
     for job in (JOB, JOB.changed({FIELD: "loss"})):
         assert (job.best_metric, job.validation_task) == ("eval.loss", None)
 

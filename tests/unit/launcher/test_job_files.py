@@ -11,6 +11,7 @@ import pytest
 from lmray.config import Document, dump
 from lmray.errors import ArtifactError
 from lmray.job import decode_job, load
+from lmray.job.inputs import identify_inputs, list_inputs
 from lmray.launcher.job_files import INPUTS_FOLDER, list_input_keys, restore_job_files, save_job
 from lmray.launcher.state import JobRecord
 from lmray.pipeline.resolve import compute_step_key
@@ -101,18 +102,22 @@ def test_a_local_job_keeps_its_folder_and_no_data(store, tmp_path, monkeypatch, 
     assert not restored.files and restored.folder == (str(tmp_path) if is_relative else ".")
 
 
+def compute_key(job):
+    return compute_step_key(job, {}, identify_inputs([one for one in list_inputs(job) if one.category == "data"], None))
+
+
 def test_a_pipelines_step_gets_another_key_when_a_partition_is_renamed(tmp_path):
     write(tmp_path, "out/label=true/part-0.jsonl")
     job = make_job(str(tmp_path / "out"))
-    key = compute_step_key(job, {})
+    key = compute_key(job)
     (tmp_path / "out/label=true").rename(tmp_path / "out/label=false")
-    assert compute_step_key(job, {}) != key
+    assert compute_key(job) != key
 
 
 def test_a_pipelines_step_keeps_its_key_when_its_data_is_uploaded_again(uploaded):
     write(uploaded, "rows.jsonl")
-    key = compute_step_key(make_job("rows.jsonl"), {})
+    key = compute_key(make_job("rows.jsonl"))
     os.utime("rows.jsonl", (1, 1))
-    assert compute_step_key(make_job("rows.jsonl"), {}) == key
+    assert compute_key(make_job("rows.jsonl")) == key
     (uploaded / "rows.jsonl").write_text("CONTENT OF ROWS.JSONL")
-    assert compute_step_key(make_job("rows.jsonl"), {}) != key
+    assert compute_key(make_job("rows.jsonl")) != key

@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import pytest
 
 from lmray.api.runner.run import _note_unused_preemptible, _run_step
-from lmray.config import dump
 from lmray.config.annotations import dump_for_run_key
 from lmray.errors import ConfigError
 from lmray.job import load
@@ -52,7 +51,7 @@ def test_the_field_reaches_the_queue_and_no_key(kind):
     job = load(f"configs/{kind}/demo.yaml")
     preemptible = job.changed({"preemptible": True})
     assert preemptible.request_resources().is_preemptible and not job.request_resources().is_preemptible
-    assert dump_for_run_key(preemptible) == dump_for_run_key(job) and "preemptible" not in str(dump(job))
+    assert dump_for_run_key(preemptible) == dump_for_run_key(job)
 
 
 def test_an_endpoint_refuses_the_field():

@@ -6,11 +6,12 @@ import json
 
 import pytest
 
+from lmray.job import TrainArgs
 from lmray.job.inputs import list_inputs
-from lmray.pipeline.changes import _compute_former_key
-from lmray.pipeline.resolve import resolve_references, step_job
+from lmray.pipeline.resolve import step_job
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
+from tests.support.defaults import changed_default
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 
 
@@ -53,17 +54,23 @@ def test_the_pipelines_own_model_is_no_change(fake, make, release, base, is_of_e
 
 
 def write_former_records(job) -> None:
-    """Rewrites the records as earlier releases wrote them."""
-    keys = {}
-    outputs = {}
-    for name, step in job.steps.items():
+    """Rewrites the records as the releases before 0.5.0 wrote them."""
+    for name in job.steps:
         path = run_folder(job) / "steps" / f"{name}.json"
         fields = json.loads(path.read_bytes())
-        config = resolve_references(step.promote or step_job(job, name), outputs)
-        keys[name] = _compute_former_key(config, {"train": keys["train"]} if keys else {})
-        outputs[name] = fields["gives"]
-        del fields["settings"], fields["inputs"]
-        path.write_text(json.dumps(fields | {"key": keys[name]}), encoding="utf-8")
+        del fields["format"], fields["written"], fields["needs"], fields["inputs"]
+        path.write_text(json.dumps(fields | {"key": f"opaque-{name}"}), encoding="utf-8")
+
+
+def test_a_finished_pipeline_stays_finished_after_a_default_has_changed(fake, make):
+    steps = make_steps("smollm2-135m")
+    fake(make(steps))
+    with changed_default(TrainArgs, "learning_rate", 0.5):
+        assert (fake(make(steps)).status, fake.ran) == ("already-done", [])
+        written = make(steps).changed({"steps.train.job.train.learning_rate": 0.5})
+        assert fake(written).status == "succeeded" and fake.ran[0] == "train"
+
+    assert fake(make(steps)).status == "succeeded" and fake.ran[0] == "train"  # the written value was removed
 
 
 def test_an_interrupted_pipeline_finishes_before_it_takes_a_moved_stage(fake, make, release):

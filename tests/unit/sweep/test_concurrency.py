@@ -7,11 +7,12 @@ from dataclasses import replace
 import pytest
 
 from lmray.errors import ConfigError
+from lmray.job.stored import write_stored_job
 from lmray.pipeline.capacity import ComputeResources, required_resources
 from lmray.scheduling.admission import QueuedJob, QueueState
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 from lmray.sweep.concurrency import count_fitting_trials, estimate_concurrency, share_with_queue
-from lmray.sweep.jobs import check_sweep, read_sweep, write_sweep
+from lmray.sweep.jobs import check_sweep, read_sweep
 
 GIB = 2**30
 NODE = NodeSpec(cpus=64, gpus=8, memory_bytes=64 * GIB)
@@ -66,11 +67,11 @@ def test_plan_counts_what_the_machine_holds(make, resources, worker_gib, expecte
     assert estimate_concurrency(job, [NODE], worker_gib * GIB) == expected
 
 
-def test_stored_sweep_has_no_placement_that_earlier_releases_refuse_and_resumes(make, tmp_path):
+def test_stored_sweep_has_its_placement_and_resumes_with_another(make, tmp_path):
     job = make(job={"preemptible": True}, max_concurrent_trials="auto", preemptible=True)
-    write_sweep(job, tmp_path)
-    assert read_sweep(tmp_path) == make()
-    check_sweep(job, tmp_path)
+    write_stored_job(tmp_path, job)
+    assert read_sweep(tmp_path) == job
+    check_sweep(make(), tmp_path)
 
 
 def test_waiting_groups_go_first_unless_they_cannot_fit():

@@ -10,12 +10,12 @@ from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.job.space import value_of
+from lmray.job.stored import write_stored_job
 from lmray.store.artifacts.artifact import Artifacts
-from lmray.store.storage.files import write_json
 from lmray.store.storage.store import open_store, run_folder
 from lmray.sweep.baseline import describe_gain
 from lmray.sweep.estimate import estimate_pruning_seconds
-from lmray.sweep.jobs import check_sweep, inherit_calibration
+from lmray.sweep.jobs import check_sweep
 from lmray.sweep.phases import describe_phases, list_recoveries, list_untried_sizes
 from lmray.sweep.record import Trial, read_trials
 from lmray.testing.jobs import run_here
@@ -109,13 +109,10 @@ def test_sizes_of_an_earlier_dense_winner_do_not_count_as_tried(make_phased):
 
 def test_a_sweep_keeps_the_calibration_that_it_began_with(make_phased, tmp_path):
     left_open = make_phased()
-    fixed = make_phased({"method": PRUNE | {"calibration_rows": 32}})  # as earlier releases stored the other
+    fixed = make_phased({"method": PRUNE | {"calibration_rows": 32}})
     assert value_of(left_open.job, "method.calibration_rows", {}) is None
 
-    write_json(tmp_path / "job.yaml", dump(fixed))
-    assert dump(inherit_calibration(left_open, tmp_path)) == dump(fixed)
-    write_json(tmp_path / "job.yaml", dump(left_open))
-    assert inherit_calibration(left_open, tmp_path) is left_open
+    write_stored_job(tmp_path, left_open)
     with pytest.raises(ConfigError, match="calibration_rows"):
         check_sweep(fixed, tmp_path)
 

@@ -7,9 +7,9 @@ from dataclasses import asdict
 import pytest
 
 from lmray.context import Result
+from lmray.job.stored import write_stored_job
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
-from lmray.sweep.jobs import write_sweep
 from lmray.sweep.record import open_trial
 from lmray.sweep.warm_start import read_start_points
 from lmray.train.planning.plan import make_plan
@@ -25,7 +25,7 @@ def finish(sweep, *, data=None, model=None) -> None:
     """Stores `sweep` with one finished trial at the rate 4e-3. `data` and `model` change the facts of its plan."""
     folder = run_folder(sweep)
     run = folder / "trials" / "001"
-    write_sweep(sweep, folder)
+    write_stored_job(folder, sweep)
     open_trial(run, {RATE: 4e-3})
     write_json(run / "result.json", Result("succeeded", str(run), metrics={"eval.loss": 1.0}).to_json())
 

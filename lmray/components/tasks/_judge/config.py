@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Annotated, Literal
 from urllib.parse import urlsplit
 
-from pydantic import Field, JsonValue, SerializerFunctionWrapHandler, field_validator, model_serializer, model_validator
+from pydantic import Field, JsonValue, field_validator, model_validator
 
 from lmray.component_types import ENGINES
 from lmray.config import Component, Config, HoldsPath, OmitFromRunKey
@@ -32,15 +32,6 @@ class ChatServer(Config):
     ca_bundle: Annotated[str | None, HoldsPath(), OmitFromRunKey()] = None
     """PEM file with further CAs to trust, such as your company's, present on every worker. Default: the file that
     `REQUESTS_CA_BUNDLE`, `CURL_CA_BUNDLE` or `SSL_CERT_FILE` names there."""
-
-    @model_serializer(mode="wrap")
-    def _omit_unused_files(self, handler: SerializerFunctionWrapHandler) -> dict[str, object]:
-        """Digests of dumps from before these fields are stored, such as a submission's id."""
-        fields = handler(self)
-        for name in ("headers_file", "ca_bundle"):
-            if fields.get(name) is None:
-                fields.pop(name, None)
-        return fields
 
     @field_validator("url")
     @classmethod

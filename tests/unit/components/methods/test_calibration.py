@@ -1,4 +1,4 @@
-"""Calibration is counted in tokens, without changing the keys of jobs or what runs of earlier releases do."""
+"""Calibration is counted in tokens, and a run keeps the rows of its first plan."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from dataclasses import replace
 import pytest
 
 from lmray.config import dump
-from lmray.config.decode import dump_for_hash
 from lmray.errors import ConfigError
-from lmray.job.pipeline import PipelineJob
 from lmray.job.space import with_values
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
@@ -63,20 +61,12 @@ def test_too_few_tokens_for_the_refit_are_a_warning_that_names_the_cause(job):
 
 
 @pytest.mark.parametrize("name", ["prune", "atp"])
-def test_open_rows_stay_open_and_hash_as_they_always_did(job, name, no_minimum):
+def test_open_rows_stay_open(job, name, no_minimum):
     left_open = job(method=PRUNE | {"name": name})
     fixed = with_values(left_open, {"method.calibration_rows": 32})
     assert "calibration_rows" not in dump(left_open.changed({"method.remaining": 0.7}))["method"]
-    assert dump_for_hash(left_open) == dump_for_hash(fixed)
-    trees = [{"name": "p", "storage": one.storage, "steps": {"a": {"job": dump(one)}}} for one in (left_open, fixed)]
-    for tree in trees:
-        del tree["steps"]["a"]["job"]["name"]
-    pipelines = [PipelineJob.model_validate(tree) for tree in trees]
-    assert dump_for_hash(pipelines[0]) == dump_for_hash(pipelines[1]) and dump(pipelines[0]) != dump(pipelines[1])
     open_plan = make_plan(left_open)
     fixed_plan = make_plan(fixed)
-    assert open_plan.run_key == fixed_plan.run_key
-    assert open_plan.fields.get("method.calibration_rows") == {"prune": 32, "atp": None}[name]
     assert open_plan.model.get("calibration_rows", 32) < fixed_plan.model.get("calibration_rows", 0) == 32
 
 
@@ -92,8 +82,10 @@ def test_a_run_refuses_other_rows_than_it_has_counted(job, no_minimum):
     folder = run_folder(left_open)
     write_json(folder / "plan.json", make_plan(left_open, prepared).to_json())
     assert load_stored_plan(left_open, prepared, folder)
-    with pytest.raises(ConfigError, match="calibration_rows`, not 32"):
+    with pytest.raises(ConfigError, match="calibration_rows: None -> 32"):
         load_stored_plan(job(method=PRUNE | {"calibration_rows": 32}), prepared, folder)
+    counted = make_plan(left_open, prepared).model.get("calibration_rows")
+    assert load_stored_plan(job(method=PRUNE | {"calibration_rows": counted}), prepared, folder)
 
 
 def test_a_method_that_needs_no_calibration_plans_none(job):

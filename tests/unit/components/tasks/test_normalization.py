@@ -14,7 +14,6 @@ from lmray.components.tasks.bleu import Bleu
 from lmray.components.tasks.exact_match import ExactMatch
 from lmray.components.tasks.f1 import F1
 from lmray.components.tasks.json_match import JsonMatch
-from lmray.config import dump_for_run_key
 from lmray.data.base import Example
 
 DIFFERENT = [
@@ -119,11 +118,6 @@ def test_a_job_may_name_the_decimal_separator():
     example = expecting("1,250")
     task = ExactMatch(decimal_separator=",").for_examples([example, *map(expecting, ENGLISH)])
     assert task.score(example, "1,25")["exact_match"] == 1
-
-
-def test_the_default_separator_is_no_part_of_a_run_key():
-    for component in (ExactMatch(), F1(), ExactMatchReward()):
-        assert "decimal_separator" not in json.dumps(dump_for_run_key(component))
 
 
 def test_leaderboard_normalization_applies_to_accepted_values():

@@ -24,11 +24,10 @@ CHECKPOINTING = "train.gradient_checkpointing"
 GPU = Machine("gpu", 16, 2, 2**38, 80 * 2**30, gpu_bfloat16=True)
 
 
-def test_open_checkpointing_hashes_as_false_and_stays_open_in_copies(tmp_path):
+def test_checkpointing_is_no_part_of_a_run_and_stays_open_in_copies(tmp_path):
     job = tiny_job(tmp_path, tmp_path / "rows.jsonl", tmp_path)
     off = job.changed({CHECKPOINTING: False})
     assert dump_for_run_key(job) == dump_for_run_key(off)
-    assert dump_for_run_key(job)["train"]["gradient_checkpointing"] is False
     assert job.changed({}).train.gradient_checkpointing is None
     assert dump(off)["train"]["gradient_checkpointing"] is False
 

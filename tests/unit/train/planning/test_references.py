@@ -7,10 +7,11 @@ import pytest
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import SweepJob
+from lmray.job.inputs import resume_job
 from lmray.store.storage.files import write_json
 from lmray.sweep.comparability import check_comparable
 from lmray.sweep.inputs import check_same_references
-from lmray.sweep.jobs import check_sweep, inherit_objectives
+from lmray.sweep.jobs import check_sweep
 from lmray.sweep.record import Trial
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.final_evaluation import get_held_out
@@ -76,12 +77,12 @@ def make_sweep(job, objectives):
 def test_a_sweep_resumes_with_the_default_objective_of_its_release(make_job, tmp_path):
     job = make_job(GRPO, [True, True]).changed({"output": {"artifact": "tuned", "quantize": "merged"}})
     sweep = make_sweep(job, {})
-    assert inherit_objectives(sweep, tmp_path).objectives == {"eval.reward": "max"}
+    assert resume_job(sweep, tmp_path).objectives == {"eval.reward": "max"}
 
     write_json(tmp_path / "job.yaml", dump(make_sweep(job, {"eval.loss": "min"})))
-    check_sweep(inherit_objectives(sweep, tmp_path), tmp_path)
+    check_sweep(resume_job(sweep, tmp_path), tmp_path)
     with pytest.raises(ConfigError, match="objectives"):
-        check_sweep(inherit_objectives(make_sweep(job, {"eval.f1": "max"}), tmp_path), tmp_path)
+        check_sweep(resume_job(make_sweep(job, {"eval.f1": "max"}), tmp_path), tmp_path)
 
 
 @pytest.mark.slow

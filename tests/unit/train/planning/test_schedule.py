@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from lmray.config import dump
-from lmray.config.decode import dump_for_hash
 from lmray.errors import ConfigError
 from lmray.job import SweepJob, TrainJob, load
 from lmray.job.hyperparameters import Workload
@@ -35,11 +34,9 @@ def test_the_global_batch_size_keeps_the_steps(workers, micro_batch):
     assert job.micro_batch_size == micro_batch and not list_warnings(job)
 
 
-def test_a_job_without_it_keeps_its_steps_and_its_dump():
+def test_a_job_without_it_keeps_its_steps():
     job = make_job(8)
     assert compute_schedule(job, 180, None) == (64, 180, 3)
-    assert "global_batch_size" not in dump(job)["train"] | dump_for_hash(job)["train"]
-    assert "keep_heads" not in dump_for_hash(load(ROOT / "configs/train/prune.yaml"))["method"]
 
 
 def test_it_replaces_the_accumulation_that_grpo_would_choose():

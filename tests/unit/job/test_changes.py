@@ -7,7 +7,10 @@ import json
 import pytest
 
 from lmray.errors import ConfigError
-from lmray.store.runs.resume_check import check_same_plan
+from lmray.job import TrainJob
+from lmray.job.changes import check_same_plan
+
+JOB = TrainJob.model_validate({"name": "one", "model": {"source": "m"}, "data": {"train": [{"source": "a.jsonl"}]}})
 
 
 def plan(key: str, source: str = "a.jsonl", *, steps: int = 4, digest: str = "d") -> dict:
@@ -17,30 +20,34 @@ def plan(key: str, source: str = "a.jsonl", *, steps: int = 4, digest: str = "d"
 
 
 def test_same_data_at_another_path_resumes(tmp_path):
-    check_same_plan(plan("x"), plan("y", "/elsewhere/a.jsonl"), tmp_path)
+    check_same_plan(plan("x"), plan("y", "/elsewhere/a.jsonl"), JOB, tmp_path)
 
 
 def test_changed_data_at_same_path_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="different data") as caught:
-        check_same_plan(plan("x"), plan("y", digest="e"), tmp_path)
+        check_same_plan(plan("x"), plan("y", digest="e"), JOB, tmp_path)
     assert "--restart" in str(caught.value)
 
 
 def test_more_steps_on_finished_run_hints_at_training_from_artifact(tmp_path):
     (tmp_path / "result.json").write_text(json.dumps({"artifact": "mine@0123456789ab"}))
     with pytest.raises(ConfigError, match=r"train\.max_steps: 4 -> 8") as caught:
-        check_same_plan(plan("x"), plan("y", steps=8), tmp_path)
+        check_same_plan(plan("x"), plan("y", steps=8), JOB, tmp_path)
     assert "`name=one-2 model.source=artifact:mine@0123456789ab`" in str(caught.value)
     with pytest.raises(ConfigError) as caught:
-        check_same_plan(plan("x"), plan("y", digest="e"), tmp_path)
+        check_same_plan(plan("x"), plan("y", digest="e"), JOB, tmp_path)
     assert "artifact:" not in str(caught.value)
 
 
-def test_an_embedder_resumes_with_a_mapping_that_reads_the_same_rows(tmp_path):
-    def embed(key: str, mapping: dict | None, digest: str = "d") -> dict:
-        fields = {"method.name": "embed", "data.train": [{"source": "a.csv", "mapping": mapping}]}
-        return plan(key, digest=digest) | {"fields": fields}
+def test_equal_keys_decide_nothing(tmp_path):
+    with pytest.raises(ConfigError, match=r"train\.max_steps: 4 -> 8"):
+        check_same_plan(plan("x"), plan("x", steps=8), JOB, tmp_path)
 
-    check_same_plan(embed("x", None), embed("y", {"name": "retrieval"}), tmp_path)
+
+def test_an_ignored_field_within_a_list_may_differ(tmp_path):
+    def embed(mapping: dict | None, digest: str = "d") -> dict:
+        return plan("x", digest=digest) | {"fields": {"data.train": [{"source": "a.csv", "mapping": mapping}]}}
+
+    check_same_plan(embed(None), embed({"name": "retrieval"}), JOB, tmp_path, ignore=["*.mapping"])
     with pytest.raises(ConfigError, match="mapping: None -> retrieval"):
-        check_same_plan(embed("x", None), embed("y", {"name": "retrieval"}, "e"), tmp_path)
+        check_same_plan(embed(None), embed({"name": "retrieval"}, "e"), JOB, tmp_path, ignore=["*.mapping"])
