@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from lmray.errors import RemoteError
-
 VERSION_KEY = "lmray.version"
 """The key for the version of lmray in the metadata of a Ray job, and in the `user_config` of an endpoint's gateways."""
 MAX_NAMED = 20
@@ -30,15 +28,13 @@ def is_same_release(version: str, other: str) -> bool:
     return version.split(".")[:2] == other.split(".")[:2]
 
 
-def check_one_release(version: str, workloads: Iterable[Workload], *, where: str) -> None:
-    """Raises RemoteError if a new job with lmray `version` may not join the `workloads` of the cluster `where`."""
+def explain_other_releases(version: str, workloads: Iterable[Workload]) -> str | None:
+    """Returns why a new job with lmray `version` may not join a cluster's `workloads`, or None if it may."""
     others = [workload for workload in workloads if not is_same_release(version, workload.version)]
     if not others:
-        return
+        return None
 
     names = ", ".join(f"{other.label} ({other.version or 'unknown version'})" for other in others[:MAX_NAMED])
     if len(others) > MAX_NAMED:
         names += f" and {len(others) - MAX_NAMED} more"
-    found = f"starts no job of lmray {version} while it runs another release: {names}"
-    hint = "wait for them, stop them, or submit with their release; docs/upgrading.md has the steps of an upgrade"
-    raise RemoteError(where, found, allowed="one release on a cluster", hint=hint)
+    return f"starts no job of lmray {version} while it runs another release: {names}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +13,7 @@ from lmray.api.runner.run import run
 from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.job import PipelineJob, Promotion, Step
+from lmray.launcher.state import JobRecord
 from lmray.on_ray import pipeline as module
 from lmray.on_ray.jobs.submission import Run
 from lmray.on_ray.pipeline import _LocalCapacity
@@ -56,15 +56,15 @@ class TestInABucket:
         assert (run_folder(release) / "report.html").is_file()
 
 
-def test_submitted_pipeline_reports_why_it_failed():
+def test_submitted_pipeline_reports_why_it_failed(monkeypatch):
     why = "evaluate: does not pass `eval.loss < 1`: 1.5 against 1"
     printed = Result("failed", "/run", details={"failed": [why], "steps": {}}).to_json()
     client: Any = SimpleNamespace(
         get_job_info=lambda id: JobDetails(
             type=JobType.SUBMISSION, status=JobStatus.FAILED, entrypoint="", message="exit code 1"
         ),
-        get_job_logs=lambda id: json.dumps(printed),
     )
+    monkeypatch.setattr(Run, "read_record", lambda run: JobRecord("release", 0.0, outcome=printed))
     with pytest.raises(RemoteError, match=re.escape(why)):
         Run("release", client).result()
 

@@ -11,10 +11,11 @@ from typing import Any
 
 import lmray
 from lmray.common.logs import get_logger
+from lmray.errors import RemoteError
 from lmray.on_ray.cluster_state import LMRAY_ENTRYPOINT, UNFINISHED_JOBS_PATH, Fetch, fetch_record, get_rows
 from lmray.on_ray.compatibility import COMMAND_KIND
 from lmray.on_ray.queue_state import MODELS_KEY, READ_ERRORS, SERVE_PATH, list_lasting_applications
-from lmray.scheduling.releases import VERSION_KEY, Workload, check_one_release
+from lmray.scheduling.releases import VERSION_KEY, Workload, explain_other_releases
 
 logger = get_logger(__name__)
 
@@ -40,7 +41,10 @@ def check_release(fetch: Fetch, *, where: str = "the cluster") -> None:
     labels = {workload.label for workload in workloads}
     workloads += [endpoint for endpoint in endpoints if endpoint.label not in labels]
 
-    check_one_release(lmray.__version__, workloads, where=where)
+    found = explain_other_releases(lmray.__version__, workloads)
+    if found is not None:
+        hint = "wait for them, stop them, or submit with their release; docs/upgrading.md has the steps of an upgrade"
+        raise RemoteError(where, found, allowed="one release on a cluster", hint=hint)
 
 
 def _read_job(job: Mapping[str, Any], fetch: Fetch) -> Workload | None:

@@ -18,7 +18,7 @@ from lmray.on_ray.jobs.enqueue import QueueEntry
 from lmray.on_ray.jobs.releases import check_release
 from lmray.on_ray.queue_state import MODELS_KEY, SERVE_PATH
 from lmray.scheduling.queue import ResourceRequest
-from lmray.scheduling.releases import MAX_NAMED, VERSION_KEY, Workload, check_one_release
+from lmray.scheduling.releases import MAX_NAMED, VERSION_KEY, Workload, explain_other_releases
 from lmray.testing.jobs import tiny_job
 
 OTHER = "0.5.0"
@@ -75,20 +75,18 @@ def job(tiny_model, tiny_data, tmp_path):
 
 @pytest.mark.parametrize("version", ["0.6.0", "0.6.0.dev0", "0.6.12"])
 def test_the_versions_of_one_release_share_a_cluster(version):
-    check_one_release("0.6.1", [Workload("job `a`", version)], where=URL)
+    assert explain_other_releases("0.6.1", [Workload("job `a`", version)]) is None
 
 
 @pytest.mark.parametrize("version", ["0.5.1", "0.7.0.dev0", "0.60.0", "1.6.1", ""])
-def test_the_refusal_names_only_the_other_release_and_the_page(version):
+def test_the_refusal_names_only_the_other_release(version):
     workloads = [Workload("job `own`", "0.6.1"), Workload("job `other`", version)]
-    with pytest.raises(RemoteError, match=rf"(?s)job `other` \({version}.*docs/upgrading.md") as caught:
-        check_one_release("0.6.1", workloads, where=URL)
-    assert "`own`" not in str(caught.value)
+    refusal = explain_other_releases("0.6.1", workloads)
+    assert f"job `other` ({version}" in refusal and "`own`" not in refusal
 
 
 def test_a_long_queue_is_cut_short():
-    with pytest.raises(RemoteError, match="and 3 more"):
-        check_one_release("0.6.1", [Workload("job `a`", OTHER)] * (MAX_NAMED + 3), where=URL)
+    assert "and 3 more" in explain_other_releases("0.6.1", [Workload("job `a`", OTHER)] * (MAX_NAMED + 3))
 
 
 def test_every_job_and_endpoint_of_another_release_is_named_once(dashboard):
@@ -103,6 +101,7 @@ def test_every_job_and_endpoint_of_another_release_is_named_once(dashboard):
     dashboard.deploy("driverless", {MODELS_KEY: {}})
 
     refusal = dashboard.read_refusal()
+    assert "docs/upgrading.md" in refusal
     for name in ("submitted", "plain", "unrecorded", "boxed", "unsubmitted", "attached", "support", "driverless"):
         assert refusal.count(f"`{name}`") == 1, name
 
