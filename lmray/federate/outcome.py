@@ -28,7 +28,8 @@ from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.models.registration import NOT_COMPARED, Candidate, register_model, verify_model
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.metrics.names import ANSWER_SHARES
-from lmray.store.storage.files import replace_folder, sha256_json, write_json
+from lmray.store.runs.results import write_result
+from lmray.store.storage.files import replace_folder, sha256_json
 from lmray.store.storage.store import open_store
 from lmray.train.call import describe_job_call
 
@@ -109,7 +110,7 @@ def finalize_federation(
         artifact = register_model(artifacts, name, candidate, verification, metrics=metrics, link=False).ref
     result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
     write_report(folder, job, rounds, result)
-    write_json(folder / RESULT_FILE, result.to_json())
+    write_result(folder, result.to_json())
     return result
 
 

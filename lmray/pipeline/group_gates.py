@@ -15,7 +15,7 @@ from lmray.evaluate.group_scores import GROUPS_FILE, GroupScores, RowScores, dec
 from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, TrainJob
 from lmray.job.gate import EVERY_GROUP, Gate
 from lmray.job.groups import has_groups, scores_rows
-from lmray.pipeline.record import GROUP_NAMES, GateResult
+from lmray.pipeline.record import GateResult
 from lmray.pipeline.rescoring import can_score_again
 from lmray.programs import JobRunner
 from lmray.store.metrics.names import get_metric
@@ -164,15 +164,13 @@ class GroupGates:
         if test.too_small:
             counts = ", ".join(f"{count:,} by {by}" for by, count in Counter(test.too_small).items())
             text += f"; not tested, with fewer than {test.min_rows} rows each: {counts}"
-        if test.worse:
-            named = []
-            for group in test.worse[:MAX_NAMED_GROUPS]:
-                change = f"{group.new:.4g} against {group.old:.4g} on {group.num_rows:,} rows"
-                named.append(f"{group.by} `{format_group(group.name)}` ({change})")
-            if len(test.worse) > MAX_NAMED_GROUPS:
-                named.append(f"and {len(test.worse) - MAX_NAMED_GROUPS:,} more")
-            text += GROUP_NAMES + ", ".join(named)
-        return replace(overall, passed=not test.worse, problem=text)
+        named = []
+        for group in test.worse[:MAX_NAMED_GROUPS]:
+            change = f"{group.new:.4g} against {group.old:.4g} on {group.num_rows:,} rows"
+            named.append(f"{group.by} `{format_group(group.name)}` ({change})")
+        if len(test.worse) > MAX_NAMED_GROUPS:
+            named.append(f"and {len(test.worse) - MAX_NAMED_GROUPS:,} more")
+        return replace(overall, passed=not test.worse, finding=text, worse_groups=", ".join(named))
 
     def _read_version(self, role: str, metric: str) -> tuple[GroupScores, RowScores]:
         if role in self._scored_again:

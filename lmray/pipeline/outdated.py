@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 from lmray.job import EvaluateJob, Job, TrainJob
 from lmray.job.gate import Gate
@@ -40,9 +39,9 @@ def refuse_outdated(verdict: GateResult, job: Job, metrics: Mapping[str, float],
     gate = Gate.parse(verdict.gate)
     if not any(is_outdated(job, metrics, name) for name in (gate.metric, gate.base or "")):
         return verdict
-    if gate.production == gate.metric and (verdict.digest or verdict.problem):  # both versions were scored again
+    if gate.production == gate.metric and (verdict.digest or verdict.explanation):  # both versions were scored again
         return verdict
     if gate.production and verdict.passed and verdict.version is None:  # nothing is in production
         return verdict
     problem = describe_outdated(job, metrics, step) or ""
-    return replace(verdict, passed=False, value=None, bound=None, version=f"step `{step}`", problem=problem)
+    return GateResult(verdict.gate, False, None, None, f"step `{step}`", verdict.digest, problem)

@@ -22,8 +22,6 @@ RUNNING = "running"
 SUCCEEDED = "succeeded"
 FAILED = "failed"
 STOPPED = "stopped"
-GROUP_NAMES = "; worse: "
-"""What precedes the names of groups in a verdict."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +49,7 @@ class GateResult:
     def explanation(self) -> str:
         """The problem, or else the finding with its groups. Empty if the numbers say all."""
         if self.worse_groups:
-            return f"{self.finding}{GROUP_NAMES}{self.worse_groups}"
+            return f"{self.finding}; worse: {self.worse_groups}"
         return self.problem or self.finding
 
     def describe(self) -> str:
@@ -66,7 +64,7 @@ class GateResult:
 
     def describe_without_groups(self) -> str:
         """`describe` for the registry and the audit log. They outlast the run, so they get no text of its rows."""
-        return replace(self, worse_groups="").describe().partition(GROUP_NAMES)[0]
+        return replace(self, worse_groups="").describe()
 
     def to_json(self) -> dict[str, Any]:
         """The verdict's entry in the output of `lmray run --json`."""

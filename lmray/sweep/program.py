@@ -37,7 +37,6 @@ from lmray.store.metrics.progress_state import EtaEstimator, ProgressState
 from lmray.store.runs.owner import write_owner_if_new
 from lmray.store.runs.results import read_result, write_result
 from lmray.store.runs.storage import open_run_storage
-from lmray.store.storage.files import write_json
 from lmray.store.storage.retry import Retry
 from lmray.store.storage.store import open_store
 from lmray.sweep.answer import WARNING
@@ -52,7 +51,15 @@ from lmray.sweep.outcome import log_outcome, make_no_eligible_trial_error, write
 from lmray.sweep.overview import register_trial
 from lmray.sweep.pareto import list_results, pick_best, rank_trials
 from lmray.sweep.phases import describe_sizes, list_untried_sizes
-from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, name_repeat, read_trial, read_trials
+from lmray.sweep.record import (
+    RESULT_FILE,
+    TIMED_METRICS_FILE,
+    Trial,
+    name_repeat,
+    read_trial,
+    read_trials,
+    write_timed_metrics,
+)
 from lmray.sweep.rungs import explain_no_rungs
 from lmray.sweep.sample_search import SampleThenFull, list_carried_trials
 from lmray.sweep.search import Propose, SearchState, StopReason
@@ -241,7 +248,7 @@ def _measure_speed(
         metrics.pop("run.seconds", None)  # the evaluation's duration would replace the trial's own
         storage = trial_store.get_storage(trial.id)
         with storage.syncing_up(Retry(), weights=False):
-            write_json(storage.folder / TIMED_METRICS_FILE, metrics)
+            write_timed_metrics(storage.folder, metrics)
 
 
 def _finalize(

@@ -16,9 +16,9 @@ from lmray.common.redaction import redact_urls
 from lmray.context import Result
 from lmray.job.sweep import EARLY_STOPPING_METRIC
 from lmray.store.metrics.events import read_events
-from lmray.store.storage.files import write_json
+from lmray.store.storage.files import read_json, write_json
 from lmray.store.upgrade.formats import with_format
-from lmray.store.upgrade.trials import upgrade_trial_error, upgrade_trial_stop
+from lmray.store.upgrade.trials import upgrade_timed_metrics, upgrade_trial, upgrade_trial_error, upgrade_trial_stop
 from lmray.train.record import TRIAL_FILE, read_optional_record
 
 TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
@@ -101,7 +101,7 @@ def open_trial(
         metric: The metric that `Trial.losses` holds from now on. None keeps the stored metric.
         decoding: The decoding that the trial's model records. None keeps the stored one, if there is any.
     """
-    stored = read_optional_record(folder / TRIAL_FILE) or {}
+    stored = _read_trial_record(folder)
     if metric is not None:
         stored["metric"] = metric
     if decoding is not None:
@@ -113,7 +113,7 @@ def open_trial(
 
 def add_seconds(folder: Path, seconds: float) -> None:
     """Adds to the time during which the trial occupied a worker."""
-    stored = read_optional_record(folder / TRIAL_FILE) or {}
+    stored = _read_trial_record(folder)
     stored["seconds"] = round(stored.get("seconds", 0.0) + seconds, 3)
     write_json(folder / TRIAL_FILE, with_format(stored))
 
@@ -134,8 +134,20 @@ def mark_failed(
         has_diverged: Whether the error was a DivergenceError.
     """
     cause = "diverged" if has_diverged else state
-    record = {"error": redact_urls(error), "state": state, "final": is_final, "cause": cause}
-    write_json(folder / ERROR_FILE, with_format(record))
+    write_json(folder / ERROR_FILE, with_format({"error": redact_urls(error), "final": is_final, "cause": cause}))
+
+
+def write_timed_metrics(folder: Path, metrics: Mapping[str, float]) -> None:
+    write_json(folder / TIMED_METRICS_FILE, with_format({"metrics": dict(metrics)}))
+
+
+def read_timed_metrics(folder: Path) -> dict[str, float]:
+    """The metrics in the TIMED_METRICS_FILE of the trial in `folder`, if it has that file."""
+    path = folder / TIMED_METRICS_FILE
+    if not path.is_file():
+        return {}
+    stored = read_json(path, hint="remove it; the speed is then measured again")
+    return upgrade_timed_metrics(stored, str(path))["metrics"]
 
 
 def read_trials(folder: Path) -> tuple[Trial, ...]:
@@ -160,12 +172,12 @@ def read_repeats(folder: Path, trial_id: str) -> tuple[Trial, ...]:
 
 def read_trial(folder: Path) -> Trial:
     events = read_events(folder / "events.jsonl")
-    stored = read_optional_record(folder / TRIAL_FILE) or {}
+    stored = _read_trial_record(folder)
     result = read_optional_record(folder / RESULT_FILE)
     error = read_optional_record(folder / ERROR_FILE, upgrade_trial_error)
     last = {name: value for event in events for name, value in event.items() if "." in name}
     stopped = None if result or error else read_optional_record(folder / STOPPED_FILE, upgrade_trial_stop)
-    late_metrics = read_optional_record(folder / TIMED_METRICS_FILE) or {}
+    late_metrics = read_timed_metrics(folder)
     metric = stored.get("metric", EARLY_STOPPING_METRIC)
     spent = events[-1]["time"] - events[0]["time"] if events else 0.0
 
@@ -173,7 +185,7 @@ def read_trial(folder: Path) -> Trial:
     if result:
         state = "finished"
     elif error:
-        state = error["state"]
+        state = "oom" if error["cause"] == "oom" else "failed"
     elif stopped:
         state = "stopped"
     else:
@@ -194,6 +206,10 @@ def read_trial(folder: Path) -> Trial:
         details=_localize_details(result, folder) if result else None,
         cause=error["cause"] if error and not result else None,
     )
+
+
+def _read_trial_record(folder: Path) -> dict[str, Any]:
+    return read_optional_record(folder / TRIAL_FILE, upgrade_trial) or {}
 
 
 def _localize_details(result: Mapping[str, Any], folder: Path) -> Mapping[str, Any] | None:

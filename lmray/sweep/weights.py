@@ -28,6 +28,7 @@ from lmray.store.storage.files import MANIFEST, read_json, write_json
 from lmray.store.storage.store import Store, open_store
 from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.run_files import upgrade_list
+from lmray.store.upgrade.trials import upgrade_result_digests
 from lmray.sweep.formatting import format_value
 from lmray.sweep.jobs import make_timing_job
 from lmray.sweep.record import (
@@ -37,6 +38,7 @@ from lmray.sweep.record import (
     TRIAL_FILE,
     Trial,
     name_repeat,
+    read_timed_metrics,
     read_trial,
 )
 from lmray.sweep.retention import Kept, plan_retention
@@ -86,7 +88,8 @@ def locate_result(store: Store, run: Trial) -> Path | BucketFolder:
     digests = folder.with_name(RESULT_DIGESTS)
     if not digests.is_file():  # the registry then computes them from a local copy
         return make_run_storage(store, place).localize(folder)
-    return BucketFolder(f"{place}/{folder.name}", read_json(digests, hint="remove it from the trial's folder"))
+    stored = upgrade_result_digests(read_json(digests, hint="remove it from the trial's folder"), str(digests))
+    return BucketFolder(f"{place}/{folder.name}", stored["files"])
 
 
 def make_candidate(store: Store, run: Trial) -> Candidate:
@@ -174,8 +177,7 @@ def _read_copy(folder: Path, trial: Trial) -> Trial | None:
         return None
 
     # The copy has its own metrics. Only the speed is stored with the original trial, whichever run was timed.
-    path = folder / "trials" / trial.id / TIMED_METRICS_FILE
-    timed = read_json(path, hint="remove it; the speed is then measured again") if path.is_file() else {}
+    timed = read_timed_metrics(folder / "trials" / trial.id)
     return replace(copy, metrics={**copy.metrics, **timed})
 
 

@@ -34,7 +34,6 @@ from lmray.scheduling.resources.hardware import release_heap, set_mmap_threshold
 from lmray.train import shared
 from lmray.train.initial_adapter import load_initial_adapter
 from lmray.train.planning.kernels import folds_lora
-from lmray.train.planning.parts import get_target_rule
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import adapt_model, make_config_options
@@ -238,7 +237,7 @@ def attach_adapter(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> to
     model.requires_grad_(False)  # the adapter then marks what is trained
     model = job.method.with_head(model)
     token_ids = plan.model.token_ids
-    return adapt_model(job, model, steps=plan.steps, token_ids=token_ids, rule=get_target_rule(plan.model))
+    return adapt_model(job, model, steps=plan.steps, token_ids=token_ids, rule=plan.model.target_rule)
 
 
 def make_load_options(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:

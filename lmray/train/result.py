@@ -34,8 +34,10 @@ from lmray.store.artifacts.evaluations import Evaluation, Evaluations, Scores, i
 from lmray.store.artifacts.fingerprints import FINGERPRINTS_FILE
 from lmray.store.metrics.events import EventLog
 from lmray.store.metrics.names import SEEN_ROWS, rename_scores
+from lmray.store.runs.results import write_result
 from lmray.store.storage.files import MANIFEST, folder_digests, write_atomic, write_json
 from lmray.store.storage.store import open_store, run_folder
+from lmray.store.upgrade.formats import with_format
 from lmray.train.baselines import score_baselines
 from lmray.train.example_values import read_example_values
 from lmray.train.final_evaluation import (
@@ -53,7 +55,7 @@ from lmray.train.interrupts import throttle
 from lmray.train.method_scores import hash_method_score
 from lmray.train.planning.preflight import compute_cost
 from lmray.train.planning.seen_rows import list_parents, list_trained
-from lmray.train.record import FROZEN, RESULT, RESULT_DIGESTS
+from lmray.train.record import FROZEN, RESULT_DIGESTS
 from lmray.train.reporting.report import write_report
 from lmray.train.result_validation import drops_quantization, is_qlora, must_validate_again
 from lmray.train.trained import TrainedModel
@@ -309,12 +311,12 @@ def _save_result(
         ref = artifact.ref
         metrics["model.bytes"] = artifact.num_bytes
     elif trainer.ctx.uploads_checkpoints:
-        write_json(folder / RESULT_DIGESTS, folder_digests(folder / result_folder))
+        write_json(folder / RESULT_DIGESTS, with_format({"files": folder_digests(folder / result_folder)}))
 
     result = Result("succeeded", str(folder), ref, metrics, time.time() - started, details)
     if trainer.ctx.has_report:
         write_report(folder, result)
-    write_json(folder / RESULT, result.to_json())  # marks the run as finished
+    write_result(folder, result.to_json())  # marks the run as finished
     clear_result_cache(folder)  # only now: an attempt that resumes before this point reuses the cached evaluations
     return result
 

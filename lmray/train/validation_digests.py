@@ -15,6 +15,7 @@ from lmray.data.base import Example
 from lmray.data.caching.digests import hash_splits, serialize_content
 from lmray.data.chat.contents import get_digest
 from lmray.store.storage.files import sha256_json
+from lmray.store.upgrade.formats import with_format
 from lmray.train.record import VALIDATION, read_optional_record
 
 if TYPE_CHECKING:
@@ -54,8 +55,9 @@ class ValidationDigests:
         """Two sets of the same rows that share one of these have their loss over the same tokens."""
         return frozenset({self.tokens, self.targets}) - {""}
 
-    def to_json(self) -> dict[str, str]:
-        return asdict(self)
+    def to_json(self) -> dict[str, Any]:
+        """The content of `validation.json`."""
+        return with_format(asdict(self))
 
 
 def hash_validation(prepared: PreparedTraining) -> ValidationDigests:

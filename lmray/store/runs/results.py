@@ -15,10 +15,7 @@ RESULT = "result.json"
 
 def write_result(folder: Path, fields: Mapping[str, Any]) -> None:
     """Writes the result of the run in `folder`."""
-    if folder.parent.name == "trials":  # it has no number yet; `lmray.store.upgrade.trials` says why
-        write_json(folder / RESULT, fields)
-    else:
-        write_json(folder / RESULT, with_format(fields))
+    write_json(folder / RESULT, with_format(fields))
 
 
 def read_result(folder: Path, *, hint: str) -> dict[str, Any]:

@@ -68,7 +68,7 @@ class ModelFacts(Facts):
     judges: Sequence[str] = ()
     parts: Sequence[str] = ()
     """Lines of the plan about experts, router and vision tower."""
-    target_rule: TargetRule | None = None
+    target_rule: TargetRule
     active_parameters: int | None = None
     router_aux_loss_coef: float | None = None
     prompts: dict[str, str] | None = None

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from lmray.common.units import human_count
-from lmray.components.adapters.base import Adapter, TargetRule
+from lmray.components.adapters.base import Adapter
 from lmray.data.batching.batch import PackedDataset
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -62,14 +62,9 @@ def describe_parts(
     return facts
 
 
-def get_target_rule(model_facts: Mapping[str, Any]) -> TargetRule:
-    """The rule by which a plan's run chooses its adapter's targets. A plan that names none has PEFT's."""
-    return model_facts.get("target_rule", "peft")
-
-
 def resume_targets(adapter: Adapter, previous: Mapping[str, Any] | None) -> Adapter:
     """`adapter` with the target rule of the run's first plan, so that it matches the run's checkpoints."""
-    return adapter if previous is None else adapter.with_target_rule(get_target_rule(previous["model"]))
+    return adapter if previous is None else adapter.with_target_rule(previous["model"]["target_rule"])
 
 
 def _choose_aux_loss_coef(job: TrainJob, shape: ModelShape, previous: Mapping[str, Any] | None) -> float:

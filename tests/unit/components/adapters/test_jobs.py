@@ -99,7 +99,7 @@ def test_a_run_that_started_with_pefts_own_targets_resumes_with_them(job, name, 
     with monkeypatch.context() as patch:  # as in earlier versions
         patch.setattr(Lora, "config_for", lambda self, model: self.config())
         patch.setattr("lmray.train.planning.shape._SHAPES", {})
-        patch.setattr("lmray.train.planning.plan.describe_parts", lambda *_: {})
+        patch.setattr("lmray.train.planning.plan.describe_parts", lambda *_: {"target_rule": "peft"})
         run_here(straight := job(name).changed({"name": "straight"}), tmp_path / "scratch")
         run_here(job(name), tmp_path / "scratch", stop_at=2)
     run_here(job(name), tmp_path / "scratch")

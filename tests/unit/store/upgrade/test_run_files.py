@@ -56,12 +56,13 @@ def test_steps_since_the_fix_get_no_new_warning(fields, warnings):
     assert upgraded == POSITION | {"watch": {}, "owed": None, "warnings": warnings}
 
 
-@pytest.mark.parametrize(("place", "number"), [("runs/a", FORMAT), ("runs/trials", FORMAT), ("runs/a/trials/0", None)])
-def test_only_a_trials_result_has_no_number(tmp_path, place, number):
-    folder = tmp_path / place
-    write_result(folder, RESULT)
-    assert json.loads((folder / "result.json").read_bytes()).get("format") == number
-    assert read_result(folder, hint="") == RESULT
+def test_a_result_is_read_alike_with_and_without_its_number(tmp_path):
+    write_json(tmp_path / "result.json", RESULT)
+    assert read_result(tmp_path, hint="") == RESULT
+
+    write_result(tmp_path, RESULT)
+    assert json.loads((tmp_path / "result.json").read_bytes()) == {"format": FORMAT, **RESULT}
+    assert read_result(tmp_path, hint="") == RESULT
 
 
 def test_a_result_of_an_unknown_format_is_refused(tmp_path):
