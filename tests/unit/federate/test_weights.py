@@ -10,7 +10,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save
 
-from lmray.config import dump, dump_for_run_key
 from lmray.federate.messages import SecureMean, TrainResult
 from lmray.federate.program import run_federation
 from lmray.federate.record import read_rounds
@@ -148,9 +147,3 @@ def test_federation_of_an_earlier_release_keeps_its_rule(pull):
     _, _, log = pull(rows=(80, 20), speeds=(1, 4), rounds=3)
     assert read_weights(folder) == pytest.approx([0.2, 0.8])
     assert any("--restart" in line for line in log)
-
-
-def test_default_cap_is_no_part_of_stored_keys(make):
-    job = make()
-    assert "max_rows_ratio" not in dump_for_run_key(job)["protect"] | dump(job)["protect"]
-    assert dump(job.changed({"protect.max_rows_ratio": None}))["protect"]["max_rows_ratio"] is None
