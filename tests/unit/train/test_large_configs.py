@@ -23,7 +23,6 @@ from lmray.scheduling.resources import disk
 from lmray.scheduling.resources.hardware import Machine
 from lmray.serve.gpu_defaults import resolve_job
 from lmray.serve.plan import check_out
-from lmray.serve.prepare import prepare_endpoint
 from lmray.store.storage.files import write_json
 from lmray.testing.families import PROCESSORS, tiny_family_folder
 from lmray.testing.jobs import write_jsonl
@@ -31,6 +30,7 @@ from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import check_weights, preflight
 from tests.large_models import MODELS
+from tests.support.serving import prepare_endpoint
 from tests.unit.models.hub import standing_in
 
 pytestmark = pytest.mark.slow
