@@ -12,7 +12,7 @@ from typing import Any
 from lmray.component_types import COMPONENT_TYPES
 from lmray.config.writer import to_inline_yaml
 from lmray.job import KINDS
-from lmray.models.architectures import render_support_matrix
+from tests.architecture.support_matrix import render_support_matrix
 from lmray.serve.keys import ApiKey
 from lmray.store.metrics.names import METRICS
 from tests.architecture.advanced_fields import ADVANCED_FIELDS
