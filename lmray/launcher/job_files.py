@@ -20,7 +20,6 @@ from lmray.store.upgrade.formats import with_format
 from lmray.store.upgrade.job_records import upgrade_job_manifest
 
 if TYPE_CHECKING:
-    from lmray.job import Job
     from lmray.store.storage.store import Store
 
 FOLDER = "job-files"
@@ -46,16 +45,6 @@ def read_log(store: Store, record: JobRecord) -> str | None:
 
 def save_log(store: Store, record: JobRecord, text: str) -> None:
     store.put(f"{get_files_prefix(record)}/{LOG_FILE}", text.encode(errors="replace"))
-
-
-def save_job(store: Store, record: JobRecord, job: Job) -> None:
-    """Stores `job` with its plug-ins and uploaded inputs beside `record`, replacing any job stored there.
-
-    A running job calls `lmray.launcher.tracker.report_job` instead, which also updates the record.
-    """
-    from lmray.launcher.input_files import collect_job_files  # a supervisor must not load the job classes
-
-    save_job_files(store, record, collect_job_files(job))
 
 
 def save_job_files(store: Store, record: JobRecord, job_files: JobFiles) -> None:

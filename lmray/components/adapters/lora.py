@@ -291,7 +291,7 @@ class Lora(PeftAdapter):
 
     def _read_weights(self, model: torch.nn.Module, path: Path) -> dict[str, torch.Tensor]:
         saved = super()._read_weights(model, path)
-        if self._has_nonzero_init:  # the checkpoints of earlier releases are not padded
+        if self._has_nonzero_init:  # a checkpoint may hold narrow factors without their padding
             return _pad_narrow_factors(model, saved)
         return saved
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from lmray.component_types import TASKS
 from lmray.components.methods.base import get_data_kind, list_validation_metrics
 from lmray.components.tasks.base import Task
-from lmray.config import Document, decode, dump, dump_written
+from lmray.config import Document, decode, dump_written
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
@@ -55,7 +55,7 @@ def make_curve_sweep(
         FRACTION_KEY: {"choice": [job.data.train_fraction * fraction for fraction in CURVE_FRACTIONS], "grid": True},
         SEED_KEY: {"choice": [job.train.seed + offset for offset in range(num_seeds)], "grid": True},
     }
-    trained = job.changed({"output": None, "evaluate.tasks": [dump(task) for task in tasks]})
+    trained = job.changed({"output": None, "evaluate.tasks": [dump_written(task) for task in tasks]})
     fields = {"name": f"{job.name[:58]}-curve", "storage": job.storage, "job": dump_written(trained), "space": space}
     fields |= {"objectives": {name: get_metric(name).better or "max"}, "scheduler": "none"}
     fields |= {"priority": job.priority, "preemptible": job.preemptible}  # they count only at the top

@@ -12,12 +12,17 @@ from lmray.config import Document, dump
 from lmray.errors import ArtifactError
 from lmray.job import decode_job, load
 from lmray.job.inputs import identify_inputs, list_inputs
-from lmray.launcher.job_files import INPUTS_FOLDER, list_input_keys, restore_job_files, save_job
+from lmray.launcher.input_files import collect_job_files
+from lmray.launcher.job_files import INPUTS_FOLDER, list_input_keys, restore_job_files, save_job_files
 from lmray.launcher.state import JobRecord
 from lmray.pipeline.resolve import compute_step_key
 from lmray.store.storage.file_store import FileStore
 
 RECORD = JobRecord("job", 1.0)
+
+
+def save_job(store, record, job):
+    save_job_files(store, record, collect_job_files(job))
 
 
 def make_job(*sources: str, **fields):
