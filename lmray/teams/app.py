@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fastapi import FastAPI
 
 from lmray.serve.fine_tuning_plan import FineTuningPlan
-from lmray.serve.fleet.fleet import Replicas
 from lmray.serve.http.build import ModelReplicas, build_inference_app
 from lmray.serve.http.extension import GatewayParts
 from lmray.serve.plan import ServePlan
@@ -84,10 +83,3 @@ def build_endpoint_app(
 ) -> FastAPI:
     """The whole app of a gateway: the inference endpoint in front of `models`, with the `TeamService`."""
     return build_inference_app(models, TeamService(queue, cluster))
-
-
-def build_gateway_app(
-    plan: ServePlan, replicas: Replicas, merged: Mapping[str, Replicas], *, max_length: int, max_concurrent: int
-) -> FastAPI:
-    """`build_endpoint_app` for one base model."""
-    return build_endpoint_app([ModelReplicas(plan, replicas, merged, max_length, max_concurrent)])

@@ -12,9 +12,7 @@ from typing import Any
 
 from lmray.common.redaction import redact_job_urls
 from lmray.store.upgrade.formats import split_format
-
-_TEAM_JOB_NAMES = {"answer_workers": "rollout_workers", "num_questions": "num_prompts"}
-"""Of the job fields that format 0 stores under another key, those that a team's job or batch can have."""
+from lmray.store.upgrade.jobs import rename_fields
 
 
 def upgrade_lease(record: Mapping[str, Any], where: str) -> dict[str, Any]:
@@ -36,18 +34,9 @@ def upgrade_team_record(record: Mapping[str, Any], where: str) -> dict[str, Any]
         return fields
 
     for key in ("template", "job"):
-        if isinstance(fields.get(key), dict):
-            fields[key] = _upgrade_team_job(fields[key])
+        if key in fields:
+            fields[key] = rename_fields(fields[key])
     return fields
-
-
-def _upgrade_team_job(job: Mapping[str, Any]) -> dict[str, Any]:
-    """Renames the fields of `job`. Other sections stay as they are, because they may have keys of the user's own."""
-    upgraded = dict(job)
-    for name in ("resources", "method"):
-        if isinstance(section := job.get(name), dict):
-            upgraded[name] = {_TEAM_JOB_NAMES.get(key, key): value for key, value in section.items()}
-    return upgraded
 
 
 def upgrade_report(page: str, job_file: str) -> str:

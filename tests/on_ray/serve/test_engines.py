@@ -10,8 +10,8 @@ from lmray.inference.engines.base import Request, SamplingParams
 from lmray.job import ServeJob
 from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
 from lmray.on_ray.serve.replicas import EngineReplica
-from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.listening import listening
+from tests.support.serving import prepare_endpoint
 from tests.unit.inference.engines.vllm_server import NAME, VllmServer
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")  # a replica asks Ray for its GPUs

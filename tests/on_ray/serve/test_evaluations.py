@@ -17,7 +17,7 @@ from lmray.on_ray.evaluate import evaluate
 from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.serve import endpoint as module
 from lmray.on_ray.serve.deployments import compute_engine_version
-from lmray.serve.prepare import prepare_endpoint
+from tests.support.serving import prepare_endpoint
 from tests.unit.serve.stored_jobs import evaluated_job
 
 

@@ -9,7 +9,7 @@ from lmray.inference.engines.base import LOOPBACK, Placement
 from lmray.inference.engines.vllm import Vllm
 from lmray.job import ServeJob
 from lmray.on_ray.serve import followers
-from lmray.serve.prepare import prepare_endpoint
+from tests.support.serving import prepare_endpoint
 from tests.unit.inference.engines import vllm_command
 
 pytestmark = pytest.mark.integration

@@ -34,8 +34,8 @@ from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.pending_loads import PendingLoad
 from lmray.on_ray.serve.routing import AdapterRouter
 from lmray.scheduling.placement import PREFIX_TOKENS
-from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.listening import free_port
+from tests.support.serving import prepare_endpoint
 
 ROWS = 4
 ENGINE = DeploymentID("engine", "endpoint")

@@ -16,11 +16,11 @@ from benchmarks.gateway.startup import run_endpoint
 from lmray.config import dump
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.on_ray.serve import preflight
-from lmray.serve.prepare import prepare_endpoint
 from tests.architecture.source import python
 from tests.homes import make_home
 from tests.on_ray.endpoints import ask
 from tests.on_ray.local import BESIDE_OTHER_TESTS
+from tests.support.serving import prepare_endpoint
 from tests.unit.serve.stored_jobs import make_job
 
 DRIVER_AND_GATEWAY = """
@@ -33,7 +33,8 @@ assert "transformers" not in sys.modules, "the driver"
 
 from fastapi.testclient import TestClient
 from lmray.inference.engines.base import TokenEvent
-from lmray.teams.app import build_gateway_app
+from lmray.serve.http.build import ModelReplicas
+from lmray.teams.app import build_endpoint_app
 
 class Replicas:
     async def stream(self, request):
@@ -42,7 +43,7 @@ class Replicas:
     async def call_all(self, method, *arguments):
         return []
 
-client = TestClient(build_gateway_app(plan, Replicas(), {}, max_length=256, max_concurrent=1))
+client = TestClient(build_endpoint_app([ModelReplicas(plan, Replicas(), {}, max_length=256, max_concurrent=1)]))
 body = {"model": "adapter-0", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 1}
 client.post("/v1/chat/completions", json=body).raise_for_status()
 print(*sorted({"torch", "peft"} & set(sys.modules)))

@@ -19,8 +19,7 @@ from lmray.on_ray.serve.handles import RoutedReplicas
 from lmray.on_ray.serve.waits import LAPSE_S, QUIET_S, WaitReporter, count_starved_replicas
 from lmray.scheduling.preemption import ReplicaWait
 from lmray.scheduling.queue import ResourceRequest
-from lmray.serve.prepare import prepare_endpoint
-from lmray.teams.app import build_gateway_app
+from tests.support.serving import build_gateway_app, prepare_endpoint
 from tests.unit.serve.deployments import merging_job, serving_of
 from tests.unit.serve.stored_jobs import make_job
 

@@ -26,16 +26,15 @@ from lmray.launcher.state import JobFiles, JobRecord
 from lmray.on_ray.jobs import command
 from lmray.programs import run_on_one_rank
 from lmray.serve.fleet.fleet import Replicas
-from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
-from lmray.teams.app import build_gateway_app
 from lmray.testing.families import tiny_family_folder
 from lmray.testing.listening import listening
 from lmray.testing.waiting import wait_until
 from tests.drawn.options import PRUNE
+from tests.support.serving import build_gateway_app, prepare_endpoint
 from tests.support.sweeps import SerialEngine
 
 SYSTEM = "Secret."

@@ -25,7 +25,7 @@ from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.loading.source import find_model
 from lmray.models.saved import SavedModel
-from lmray.serve.prepare import plan_promotion, prepare_endpoint
+from lmray.serve.prepare import plan_promotion
 from lmray.serve.tokenizer_files import check_out_tokenizer
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.runs.layout import list_foreign_files
@@ -34,6 +34,7 @@ from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_json
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.call import describe_call
 from lmray.train.planning.prepare import prepare_training
+from tests.support.serving import prepare_endpoint
 from tests.support.sweeps import SerialEngine
 
 pytestmark = pytest.mark.integration

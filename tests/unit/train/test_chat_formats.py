@@ -20,7 +20,6 @@ from lmray.generate.program import generate, generate_in_process
 from lmray.inference.engines._native.worker import NativeEngine
 from lmray.inference.engines.base import SampledCompletion, TokenEvent, TokenLogprob
 from lmray.job import EvaluateArgs, EvaluateJob, ServeJob
-from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.summary import describe_model
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, write_jsonl
@@ -37,6 +36,7 @@ from tests.support.chat_formats import (
     make_tokenizer,
     write_model,
 )
+from tests.support.serving import prepare_endpoint
 from tests.unit.generate.conftest import texts_of
 
 TOKENIZER = make_header_tokenizer()

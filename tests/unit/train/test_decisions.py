@@ -20,15 +20,14 @@ from lmray.evaluate.completions import read_completions
 from lmray.job import EvaluateJob, ServeJob
 from lmray.models.exporting.export import export
 from lmray.models.loading.source import find_model
-from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
-from lmray.teams.app import build_gateway_app
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
 from tests.support.decisions import compute_probabilities
+from tests.support.serving import build_gateway_app, prepare_endpoint
 
 TEAMS = ("card arrival", "card lost", "payroll")
 MAPPING = {"name": "decision", "input": "ticket", "label": "team", "instructions": "Team?", "choices": TEAMS}
