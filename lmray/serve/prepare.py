@@ -259,14 +259,6 @@ def _resolve_for_batches(job: SingleModelJob, plan: ServePlan) -> SingleModelJob
     return apply_defaults(job, replace(plan.gpu_defaults, values=values))
 
 
-def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
-    """`prepare_models` for a job with one base model."""
-    if len(job.models) > 1:
-        raise ConfigError("models", f"has {len(job.models)} entries", allowed="one", hint="call `prepare_models`")
-    [plan] = prepare_models(job, is_running=is_running).values()
-    return plan
-
-
 def locate_model_errors(job: ServeJob, name: str) -> AbstractContextManager[None]:
     """Names the entry `name` of `job.models` in an LmrayError of the block."""
     if not job.models:
