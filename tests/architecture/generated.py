@@ -12,7 +12,6 @@ from typing import Any
 from lmray.component_types import COMPONENT_TYPES
 from lmray.config.writer import to_inline_yaml
 from lmray.job import KINDS
-from tests.architecture.support_matrix import render_support_matrix
 from lmray.serve.keys import ApiKey
 from lmray.store.metrics.names import METRICS
 from tests.architecture.advanced_fields import ADVANCED_FIELDS
@@ -20,6 +19,7 @@ from tests.architecture.cli_page import render_cli
 from tests.architecture.markup import join_blocks, render_table, to_line
 from tests.architecture.python_page import render_python
 from tests.architecture.source import ROOT
+from tests.architecture.support_matrix import render_support_matrix
 from tests.families import render_family_matrix
 
 INTRO = """# Job fields and metrics

@@ -61,14 +61,16 @@ def is_job_record(tree: Mapping[str, Any], file_name: str) -> bool:
     if file_name not in RECORD_FILES or "extends" in tree:
         return False
 
-    sections = list(walk_sections("jobs", dict(tree)))
-    checked = [(section, fields) for _, section, fields in sections if section.name in ("Resources", "jobs.train")]
-    has_resources = any(section.name == "Resources" for section, _ in checked)
-    return has_resources and "storage" in tree and all(_is_spelled_out(*one) for one in checked)
+    sections = [(section, fields) for _, section, fields in walk_sections("jobs", dict(tree))]
+    resources = [fields for section, fields in sections if section.name == "Resources"]
+    if not resources or any("rollout_workers" in fields for fields in resources):  # no record had this name
+        return False
+    return all(_is_spelled_out(*one) for one in sections if one[0].name.startswith(("jobs.", "Resources")))
 
 
 def _is_spelled_out(section: Section, fields: Tree) -> bool:
-    return section.defaults.keys() - {*section.later, "priority", "preemptible"} <= fields.keys()
+    optional = {*section.later, "priority", "preemptible", "max_concurrent_trials"}
+    return section.defaults.keys() - optional <= fields.keys()
 
 
 def upgrade_job(record: Mapping[str, Any], where: str) -> tuple[Tree, list[str]]:

@@ -135,12 +135,12 @@ class TrainPlan:
 
     @property
     def disk_bytes(self) -> Mapping[str, int]:
-        """The disk space that the run needs, by part. Empty in plans from earlier versions."""
+        """The disk space that the run needs, by part. Empty if it is not recorded."""
         return self.model.disk_bytes or {}
 
     @property
     def host_bytes(self) -> Mapping[str, int]:
-        """A worker's host memory beyond `memory_bytes`, by part. Empty in plans from earlier versions."""
+        """A worker's host memory beyond `memory_bytes`, by part. Empty if it is not recorded."""
         return self.model.host_bytes or {}
 
     @property

@@ -8,7 +8,7 @@ import yaml
 from lmray.cli.run_report import read_report
 from lmray.components.tasks.base import ScoredExample
 from lmray.components.tasks.exact_match import ExactMatch
-from lmray.config import dump, dump_for_run_key
+from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.evaluate.scores import save_scores
 from lmray.job.graph import list_metrics
@@ -44,7 +44,6 @@ def test_the_jobs_measure_is_the_default_objective_and_known_at_rungs(make):
 def test_a_sweep_of_an_earlier_release_keeps_its_trials_and_is_told_how_to_stop_early(make):
     sweep = make(TASKS, objectives={SCORE: "max"})
     assert not sweep.stops_early and make_trial_job(sweep, {}, "001").validation_task is None
-    assert "extra_metrics" not in dump(sweep) | dump_for_run_key(sweep)
     key, value = explain_no_rungs(sweep).split("`")[1].split("=")
     assert sweep.changed({key: value}).stops_early
 

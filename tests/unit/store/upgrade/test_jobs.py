@@ -110,6 +110,7 @@ def test_old_names_are_renamed_only_where_they_named_a_field():
 
 def test_a_users_file_is_no_record_and_an_old_name_in_it_is_unknown(tmp_path):
     assert is_job_record(FIRST, "job.yaml") and is_job_record(FIRST, "best.yaml")
+    assert not is_job_record(dump(decode_job(Document("job", USERS))), "job.yaml")  # what `lmray show` prints
     own = USERS | {"storage": "store", "resources": FIRST["resources"], "method": FIRST["method"]}
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(own))
     with pytest.raises(ConfigError, match=r"method\.num_questions: unknown key"):

@@ -68,15 +68,16 @@ def test_without_references_tasks_are_left_out_and_rank_no_sweep(make_job, metho
     assert job.method.objective().metric_for_best in caught.value.hint
 
 
-def make_sweep(job, objectives):
+def make_sweep(job, objectives=None):
     space = {"train.learning_rate": {"choice": [0.01, 0.02]}}
-    return SweepJob.model_validate({"name": "rates", "job": job, "space": space, "objectives": objectives})
+    written = {"objectives": objectives} if objectives else {}
+    return SweepJob.model_validate({"name": "rates", "job": job, "space": space, **written})
 
 
 @pytest.mark.slow
 def test_a_sweep_resumes_with_the_default_objective_of_its_release(make_job, tmp_path):
     job = make_job(GRPO, [True, True]).changed({"output": {"artifact": "tuned", "quantize": "merged"}})
-    sweep = make_sweep(job, {})
+    sweep = make_sweep(job)
     assert resume_job(sweep, tmp_path).objectives == {"eval.reward": "max"}
 
     write_json(tmp_path / "job.yaml", dump(make_sweep(job, {"eval.loss": "min"})))
@@ -100,6 +101,6 @@ def test_scores_of_all_rows_are_not_ranked_with_scores_of_references(make_job, m
 
     del digests["references"]  # as in earlier releases
     write_json(run / "validation.json", digests)
-    check_same_references(make_sweep(job, {}), tmp_path, trials)
+    check_same_references(make_sweep(job), tmp_path, trials)
     with pytest.raises(ConfigError, match="first"):
         check_same_references(by_task, tmp_path, trials)
