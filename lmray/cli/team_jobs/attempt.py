@@ -52,7 +52,8 @@ class Attempt(BaseAttempt[Q]):
         current = self.submission
         tracker = self.tracker
         with tempfile.TemporaryDirectory(prefix="lmray-job-") as folder, tracker.follow(on_change):
-            path = Path(folder) / "job.yaml"
+            # A file named `job.yaml` could be taken for the stored job of a run, and be upgraded as such.
+            path = Path(folder) / "team-job.yaml"
             path.write_text(json.dumps(job, ensure_ascii=False), encoding="utf-8")  # as JSON, all text stays text
             arguments = (str(path), (), False, True)
             supervise = partial(supervise_command, run_job_file, arguments, tracker, as_json=True, is_submitted=True)
