@@ -20,6 +20,7 @@ from lmray.models.loading.source import ResolvedModel, find_job_model
 from lmray.models.lora_delta import PREFIX
 from lmray.models.precision import choose_common_dtype
 from lmray.scheduling.resources.hardware import Machine
+from lmray.train.planning.facts import dump_facts
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.shape import read_job_shape, resolve_adapter
@@ -55,7 +56,7 @@ def inspect_site(job: FederateJob, site: Site, machines: Sequence[Machine]) -> S
     plan, capacity = plan_with({})
     if job.plan is not None and not capacity.fits_in_memory:
         plan, capacity = _find_first_fitting(plan_with, _list_memory_savings(site, machines)) or (plan, capacity)
-    base = {name: value for name, value in plan.model.items() if name in BASE_MODEL_FIELDS}
+    base = {name: value for name, value in dump_facts(plan.model).items() if name in BASE_MODEL_FIELDS}
     return SiteInfo(capacity, base, compute_base_digest(trained, prepared.model), prepared.tokenizer, plan)
 
 

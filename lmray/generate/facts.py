@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
 
-from lmray.common.facts import Facts
 from lmray.inference.protocol.sampling_defaults import SamplingDefaults
 
 
-class ModelFacts(Facts):
+@dataclass(frozen=True, kw_only=True)
+class ModelFacts:
     """The model that generates."""
 
     source: str
@@ -16,7 +18,8 @@ class ModelFacts(Facts):
     digest: str
 
 
-class AdapterFacts(Facts):
+@dataclass(frozen=True, kw_only=True)
+class AdapterFacts:
     """An adapter that the job or its rows name."""
 
     name: str
@@ -24,7 +27,8 @@ class AdapterFacts(Facts):
     digest: str
 
 
-class SynthesisFacts(Facts):
+@dataclass(frozen=True, kw_only=True)
+class SynthesisFacts:
     """What a synthesis job asks of its teacher, and how it selects the new rows."""
 
     recipe: str
@@ -50,7 +54,8 @@ class SynthesisFacts(Facts):
     """The teacher's host, if the teacher is a chat server."""
 
 
-class DataFacts(Facts):
+@dataclass(frozen=True, kw_only=True)
+class DataFacts:
     """The job's prompts or requests."""
 
     digest: str
@@ -60,8 +65,14 @@ class DataFacts(Facts):
     """The lines that the plan prints about the input."""
     sampling_defaults: SamplingDefaults | None = None
     """For a job with `requests`: the model's values for the sampling parameters that a request omits."""
+    synthesis: SynthesisFacts | None = None
+    """None unless it is a synthesis job."""
 
-    @property
-    def synthesis(self) -> SynthesisFacts | None:
-        """The facts of a synthesis job; None for any other job."""
-        return SynthesisFacts(self["synthesis"]) if "synthesis" in self else None
+    def to_json(self) -> dict[str, Any]:
+        """Returns the plan's `data`, which has no entries for what does not apply to the job."""
+        tree = {name: value for name, value in asdict(self).items() if value is not None}
+        if self.synthesis is not None and not self.synthesis.structured_output:
+            del tree["synthesis"]["structured_output"]
+        if self.synthesis is not None and self.synthesis.host is None:
+            del tree["synthesis"]["host"]
+        return tree

@@ -90,18 +90,8 @@ class GeneratePlan:
     data: DataFacts
     num_shards: int
 
-    def __post_init__(self) -> None:
-        # A plan that was read from JSON has plain dicts.
-        object.__setattr__(self, "model", ModelFacts(self.model))
-        object.__setattr__(self, "adapters", {text: AdapterFacts(facts) for text, facts in self.adapters.items()})
-        object.__setattr__(self, "data", DataFacts(self.data))
-
     def to_json(self) -> dict[str, Any]:
-        tree = asdict(self)
-        tree["model"] = dict(tree["model"])
-        tree["adapters"] = {text: dict(facts) for text, facts in tree["adapters"].items()}
-        tree["data"] = dict(tree["data"])
-        return tree
+        return asdict(self) | {"data": self.data.to_json()}
 
     @property
     def owner(self) -> dict[str, str]:
@@ -227,18 +217,18 @@ def _choose_sampling_defaults(job: BatchJob, model: ResolvedModel, plan: Generat
         return {}
     begun = _read_begun_data(job, plan)
     if begun is not None:
-        return dict(begun.sampling_defaults or {})
+        return dict(begun.get("sampling_defaults", {}))
     defaults = read_sampling_defaults(model.folder)
     use = job.requests.generation_config
     return select_sampling_defaults(defaults, use, model=job.model.source, section="requests")
 
 
-def _read_begun_data(job: BatchJob, plan: GeneratePlan | None) -> DataFacts | None:
-    """The `data` of `plan`, or else of the plan that an earlier attempt of the run has stored."""
+def _read_begun_data(job: BatchJob, plan: GeneratePlan | None) -> Mapping[str, Any] | None:
+    """The JSON of the `data` of `plan`, or else of the plan that an earlier attempt of the run has stored."""
     if plan is not None:
-        return plan.data
+        return plan.data.to_json()
     stored = _read_plan(job)
-    return DataFacts(stored["data"]) if stored else None
+    return stored["data"] if stored else None
 
 
 def _plan_pooling(job: BatchJob, model: ResolvedModel) -> PoolingSpec | None:
@@ -269,7 +259,7 @@ def _asks_for_json(job: SynthesizeJob, model: ResolvedModel, plan: GeneratePlan 
         return recipe.structured_output
     begun = _read_begun_data(job, plan)
     if begun is not None:
-        return begun.synthesis is not None and begun.synthesis.structured_output
+        return begun.get("synthesis", {}).get("structured_output", False)
     is_default = recipe.prompt == type(recipe).model_fields["prompt"].default
     is_free = job.sampling.json_schema is None and not job.sampling.stop
     is_installed = find_spec("llguidance") is not None and (model.folder / "tokenizer.json").is_file()
@@ -306,12 +296,12 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
     prompts = prepared.prompts
     data = DataFacts(digest=prompts.digest, rows=len(prompts), formats=list(prompts.formats))
     if isinstance(job, SynthesizeJob) and isinstance(prompts, TeacherPrompts):
-        data["synthesis"] = prompts.summarize(job)
+        data = replace(data, synthesis=prompts.summarize(job))
     if prepared.sampling_defaults:
-        data["sampling_defaults"] = dict(prepared.sampling_defaults)
+        data = replace(data, sampling_defaults=dict(prepared.sampling_defaults))
     if prompts.first_image is not None:
         processor = require_image_processor(prepared.tokenizer, prompts.first_image)
-        data["digest"] = sha256_json([prompts.digest, processor.digest])
+        data = replace(data, digest=sha256_json([prompts.digest, processor.digest]))
     run_key = sha256_json([fields, model.digest, data.digest, digests])
     num_shards = -(-len(prompts) // job.output.shard_size)
     return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards)
@@ -341,7 +331,7 @@ def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePla
         digest=prompts.digest,
         rows=len(prompts),
         formats=list(prompts.formats),
-        synthesis=prompts.summarize(job) | {"host": job.server.host},
+        synthesis=replace(prompts.summarize(job), host=job.server.host),
     )
     run_key = sha256_json([fields, model.digest, prompts.digest, {}])
     num_shards = -(-len(prompts) // job.output.shard_size)

@@ -162,7 +162,8 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
     totals: dict[str, Any] = {name.removeprefix("generate."): value for name, value in metrics.items()}
     totals["seconds"] = round(busy_seconds(records), 3)
     digest = sha256_json([entry["sha256"] for _, entry in sorted(files.items())])
-    header = {"run": job.name, "run_key": plan.run_key, "model": plan.model, "adapters": plan.adapters}
+    planned = plan.to_json()
+    header = {"run": job.name, "run_key": plan.run_key, "model": planned["model"], "adapters": planned["adapters"]}
     details: dict[str, Any] = {"answers": str(output), "digest": digest}
     if isinstance(job, SynthesizeJob):
         started = time.time()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from lmray.common.redaction import redact_urls
 from lmray.components.recipes._pairs import PairRecipe
@@ -73,8 +72,7 @@ class TeacherPrompts(LazySequence[PromptRow]):
         request = self.requests[index]
         return PromptRow(request.prompt, id=redact_urls(request.prompt.where))
 
-    def summarize(self, job: SynthesizeJob) -> dict[str, Any]:
-        """The plan's `SynthesisFacts`, as JSON."""
+    def summarize(self, job: SynthesizeJob) -> SynthesisFacts:
         seeds = [request.seed for request in self.requests if request.seed is not None]
         files = [sha256_file(Path(text)) for _, text, _ in list_paths(job.filters) if Path(text).is_file()]
         judges = find_judges(job.filters.rewards)
@@ -85,22 +83,22 @@ class TeacherPrompts(LazySequence[PromptRow]):
         groups = [ascii(seed.columns.get(by)) for seed in seeds] if by else []
         selection = sha256_json([settings, groups, hash_splits((self.train, self.held_out, seeds))])
         urls = [getattr(reward, "url", None) for reward in job.filters.rewards]
-        return {
-            "recipe": job.recipe.name,
-            **({"structured_output": True} if self.asks_for_json else {}),
-            "samples": len(self) * job.sampling.n,
-            "max_completion_tokens": len(self) * job.sampling.n * job.sampling.max_tokens,
-            "held_out": len(self.held_out),
-            "skipped": {reason: len(places) for reason, places in self.skipped.items()},
-            "skipped_lines": describe_skipped(self.skipped),
-            "remote_teacher": hide_credentials(url) if (url := getattr(job.engine, "url", None)) else None,
-            "remote_rewards": [hide_credentials(url) for url in urls if url],
-            "judges": [
+        return SynthesisFacts(
+            recipe=job.recipe.name,
+            structured_output=self.asks_for_json,
+            samples=len(self) * job.sampling.n,
+            max_completion_tokens=len(self) * job.sampling.n * job.sampling.max_tokens,
+            held_out=len(self.held_out),
+            skipped={reason: len(places) for reason, places in self.skipped.items()},
+            skipped_lines=describe_skipped(self.skipped),
+            remote_teacher=hide_credentials(url) if (url := getattr(job.engine, "url", None)) else None,
+            remote_rewards=[hide_credentials(url) for url in urls if url],
+            judges=[
                 plan_judge(judge, storage=job.storage, dtype=resolve_dtype("auto", "cpu")[0]).summary
                 for judge in judges
             ],
-            "selection": _add_reward_inputs(job, selection),
-        }
+            selection=_add_reward_inputs(job, selection),
+        )
 
 
 def _add_reward_inputs(job: SynthesizeJob, selection: str) -> str:
@@ -118,9 +116,8 @@ def _add_reward_inputs(job: SynthesizeJob, selection: str) -> str:
     return sha256_json([selection, [identity.digest for identity in current.values()]])
 
 
-def describe_synthesis(facts: Mapping[str, Any]) -> list[str]:
+def describe_synthesis(facts: SynthesisFacts) -> list[str]:
     """The lines that the plan of a synthesis job adds."""
-    facts = SynthesisFacts(facts)
     compared = f"near-duplicates of {facts.held_out} held-out rows are dropped"
     form = ", by JSON schema" if facts.structured_output else ""
     lines = [

@@ -45,7 +45,7 @@ def measure_workload(job: TrainJob) -> Workload:
     """What the rule for hyperparameters needs to know of `job`. Reads its data, and the config of its model."""
     prepared = prepare_training(job)
     data = summarize_data(prepared, max_length=job.data.max_length)
-    data["joined"] = job.method.concat_mode
+    data = replace(data, joined=job.method.concat_mode)
     return describe_workload(job, data, read_shape(prepared.model.folder, **make_config_options(job)).base)
 
 

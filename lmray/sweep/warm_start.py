@@ -13,6 +13,7 @@ from lmray.job.space import is_varied, value_of
 from lmray.store.runs.storage import make_run_storage, open_run_storage
 from lmray.store.storage.files import read_json
 from lmray.store.storage.store import open_store
+from lmray.store.upgrade.plans import upgrade_plan
 from lmray.sweep.jobs import read_sweep
 from lmray.sweep.pareto import filter_eligible, rank_trials
 from lmray.sweep.phases import select_phase
@@ -80,7 +81,7 @@ def _compute_rate_factor(
     factor is 1 if the rule cannot judge both jobs. `folder` is the run folder of `earlier`.
     """
     from lmray.sweep.base_models import find_usual_rate
-    from lmray.train.planning.facts import DataFacts, ModelFacts
+    from lmray.train.planning.facts import DataFacts, ModelFacts, parse_facts
     from lmray.train.planning.schedule import count_base_parameters, describe_workload, recommend_rate
 
     path = folder / "trials" / trial.id / PLAN
@@ -96,9 +97,9 @@ def _compute_rate_factor(
         return 1.0
 
     # The earlier job is judged by its stored plan, since its data file may have grown into the new job's.
-    plan = read_json(path, hint="remove `search.start_from`")
-    num_parameters = count_base_parameters(old_job, ModelFacts(plan["model"]))
-    data = DataFacts({"joined": old_job.method.concat_mode, **plan["data"]})  # an old plan may lack that entry
+    plan = upgrade_plan(read_json(path, hint="remove `search.start_from`"), str(path))
+    num_parameters = count_base_parameters(old_job, parse_facts(ModelFacts, plan["model"]))
+    data = parse_facts(DataFacts, plan["data"])
     return new_rate / recommend_rate(old_job, describe_workload(old_job, data, num_parameters))
 
 

@@ -26,6 +26,7 @@ from lmray.models.merge_rounding import MergeRounding
 from lmray.models.precision import get_stored_dtype
 from lmray.store.metrics.progress_state import ProgressCallback
 from lmray.store.storage.files import make_temporary_path
+from lmray.train.planning.facts import dump_facts
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 
@@ -123,7 +124,7 @@ class Converter:
                 progress=self.progress,
             )
         masks = replace(masks, num_parameters_before=dense.model.num_parameters())
-        masks.write_metadata(target, pruned, self.plan.model)
+        masks.write_metadata(target, pruned, dump_facts(self.plan.model))
 
     def round(self, model: Path, target: Path) -> None:
         """Writes the full `model` in the dtype of the result."""

@@ -25,7 +25,6 @@ from lmray.store.upgrade.run_files import upgrade_record
 from lmray.train.callbacks.base import TrainerState
 from lmray.train.checkpoint_writer import get_best_folder
 from lmray.train.loss_monitor import LossMonitor
-from lmray.train.planning.facts import ModelFacts
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import RESULT, TRAINED
@@ -128,7 +127,7 @@ class TrainingRecord:
     def restore_trainer(
         self, job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext
     ) -> FinishedTrainer:
-        model = ModelFacts(plan.model, parameters=self.parameters, trainable_parameters=self.trainable_parameters)
+        model = replace(plan.model, parameters=self.parameters, trainable_parameters=self.trainable_parameters)
         return FinishedTrainer(
             job,
             replace(plan, model=model),

@@ -86,6 +86,7 @@ from lmray.train.out_of_memory import (
     handle_oom,
 )
 from lmray.train.planning.disk import check_worker_disk
+from lmray.train.planning.facts import dump_facts
 from lmray.train.planning.identity import (
     has_same_ending,
     has_same_ending_inputs,
@@ -208,7 +209,7 @@ def train(
         _check_same_data(planned, prepared, ctx)
         if federated_round is None and record is None:  # a federated round saves no final result
             check_worker_disk(job, planned, ctx)
-    job = resume_recovery(job, planned.model)
+    job = resume_recovery(job, dump_facts(planned.model))
     job = drop_unscorable_tasks(add_quantized_loss(job), has_references=bool(prepared.references))
     planned = _check_kernels(job, planned, prepared, ctx)
     if federated_round is not None:

@@ -110,7 +110,8 @@ def read_record(folder: Path) -> RunRecord:
     from lmray.train.planning.plan import TrainPlan
 
     try:
-        plan = TrainPlan(**redact_urls(upgrade_plan(json.loads((folder / PLAN).read_bytes()), str(folder / PLAN))))
+        stored = upgrade_plan(json.loads((folder / PLAN).read_bytes()), str(folder / PLAN))
+        plan = TrainPlan.from_json(redact_urls(stored))
         result = read_optional_record(folder / RESULT)
         return RunRecord(
             folder=folder,
@@ -128,7 +129,7 @@ def read_record(folder: Path) -> RunRecord:
     except OSError as error:
         hint = "give the folder of a training run, or its name in the store"
         raise ArtifactError(str(folder), f"is not a training run: {error.strerror}", hint=hint) from None
-    except (TypeError, ValueError) as error:
+    except (KeyError, TypeError, ValueError) as error:
         hint = "restore the run's files, or run its job again with `--restart`"
         raise ArtifactError(str(folder), f"has an incompatible format: {error}", hint=hint) from None
 

@@ -41,8 +41,7 @@ from lmray.train.conversion import Converter, open_temporary_folder
 from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.model import free_memory, make_policy
 from lmray.train.out_of_memory import catch_oom
-from lmray.train.planning.duration import count_token_flops
-from lmray.train.planning.facts import DataFacts, Flops, ModelFacts
+from lmray.train.planning.duration import add_token_flops
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import compute_shape
@@ -125,8 +124,7 @@ def _with_masks(job: TrainJob, plan: TrainPlan) -> tuple[TrainJob, TrainPlan]:
     """Job and plan for the dense model under masks, without the kernels that would bypass them."""
     train = job.train.model_copy(update={"torch_compile": False})
     method = cast(PruningMethod, job.method).with_masks()
-    data = DataFacts(plan.data)
-    data.pop("prefix_sharing", None)
+    data = replace(plan.data, prefix_sharing=None)
     kernels = "plain" if plan.kernels == "liger" else plan.kernels
     return job.model_copy(update={"method": method, "train": train}), replace(plan, kernels=kernels, data=data)
 
@@ -238,15 +236,15 @@ def _plan_recovery(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining) -
     tuning = job.model_copy(update={"method": Sft()})
     shape = compute_shape(tuning, prepared, plan.steps, dtype=plan.dtype, attention=None)
     unsupported = {"fused": shape.fused_unsupported_reason, "liger": shape.liger_unsupported_reason}
-    data = DataFacts(plan.data)
+    data = plan.data
     if shape.prefix_unsupported_reason:
-        data.pop("prefix_sharing", None)
+        data = replace(data, prefix_sharing=None)
     return replace(
         plan,
-        model=ModelFacts(plan.model, parameters=shape.total, trainable_parameters=shape.trained),
+        model=replace(plan.model, parameters=shape.total, trainable_parameters=shape.trained),
         data=data,
         kernels="plain" if unsupported.get(plan.kernels) else plan.kernels,
-        flops=Flops(plan.flops | count_token_flops(job, shape, plan.data)),
+        flops=add_token_flops(plan.flops, job, shape, plan.data),
     )
 
 

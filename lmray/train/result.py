@@ -53,6 +53,7 @@ from lmray.train.frozen_embedder import is_frozen_as_good, keep_frozen_embedder
 from lmray.train.group_scores import save_training_groups
 from lmray.train.interrupts import throttle
 from lmray.train.method_scores import hash_method_score
+from lmray.train.planning.facts import dump_facts
 from lmray.train.planning.preflight import compute_cost
 from lmray.train.planning.seen_rows import list_parents, list_trained
 from lmray.train.record import FROZEN, RESULT_DIGESTS
@@ -385,7 +386,7 @@ def _collect_details(
     details: dict[str, Any] = {
         kind: str(trainer.ctx.folder / result_folder),
         "kind": kind,
-        "base": {name: value for name, value in trainer.plan.model.items() if name in BASE_MODEL_FIELDS},
+        "base": {name: value for name, value in dump_facts(trainer.plan.model).items() if name in BASE_MODEL_FIELDS},
         "parents": list_parents(job, trainer.prepared),
         "run_key": trainer.plan.run_key,
         "micro_batch": trainer.micro_batch,

@@ -27,6 +27,7 @@ from lmray.store.storage.files import MANIFEST, link_or_copy, move_folder
 from lmray.train import shared
 from lmray.train.conversion import Converter, choose_save_dtype, open_temporary_folder
 from lmray.train.model import attach_adapter, configure_model, free_memory, load_base_model, make_load_options
+from lmray.train.planning.facts import dump_facts
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 
@@ -159,7 +160,7 @@ class TrainedModel:
         with quiet():
             save_model(cast_weights(model, dtype), folder)
         cast_weights(model, compute_dtype)  # back, because this model is evaluated next
-        parent = {name: value for name, value in self.plan.model.items() if name not in SIZE_FACTS}
+        parent = {name: value for name, value in dump_facts(self.plan.model).items() if name not in SIZE_FACTS}
         finalizer.write_metadata(folder, model, parent)
 
     def _load_on_original_weights(self, *, beside: Path) -> torch.nn.Module:

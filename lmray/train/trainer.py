@@ -321,6 +321,7 @@ class Trainer:
     def _step_metrics(self, report: StepReport, lr: float, seconds: float) -> dict[str, float]:
         per_token = self.plan.flops.token
         per_supervised = self.plan.flops.supervised_token
+        assert per_token is not None and per_supervised is not None, "a run plans anew, so its plan has both"
         flops = report.num_computed_tokens * per_token + report.num_supervised * per_supervised
         return {
             "train.loss": report.loss,

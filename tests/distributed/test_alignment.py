@@ -86,7 +86,7 @@ def test_shared_prefixes_and_cached_references_on_two_ranks(job, tmp_path, shard
     settings = {"train__gradient_checkpointing": True, "data__eval__split": 0.05, "data__eval__by": None}
     alone = job("alone", "dpo", 1, train__prefix_sharing="off", **settings)
     shared = job("shared", "dpo", 2, train__prefix_sharing="on", sharding=sharding, **settings)
-    assert make_plan(shared).data["rows"] % 4 == 1
+    assert make_plan(shared).data.rows % 4 == 1
     run_here(alone, tmp_path / "scratch")
     train_ranks(shared)
     for name in ("train.loss", "train.grad_norm", "eval.preference_loss"):

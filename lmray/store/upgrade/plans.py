@@ -41,6 +41,7 @@ def upgrade_plan(record: Mapping[str, Any], where: str) -> Tree:
         facts["calibration_rows"] = fields.get(_CALIBRATION_KEY, _CALIBRATION_ROWS)
     if fields.get(_CALIBRATION_KEY) == _CALIBRATION_ROWS:  # it also stood for a number that was left to the plan
         del fields[_CALIBRATION_KEY]
+    plan.setdefault("machines", [])  # the first plans did not record them
     return plan | {"model": facts | model}
 
 

@@ -27,7 +27,7 @@ from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.preflight import FindMachines, check_training
 from lmray.teams.fine_tuning.record import FineTuningRecord
 from lmray.teams.programs.sources import find_group_column, make_sources
-from lmray.train.planning.facts import DataFacts, ModelFacts
+from lmray.train.planning.facts import DataFacts, ModelFacts, parse_facts
 from lmray.train.planning.prepare import read_job_examples
 from lmray.train.planning.schedule import count_base_parameters, describe_workload
 from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy, teaches_answers
@@ -73,8 +73,8 @@ def draft_job(
             raise
         tree, first, report = check(tree)
         warnings.append("only the validation loss is evaluated: generating completions does not fit in memory")
-    num_parameters = count_base_parameters(first, ModelFacts(report["model"]))
-    workload = describe_workload(first, DataFacts(report["data"]), num_parameters)
+    num_parameters = count_base_parameters(first, parse_facts(ModelFacts, report["model"]))
+    workload = describe_workload(first, parse_facts(DataFacts, report["data"]), num_parameters)
     if workload.is_online:  # here a batch counts prompts, and a step trains on all their completions
         workload = replace(workload, num_sequences=workload.num_examples)
     max_micro_batch = report["preflight"]["max_micro_batch"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import groupby
@@ -49,7 +49,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
     tokens = int(lengths.sum())
     supervised = int(examples.supervised.sum())
     percentiles = {name: int(lengths[-(-len(lengths) * share // 100) - 1]) for name, share in PERCENTILES.items()}
-    facts = {
+    facts: dict[str, Any] = {
         "digest": prepared.digest,
         "formats": [*prepared.examples.formats, *([describe_replay(prepared.replay.facts)] if prepared.replay else [])],
         **({"replay": _summarize_replay(prepared, prepared.replay)} if prepared.replay else {}),
@@ -74,6 +74,7 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         "supervised_share": round(supervised / tokens, 4),
         **percentiles,
         "rows": len(prepared.sequences),
+        "joined": None,
         "stop": _count_eos(prepared, examples),
         "bos": _count_bos(prepared.tokenizer, examples),
     }
@@ -96,7 +97,9 @@ def summarize_data(prepared: PreparedTraining, *, max_length: int) -> DataFacts:
         facts |= {"pooling": encoder.spec.task, "max_length": min(max_length, encoder.spec.max_length)}
         facts |= {"train_examples": len(prepared.sequences), "eval_examples": len(prepared.eval_sequences)}
         facts |= {"train_tokens": tokens, "supervised_tokens": tokens, "supervised_share": 1.0}
-    return DataFacts(_extrapolate(facts, prepared) if prepared.examples.samples else facts)
+    if prepared.examples.samples:
+        facts = _extrapolate(facts, prepared)
+    return DataFacts(**facts)
 
 
 def count_sequences(prepared: PreparedTraining) -> int:
@@ -132,13 +135,12 @@ def _extrapolate(facts: dict[str, Any], prepared: PreparedTraining) -> dict[str,
     scaled = {key: round(facts[key] * train) for key in _TRAIN_COUNTS}
     scaled |= {key: round(facts[key] * validation) for key in ("eval_examples", "eval_tokens")}
     sources = [{key: item[key] for key in ("source", "rows", "sampled")} for item in prepared.examples.samples]
-    warnings = [f"in the sample, {warning}" for warning in find_data_warnings(facts)]
+    warnings = [f"in the sample, {warning}" for warning in find_data_warnings(DataFacts(**facts))]
     return facts | scaled | {"mixture": {}, "sample": {"sources": sources, "warnings": warnings}}
 
 
-def describe_sample(facts: Mapping[str, object]) -> list[str]:
+def describe_sample(facts: DataFacts) -> list[str]:
     """The plan's lines about sampling, if the data is a sample."""
-    facts = DataFacts(facts)
     if not facts.sample:
         return []
     sources = (f"{item['source']}: {item['sampled']} of {item['rows']} rows" for item in facts.sample["sources"])
@@ -161,9 +163,8 @@ def _summarize_images(prepared: PreparedTraining) -> dict[str, int]:
     return counts | {"train_tokens": train.num_tokens, "eval_tokens": validation.num_tokens}
 
 
-def describe_images(facts: Mapping[str, object]) -> list[str]:
+def describe_images(facts: DataFacts) -> list[str]:
     """The plan's line about images, if there are any."""
-    facts = DataFacts(facts)
     if not (images := facts.images):
         return []
     counts = f"{images['train']} per epoch, {images['eval']} held out, {images['distinct']} distinct"
@@ -218,9 +219,8 @@ def _count_bos(tokenizer: PreTrainedTokenizerBase, examples: TokenTable) -> dict
     return {"token": tokenizer.bos_token, "id": bos, "examples": counts[0], "doubled": counts[1]}
 
 
-def find_data_warnings(facts: Mapping[str, object]) -> list[str]:
+def find_data_warnings(facts: DataFacts) -> list[str]:
     """Warnings about data that would train a bad model while the loss looks fine."""
-    facts = DataFacts(facts)
     if facts.sample:
         return facts.sample["warnings"]
     count = facts.train_examples
@@ -241,7 +241,8 @@ def find_data_warnings(facts: Mapping[str, object]) -> list[str]:
         warnings.append(f"{found}, so they will refuse requests with `tool_choice: auto`; {hint}")
     if facts.bad_rows:
         warnings.append(str(SkippedRows.from_dict(facts.bad_rows)))
-    warnings += _describe_findings(facts.findings, facts.row_counts)
+    if facts.findings is not None and facts.row_counts is not None:
+        warnings += _describe_findings(facts.findings, facts.row_counts)
     if facts.pooling:
         if facts.dropped:
             dropped = f"{facts.dropped} rows have a text of over {facts.max_length} tokens, and are dropped"
@@ -289,8 +290,10 @@ def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iter
             yield f"{source}: the model does not see the column {', '.join(likely)}{hint}; see `lmray show mappings`"
 
 
-def describe_unread(findings: dict[str, Any]) -> list[str]:
+def describe_unread(findings: dict[str, Any] | None) -> list[str]:
     """Plan lines for the columns, files and sheets that are not read."""
+    if findings is None:
+        return []
     unused = findings["unused_columns"]
     columns = (f"{source}: column {', '.join(map(make_visible, names))}" for source, names in unused.items())
     return [f"unused     {line}" for line in (*columns, *findings["notes"])]

@@ -9,11 +9,11 @@ teacher costs a forward pass per example, and none for an example whose top-k lo
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from dataclasses import replace
 
 from lmray.job import TrainJob
 from lmray.models.shape import ModelShape
-from lmray.train.planning.facts import DataFacts
+from lmray.train.planning.facts import DataFacts, Flops
 
 FORMULA = "4 per frozen and 6 per trainable parameter and token, 12 T Q per token and layer for attention, plus head"
 EFFICIENCY = (0.1, 0.25, 0.5)
@@ -28,14 +28,13 @@ MIN_GPU_TOKENS = 1000
 def estimate_flops(
     job: TrainJob,
     shape: ModelShape,
-    data: Mapping[str, object],
+    data: DataFacts,
     *,
     rows_per_step: int,
     steps: int,
     teacher: ModelShape | None = None,
-) -> dict[str, float]:
+) -> Flops:
     """The plan's `flops`, without those of a vision tower. `data`: the plan's."""
-    data = DataFacts(data)
     row_tokens = data.train_tokens / data.rows
     supervised = rows_per_step * data.supervised_tokens / data.rows
     tokens = rows_per_step * row_tokens
@@ -46,7 +45,7 @@ def estimate_flops(
         teacher_step = _count_teacher_flops(teacher, tokens=tokens, supervised=supervised, seq_length=row_tokens)
         step += teacher_step
         total += teacher_step * (min(steps, data.rows / rows_per_step) if config.is_cached else steps)
-    return {"step": step, "eval": validation, "total": total, **count_token_flops(job, shape, data)}
+    return add_token_flops(Flops(step=step, eval=validation, total=total), job, shape, data)
 
 
 def count_held_out_passes(job: TrainJob, steps: int) -> int:
@@ -67,17 +66,16 @@ def count_validations(job: TrainJob, steps: int) -> int:
     return 1 + max(0, steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
 
 
-def count_token_flops(job: TrainJob, shape: ModelShape, data: Mapping[str, object]) -> dict[str, float]:
-    """The model FLOPs of MFU (Chowdhery et al., "PaLM", arXiv 2204.02311, appendix B), without recomputation and the
-    passes of a reference model, a teacher or a vision tower. A packed example attends only to itself."""
-    data = DataFacts(data)
+def add_token_flops(flops: Flops, job: TrainJob, shape: ModelShape, data: DataFacts) -> Flops:
+    """`flops` with the model FLOPs of MFU (Chowdhery et al., "PaLM", arXiv 2204.02311, appendix B). These leave out
+    recomputation and the passes of a reference model, a teacher or a vision tower. A packed example attends only to
+    itself."""
     length = data.train_tokens / data.rows
     if job.method.concat_mode != "through":
         length = min(length, data.train_tokens / data.train_examples)
-    return {
-        "token": count_step_flops(shape, tokens=1, supervised=0, seq_length=length),
-        "supervised_token": count_step_flops(shape, tokens=0, supervised=job.method.is_generative, seq_length=length),
-    }
+    token = count_step_flops(shape, tokens=1, supervised=0, seq_length=length)
+    supervised_token = count_step_flops(shape, tokens=0, supervised=job.method.is_generative, seq_length=length)
+    return replace(flops, token=token, supervised_token=supervised_token)
 
 
 def _count_teacher_flops(shape: ModelShape, *, tokens: float, supervised: float, seq_length: float) -> float:

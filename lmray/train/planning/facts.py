@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypedDict
-
-from lmray.common.facts import Facts
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 
 if TYPE_CHECKING:
     from lmray.components.adapters.base import TargetRule
@@ -41,41 +40,42 @@ class StepFacts(TypedDict):
     """The assumed links that the collectives use."""
 
 
-class ModelFacts(Facts):
+@dataclass(frozen=True, kw_only=True)
+class ModelFacts:
     """The plan's `model`."""
 
     source: str
     revision: str | None
     digest: str
+    rope_scaling: dict[str, Any] | None = None
+    chat_template: str | None = None
+    add_tokens: Sequence[str] = ()
+    chat_template_kwargs: dict[str, Any] | None = None
+    vocabulary: dict[str, Any] | None = None
+    vision: dict[str, Any] | None = None
+    token_ids: Sequence[int] = ()
+    prompts: dict[str, str] | None = None
+    recovery: str | None = None
+    """`sliced` if a pruning run trains the smaller model; absent if it trains the full one under masks."""
+    teacher: TeacherFacts | None = None
     parameters: int
     trainable_parameters: int
     disk_bytes: dict[str, int] | None = None
     """The disk space that the run needs, by part; see `lmray.train.planning.disk.estimate_disk`."""
     host_bytes: dict[str, int] | None = None
     """What a worker holds in host memory beyond `memory_bytes`, by part."""
-    ending: EndingFacts | None = None
-    settings: dict[str, bool | int] | None = None
-    """The job fields, by dotted key, that the plan has changed to fit its GPUs. They are no part of the run key."""
-    step: StepFacts | None = None
-    rope_scaling: dict[str, Any] | None = None
-    chat_template: str | None = None
-    chat_template_kwargs: dict[str, Any] | None = None
-    add_tokens: Sequence[str] = ()
-    token_ids: Sequence[int] = ()
-    vocabulary: dict[str, Any] | None = None
-    vision: dict[str, Any] | None = None
-    teacher: TeacherFacts | None = None
-    judges: Sequence[str] = ()
+    target_rule: TargetRule
     parts: Sequence[str] = ()
     """Lines of the plan about experts, router and vision tower."""
-    target_rule: TargetRule
     active_parameters: int | None = None
     router_aux_loss_coef: float | None = None
-    prompts: dict[str, str] | None = None
-    recovery: str | None = None
-    """`sliced` if a pruning run trains the smaller model; absent if it trains the full one under masks."""
     calibration_rows: int | None = None
     """The training sequences on which a pruning run calibrates, at most all."""
+    settings: dict[str, bool | int] | None = None
+    """The job fields, by dotted key, that the plan has changed to fit its GPUs. They are no part of the run key."""
+    ending: EndingFacts | None = None
+    judges: Sequence[str] = ()
+    step: StepFacts | None = None
 
 
 class LabelFacts(TypedDict):
@@ -128,7 +128,8 @@ class SeenFacts(TypedDict):
     """The versions in its lineage that have no fingerprints."""
 
 
-class DataFacts(Facts):
+@dataclass(frozen=True, kw_only=True)
+class DataFacts:
     """The plan's `data`: counts of examples, sequences and tokens. The keys are stored."""
 
     digest: str
@@ -145,8 +146,9 @@ class DataFacts(Facts):
     seen: SeenFacts | None = None
     names_left_out: bool = False
     bad_rows: dict[str, Any] | None = None
-    row_counts: dict[str, Any]
-    findings: dict[str, Any]
+    row_counts: dict[str, Any] | None = None
+    """None: not recorded. A new plan always has `row_counts` and `findings`."""
+    findings: dict[str, Any] | None = None
     replay: dict[str, Any] | None = None
     images: dict[str, int] | None = None
     mixture: dict[str, int]
@@ -188,7 +190,8 @@ class DataFacts(Facts):
     """Only from `lmray check`: the rows sampled of its `sources`, and the sample's `warnings`. Counts are estimates."""
 
 
-class Flops(Facts):
+@dataclass(frozen=True, kw_only=True)
+class Flops:
     """The plan's `flops`: the estimated work of the run."""
 
     step: float
@@ -197,7 +200,25 @@ class Flops(Facts):
     """One validation pass."""
     total: float
     """The whole run."""
-    token: float
-    """The forward and backward pass of one token, for the MFU."""
-    supervised_token: float
+    token: float | None = None
+    """The forward and backward pass of one token, for the MFU. None: not recorded."""
+    supervised_token: float | None = None
     """What a supervised token costs in addition to `token`."""
+
+
+F = TypeVar("F", ModelFacts, DataFacts, Flops)
+
+
+def dump_facts(facts: ModelFacts | DataFacts | Flops) -> dict[str, Any]:
+    """Returns a part of a plan as JSON. A field at its default has no entry."""
+    entries = {}
+    for field in fields(facts):
+        value = getattr(facts, field.name)
+        if value != field.default:
+            entries[field.name] = value
+    return entries
+
+
+def parse_facts(cls: type[F], entries: Mapping[str, Any]) -> F:
+    """Returns the part of a plan that has these JSON `entries`. Raises TypeError if a required entry is missing."""
+    return cls(**{field.name: entries[field.name] for field in fields(cls) if field.name in entries})

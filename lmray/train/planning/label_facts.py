@@ -39,7 +39,7 @@ def describe_labels(data: DataFacts) -> list[str]:
     """The lines about labels, if the plan's `data` has any."""
     if not data.labels:
         return []
-    lines = ["in the sample, rows to train on / held out:" if "sample" in data else "rows to train on / held out:"]
+    lines = ["in the sample, rows to train on / held out:" if data.sample else "rows to train on / held out:"]
     for facts in data.labels:
         entry = f"`{show_label(facts['label'])}` {facts['train']} / {facts['eval']},"
         if len(lines[-1]) + len(entry) > LINE_CHARS:
@@ -53,7 +53,7 @@ def describe_labels(data: DataFacts) -> list[str]:
 def find_label_warnings(job: TrainJob, data: DataFacts) -> Iterator[str]:
     counts = data.labels
     for gap in _find_gaps(job, counts):
-        yield f"in the sample, {gap}" if "sample" in data else gap
+        yield f"in the sample, {gap}" if data.sample else gap
 
     labels = [facts["label"] for facts in counts]
     for group in find_alike(labels):

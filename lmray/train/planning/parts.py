@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from lmray.common.units import human_count
@@ -14,6 +14,7 @@ from lmray.job import TrainJob
 from lmray.models.loading.quantization import get_bnb_type
 from lmray.models.shape import ModelShape
 from lmray.train.planning.duration import count_image_flops
+from lmray.train.planning.facts import Flops
 from lmray.train.planning.prepare import PreparedTraining
 
 
@@ -119,11 +120,11 @@ def find_part_warnings(job: TrainJob, prepared: PreparedTraining, shape: ModelSh
 
 
 def add_tower_flops(
-    flops: Mapping[str, float], prepared: PreparedTraining, shape: ModelShape, *, rows_per_step: int, steps: int
-) -> dict[str, float]:
+    flops: Flops, prepared: PreparedTraining, shape: ModelShape, *, rows_per_step: int, steps: int
+) -> Flops:
     """The plan's `flops` with those of tower and projector: frozen, once per distinct image; trained, at every use."""
     images = count_images(prepared)
     once, each = count_image_flops(shape, tokens=images.mean_tokens)
     per_step = images.per_epoch * rows_per_step / len(prepared.sequences)
     tower = min(images.distinct, per_step * steps) * once + steps * per_step * each
-    return {**flops, "step": flops["step"] + per_step * each, "total": flops["total"] + tower}
+    return replace(flops, step=flops.step + per_step * each, total=flops.total + tower)

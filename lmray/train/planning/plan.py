@@ -46,7 +46,7 @@ from lmray.train.planning.duration import (
 )
 from lmray.train.planning.episodes import check_episodes
 from lmray.train.planning.evaluation import check_decisions, check_evaluation_engine, plan_generation
-from lmray.train.planning.facts import DataFacts, Flops, ModelFacts
+from lmray.train.planning.facts import DataFacts, Flops, ModelFacts, dump_facts, parse_facts
 from lmray.train.planning.identity import compute_identity, resume_identity, resume_recovery
 from lmray.train.planning.job_memory import add_evaluation_memory, plan_ending
 from lmray.train.planning.judges import plan_judges, read_judges
@@ -127,11 +127,14 @@ class TrainPlan:
     warnings: tuple[str, ...]
     """Valid settings that are probably unintended."""
 
-    def __post_init__(self) -> None:
-        # A plan that was read from JSON has plain dicts.
-        object.__setattr__(self, "model", ModelFacts(self.model))
-        object.__setattr__(self, "data", DataFacts(self.data))
-        object.__setattr__(self, "flops", Flops(self.flops))
+    @classmethod
+    def from_json(cls, tree: Mapping[str, Any]) -> TrainPlan:
+        """Reads what `to_json` has returned. Raises TypeError or KeyError if `tree` is no such plan."""
+        values = dict(tree)
+        values["model"] = parse_facts(ModelFacts, tree["model"])
+        values["data"] = parse_facts(DataFacts, tree["data"])
+        values["flops"] = parse_facts(Flops, tree["flops"])
+        return cls(**values)
 
     @property
     def disk_bytes(self) -> Mapping[str, int]:
@@ -177,7 +180,10 @@ class TrainPlan:
 
     def to_json(self) -> dict[str, Any]:
         tree = asdict(self)
-        return tree | {part: dict(tree[part]) for part in ("model", "data", "flops")}
+        tree["model"] = dump_facts(self.model)
+        tree["data"] = dump_facts(self.data)
+        tree["flops"] = dump_facts(self.flops)
+        return tree
 
     def lines(self) -> list[str]:
         """The plan as text, one fact per line."""
@@ -292,7 +298,8 @@ class TrainPlan:
             rows = ", ".join(data.empty_rows)
             lines.append(f"data       {data.empty} without a completion token dropped: {rows}")
 
-        lines.append(f"read       {describe_rows(data.row_counts)}")
+        if data.row_counts is not None:
+            lines.append(f"read       {describe_rows(data.row_counts)}")
         lines += describe_seen(data.seen)
         lines += describe_labels(data)
         lines += describe_unread(data.findings)
@@ -321,7 +328,7 @@ class TrainPlan:
         return [f"warning    {line}" for line in self.warnings]
 
     def _describe_positions(self) -> list[str]:
-        scaling = RopeScaling.from_record(self.model)
+        scaling = RopeScaling.from_record(dump_facts(self.model))
         return [f"positions  {scaling}"] if scaling else []
 
     def _describe_chat(self) -> list[str]:
@@ -488,7 +495,7 @@ def _assemble_plan(
 
     generation, limit_warning = plan_generation(job, prepared, shape, dtype)
     if generation:
-        data["generation"] = generation
+        data = replace(data, generation=generation)
     task = job.validation_task
     if limit_warning and not (task is not None and task.generates):
         warnings += (limit_warning,)
@@ -517,7 +524,7 @@ def _assemble_plan(
         name=job.name,
         run_key=identity["run_key"],
         fields=identity["fields"],
-        model=ModelFacts(model),
+        model=ModelFacts(**model),
         data=data,
         machines=describe_machines(planner.machines),
         device=device,
@@ -532,7 +539,7 @@ def _assemble_plan(
         steps=steps,
         memory_bytes=memory,
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
-        flops=Flops(add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps)),
+        flops=add_tower_flops(flops, prepared, shape, rows_per_step=rows_per_step, steps=steps),
         warnings=warnings,
     )
 
@@ -552,14 +559,13 @@ def _place(job: TrainJob, planner: Planner) -> Placement:
 
 def _add_best_metric(plan: TrainPlan, job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> TrainPlan:
     """`plan` with what selects the best step, and the work that its task adds to the validations."""
-    data = DataFacts(plan.data)
+    data = plan.data
     if generation := plan_task_generation(job, prepared, shape, dtype=plan.dtype, steps=plan.steps):
-        data["validation_generation"] = generation
+        data = replace(data, validation_generation=generation)
 
     task_flops = count_task_flops(job, prepared, shape)
-    flops = Flops(plan.flops)
-    flops["eval"] += task_flops
-    flops["total"] += count_validations(job, plan.steps) * task_flops
+    total_flops = plan.flops.total + count_validations(job, plan.steps) * task_flops
+    flops = replace(plan.flops, eval=plan.flops.eval + task_flops, total=total_flops)
     reasons = {**plan.reasons, **describe_best_metric(job, prepared, plan.steps)}
     return replace(plan, data=data, flops=flops, reasons=reasons)
 
@@ -569,7 +575,7 @@ def _add_judges(plan: TrainPlan, job: TrainJob, planner: Planner) -> TrainPlan:
     judges, memory = plan_judges(job, plan.memory_bytes, planner.machines, planner.judges)
     if not judges:
         return plan
-    return replace(plan, model=ModelFacts(plan.model, judges=judges), memory_bytes=memory)
+    return replace(plan, model=replace(plan.model, judges=judges), memory_bytes=memory)
 
 
 def _add_recomputation(plan: TrainPlan, job: TrainJob, planner: Planner, placement: Placement) -> TrainPlan:
@@ -608,9 +614,9 @@ def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraini
         rows_per_step=plan.rows_per_step,
         balances_load=bool(plan.model.router_aux_loss_coef),
     )
-    data = DataFacts(plan.data)
+    data = plan.data
     if choice.sharing:
-        data["prefix_sharing"] = asdict(choice.sharing)
+        data = replace(data, prefix_sharing=asdict(choice.sharing))
     reason = f"sharing {'on' if choice.sharing else 'off'}: {choice.reason}"
 
     # With no supervised token and no length, the count leaves out the output head and the attention scores.
@@ -628,7 +634,7 @@ def _add_prefix_sharing(plan: TrainPlan, job: TrainJob, prepared: PreparedTraini
         plan,
         data=data,
         reasons={**plan.reasons, "prefix_sharing": reason},
-        flops=Flops(plan.flops, step=step_flops, eval=eval_flops, total=total_flops),
+        flops=replace(plan.flops, step=step_flops, eval=eval_flops, total=total_flops),
     )
 
 
@@ -646,7 +652,7 @@ def _add_scaling(plan: TrainPlan, job: TrainJob, planner: Planner, placement: Pl
     )
     return replace(
         plan,
-        model=ModelFacts(plan.model, step=scaling.step),
+        model=replace(plan.model, step=scaling.step),
         reasons={**plan.reasons, **scaling.reasons},
         warnings=(*plan.warnings, *scaling.warnings),
     )
@@ -655,12 +661,13 @@ def _add_scaling(plan: TrainPlan, job: TrainJob, planner: Planner, placement: Pl
 def _describe_data(job: TrainJob, prepared: PreparedTraining) -> DataFacts:
     """The plan's `data`."""
     data = summarize_data(prepared, max_length=job.data.max_length)
-    data["joined"] = job.method.concat_mode
-    data.findings["unused_columns"] = find_unused_columns(job, data.findings)
+    findings = dict(prepared.examples.findings)
+    findings["unused_columns"] = find_unused_columns(job, findings)
+    data = replace(data, joined=job.method.concat_mode, findings=findings)
     if labels := summarize_labels(job, prepared.examples):
-        data["labels"] = labels
+        data = replace(data, labels=labels)
     if prepared.examples.eval and not data.sample:
-        data["seen"] = count_seen(job, prepared)
+        data = replace(data, seen=count_seen(job, prepared))
     return data
 
 

@@ -62,7 +62,7 @@ def difference(place: Place, attention: str) -> float:
             f"train.prefix_sharing={'on' if way == 'shared' else 'off'}",
         ]
         told += ["data.max_length=200", f"data.packing={str(packing).lower()}", "train.max_grad_norm=1e9"]
-        count = make_plan(place.job(name, data, *told)).data["rows"]  # several sequences, all in one micro-batch
+        count = make_plan(place.job(name, data, *told)).data.rows  # several sequences, all in one micro-batch
         result = place.train_here(place.job(name, data, *told, f"train.per_device_train_batch_size={count}"))
         assert 1 < plan_of(result)["data"]["rows"] < len(rows) or not packing, "the rows are not packed"
         assert attention in ("auto", plan_of(result)["attention"]), plan_of(result)["reasons"]["attention"]

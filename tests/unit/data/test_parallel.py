@@ -195,8 +195,8 @@ def test_check_samples_until_the_data_is_cached(tmp_path, tiny_model, monkeypatc
     exact = make_plan(job)
     with sampling.sample_large_data():
         assert make_plan(job).data == exact.data
-    assert sampled.run_key == sampled.data["digest"] == "unknown" and "sample" not in exact.data
-    assert "of 1200 rows" in sampled.lines()[0] and exact.data["row_counts"]["read"] == 1200
-    assert sampled.data["row_counts"]["read"] <= 300
+    assert sampled.run_key == sampled.data.digest == "unknown" and exact.data.sample is None
+    assert "of 1200 rows" in sampled.lines()[0] and exact.data.row_counts["read"] == 1200
+    assert sampled.data.row_counts["read"] <= 300
     assert sampled.steps == pytest.approx(exact.steps, rel=0.15)
-    assert sampled.data["train_tokens"] == pytest.approx(exact.data["train_tokens"], rel=0.15)
+    assert sampled.data.train_tokens == pytest.approx(exact.data.train_tokens, rel=0.15)

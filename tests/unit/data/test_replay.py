@@ -37,11 +37,9 @@ def test_replay_has_its_fraction_and_leaves_the_other_data_alone(make_job, rows,
     fraction = sum(example.num_supervised for example in added) / mixed.train.examples.supervised.sum()
     assert fraction == pytest.approx(0.3, abs=0.03)
     plan = make_plan(job, mixed)
-    assert plan.data["rows"] == count + len(added) and not any("EOS" in line for line in plan.warnings)
-    assert plan.data["mixture"][job.data.replay.source] == sum(map(len, added))
-    assert (
-        f"{len(added)} examples per epoch" in plan.data["formats"][-1] and f"{fraction:.1%}" in plan.data["formats"][-1]
-    )
+    assert plan.data.rows == count + len(added) and not any("EOS" in line for line in plan.warnings)
+    assert plan.data.mixture[job.data.replay.source] == sum(map(len, added))
+    assert f"{len(added)} examples per epoch" in plan.data.formats[-1] and f"{fraction:.1%}" in plan.data.formats[-1]
 
 
 def test_the_digest_follows_the_sample(make_job):

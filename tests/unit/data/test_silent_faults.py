@@ -106,5 +106,5 @@ def test_template_and_tokenizer_are_part_of_the_run_key(file, tiny_model, tiny_d
     else:
         path.write_text(CHATML.replace("<|im_start|>", "<|im_start|>!"))
     after = make_plan(job)
-    assert after.model["digest"] == before.model["digest"], "the weights are the same"
+    assert after.model.digest == before.model.digest, "the weights are the same"
     assert after.run_key != before.run_key

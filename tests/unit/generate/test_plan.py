@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, LmrayError
-from lmray.generate.plan import GeneratePlan, check_can_start, make_plan, output_folder, prepare_generation
+from lmray.generate.plan import check_can_start, make_plan, output_folder, prepare_generation
 from lmray.generate.program import generate_in_process
 from lmray.generate.worker import GenerateWorker
 from lmray.models.loading.source import find_model
@@ -38,14 +38,13 @@ def test_plan_lists_versions_and_counts(job, artifacts):
     one = job(adapter="helper@staging")
     plan = make_plan(one, prepare_generation(one))
     version = artifacts.find("helper@staging")
-    assert plan.adapters == {"helper@staging": {"name": version.ref, "digest": version.id}}
-    assert (plan.data["rows"], plan.num_shards) == (10, 3)
+    assert plan.to_json()["adapters"] == {"helper@staging": {"name": version.ref, "digest": version.id}}
+    assert (plan.data.rows, plan.num_shards) == (10, 3)
     text = "\n".join(plan.lines())
     assert version.ref in text and "10 in 3 shard(s) of 4" in text
     assert json.loads(json.dumps(plan.to_json())) == plan.to_json()
     assert list(plan.to_json()["data"]) == ["digest", "rows", "formats"]  # no default is stored
-    for restored in (GeneratePlan(**plan.to_json()), pickle.loads(pickle.dumps(plan))):
-        assert restored == plan and restored.lines() == plan.lines()
+    assert pickle.loads(pickle.dumps(plan)) == plan
 
 
 OPENAI = {"name": "openai", "url": "http://x", "model": "m", "max_length": 128}

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
 import pytest
 
 from lmray.context import Result
@@ -29,7 +27,7 @@ def finish(sweep, *, data=None, model=None) -> None:
     open_trial(run, {RATE: 4e-3})
     write_json(run / "result.json", Result("succeeded", str(run), metrics={"eval.loss": 1.0}).to_json())
 
-    plan = asdict(make_plan(sweep.job))
+    plan = make_plan(sweep.job).to_json()
     write_json(run / "plan.json", {"data": plan["data"] | (data or {}), "model": plan["model"] | (model or {})})
 
 

@@ -69,7 +69,7 @@ def test_job_fits_the_gpus_that_it_requests(path, model, tmp_path):
     data = [{"source": str(write_jsonl(tmp_path / "rows.jsonl", rows))}]
     changed = job.changed({"model.source": str(model), "data.train": data, "data.eval.by": "topic"})
     plan = make_plan(changed, machines=(NODE,))
-    assert plan.model["parameters"] > 7e9 and plan.model["trainable_parameters"] < 2e8
+    assert plan.model.parameters > 7e9 and plan.model.trainable_parameters < 2e8
     assert (plan.dtype, plan.device) == ("bfloat16", "cuda") and plan.samples > 1
     assert 15 * GIB < plan.memory_bytes["total"] < 72 * GIB
 

@@ -104,8 +104,8 @@ def check(job, machines):
 def test_a_training_config_fits_its_hardware(load, name, nodes, gpus, parameters, sharding):
     job = load(f"train/{name}")
     found = check(job, make_nodes(job.resources.accelerator_type, gpus=gpus, nodes=nodes))
-    plan, added = found.plan, found.plan.model["trainable_parameters"] * (job.artifact_kind == "adapter")
-    assert plan.model["parameters"] - added == parameters and plan.data["tokens_max"] > 4000
+    plan, added = found.plan, found.plan.model.trainable_parameters * (job.artifact_kind == "adapter")
+    assert plan.model.parameters - added == parameters and plan.data.tokens_max > 4000
     assert (plan.dtype, plan.sharding["name"], found.warnings) == ("bfloat16", sharding, ())
     assert found.max_micro_batch >= job.train.per_device_train_batch_size
     assert plan.disk_bytes["download"] == 2 * parameters

@@ -70,7 +70,7 @@ def test_replayed_steps_are_flagged_and_every_sample_counts_once(killed):
     assert {event["world_size"] for event in events} == {1}
     ends = [event["train.samples"] for event in events]
     assert ends == list(range(4, 33, 4))
-    stream, place = ShuffleSampler(read_record(run_folder(job)).plan.data["rows"], job.train.seed), 0
+    stream, place = ShuffleSampler(read_record(run_folder(job)).plan.data.rows, job.train.seed), 0
     for event in events:
         took = fed[event["attempt"], place]
         assert took == stream.get_indices(place, event["train.samples"]), event

@@ -23,7 +23,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 def test_plan_counts_optimizer_memory_and_rejects_unsupported_optimizers(job):
-    trained = make_plan(job()).model["trainable_parameters"]
+    trained = make_plan(job()).model.trainable_parameters
     sizes = {
         name: make_plan(job(train__optim=name)).memory_bytes["optimizer"] for name in ("adamw_torch", "sgd", "muon")
     }

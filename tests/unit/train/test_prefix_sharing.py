@@ -78,7 +78,7 @@ def describe(job) -> str:
 
 def test_plan_says_what_sharing_saves_or_that_it_does_not_pay(job):
     shared, unshared = make_plan(job()), make_plan(job(train__prefix_sharing="off"))
-    assert shared.run_key == unshared.run_key and shared.flops["total"] < 0.8 * unshared.flops["total"]
+    assert shared.run_key == unshared.run_key and shared.flops.total < 0.8 * unshared.flops.total
     assert "on: about 39% fewer tokens" in describe(job())
     assert "off: it would save less than 10%" in describe(job(prefix=""))
     assert "on: about 2% fewer tokens" in describe(job(prefix="", train__prefix_sharing=True))

@@ -44,7 +44,7 @@ def test_run_writes_its_folder_and_registers_its_artifact(job, tmp_path):
 
 
 def result_examples(job) -> int:
-    return make_plan(job).data["eval_examples"]
+    return make_plan(job).data.eval_examples
 
 
 def test_a_finished_run_is_not_run_again(job, tmp_path):
@@ -90,7 +90,7 @@ def test_plan_counts_the_trainable_parameters(job):
     assert plan.steps == 6 and plan.rows_per_step == 4 and plan.dtype == "float32"
     # four attention and three MLP matrices, two layers, rank 4: r * (in + out) each
     expected = 2 * 4 * ((32 + 32) + 2 * (32 + 16) + (32 + 32) + 3 * (32 + 64))
-    assert plan.model["trainable_parameters"] == expected
+    assert plan.model.trainable_parameters == expected
     assert json.loads(json.dumps(plan.to_json()))["run_key"] == plan.run_key
     assert "single" in run_text and "held out" in run_text
     head = plan.summary_lines()
@@ -254,7 +254,7 @@ def test_stop_during_the_evaluation_caches_finished_results(job, tmp_path, monke
 def test_epochs_and_evaluation_steps(job, tmp_path):
     one = job(train__max_steps=None, train__num_train_epochs=1.5, train__eval_steps=2)
     plan = make_plan(one)
-    rows = plan.data["rows"]
+    rows = plan.data.rows
     assert plan.samples == round(1.5 * rows) and plan.steps == -(-plan.samples // 4)
     run_here(one, tmp_path / "scratch")
     events = read_events(run_folder(one) / "events.jsonl")

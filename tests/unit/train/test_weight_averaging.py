@@ -79,7 +79,7 @@ def test_best_model_is_the_average_at_the_best_step(make, plain, tmp_path, monke
 
 def test_plan_counts_the_average_and_old_runs_keep_their_key(make):
     off, on = make_plan(make("off")), make_plan(make("on", train__weight_averaging={}))
-    size = 4 * on.model["trainable_parameters"]
+    size = 4 * on.model.trainable_parameters
     assert on.memory_bytes["averaged"] == on.disk_bytes["checkpoint"] - off.disk_bytes["checkpoint"] == size
     assert "averaged" not in off.memory_bytes and not any("averag" in name for name in off.fields)
     assert on.run_key != off.run_key

@@ -33,7 +33,7 @@ def job(tiny_model, tiny_data, tmp_path):
 def test_plan_counts_gradients_and_optimizer_state_of_all_weights(job, tiny_model):
     plan = make_plan(job())
     count = sum(one.numel() for one in load_model(tiny_model, "float32").parameters())
-    assert plan.model["parameters"] == plan.model["trainable_parameters"] == count
+    assert plan.model.parameters == plan.model.trainable_parameters == count
     memory = plan.memory_bytes
     assert (memory["weights"], memory["gradients"], memory["optimizer"]) == (4 * count, 4 * count, 8 * count)
     assert plan.kernels == "plain" and "own weights are trained" in plan.reasons["kernels"]
@@ -43,14 +43,14 @@ def test_plan_counts_gradients_and_optimizer_state_of_all_weights(job, tiny_mode
 
 def test_trainable_weight_costs_50_percent_more_time(job):
     lora = make_plan(job(adapter={"name": "lora", "r": 1}))
-    assert 1.2 < make_plan(job()).flops["step"] / lora.flops["step"] < 1.5
+    assert 1.2 < make_plan(job()).flops.step / lora.flops.step < 1.5
 
 
 @pytest.mark.parametrize(("masters", "width"), [("auto", 4), ("never", 2)])
 def test_bfloat16_model_has_float32_master_weights_by_default(job, masters, width):
     one = job(adapter={"name": "full", "master_weights": masters}, model__dtype="bfloat16")
     plan = make_plan(one)
-    count = plan.model["parameters"]
+    count = plan.model.parameters
     memory = plan.memory_bytes
     assert (memory["weights"], memory["gradients"], memory["optimizer"]) == (
         width * count,

@@ -97,7 +97,7 @@ def test_plan_counts_the_trained_rank(tiny_model, tiny_data, tmp_path):
         )
         for init in (True, "pissa", "olora")
     ]
-    assert len({plan.model["trainable_parameters"] for plan in plans}) == 1
+    assert len({plan.model.trainable_parameters for plan in plans}) == 1
 
 
 @pytest.mark.parametrize("start", ["pissa_niter_4", "olora"])

@@ -73,5 +73,5 @@ def test_run_changes_and_plans_for_trainable_weights_only(tiny_model, tiny_data,
     changed = {name for name in before if not torch.equal(before[name], after[name])}
     assert changed == {name for name in before if name.startswith("model.layers.1.")}
     count = sum(before[name].numel() for name in changed)
-    assert plan.model["trainable_parameters"] == count and plan.memory_bytes["optimizer"] == 8 * count
-    assert plan.memory_bytes["weights"] == 4 * plan.model["parameters"]
+    assert plan.model.trainable_parameters == count and plan.memory_bytes["optimizer"] == 8 * count
+    assert plan.memory_bytes["weights"] == 4 * plan.model.parameters

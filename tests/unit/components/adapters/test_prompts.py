@@ -61,7 +61,7 @@ def test_plan_counts_the_virtual_tokens(job):
     wider = make_plan(job(adapter__num_virtual_tokens=40))
     assert wider.memory_bytes["activations"] > plan.memory_bytes["activations"]
     assert plan.reasons["kernels"] == "an adapter other than LoRA"
-    assert plan.model["trainable_parameters"] in (4 * 32, 4 * 2 * 2 * 16)
+    assert plan.model.trainable_parameters in (4 * 32, 4 * 2 * 2 * 16)
 
 
 def test_loss_decreases_and_matches_peft(job, tmp_path, tiny_model):

@@ -63,7 +63,7 @@ def test_result_is_a_smaller_model_that_transformers_loads(job, tmp_path):
     assert result.metrics["model.parameters"] == model.num_parameters() < base.num_parameters()
     assert base.num_parameters() - model.num_parameters() == record["prunable"]["before"] - record["prunable"]["after"]
     assert 0.5 < record["remaining"] <= record["asked"] == 0.6
-    assert record["parent"]["digest"] == make_plan(one).model["digest"]
+    assert record["parent"]["digest"] == make_plan(one).model.digest
     assert len(set(map(len, record["kept"]["channels"]))) == 1, "uniform"
     # The masked and the pruned model have the same held-out loss; the base model has another.
     assert result.metrics["eval.loss"] == pytest.approx(curve(one, "eval.loss")[-1], abs=1e-4)
@@ -322,8 +322,8 @@ def test_gradient_checkpointing_gives_the_same_losses(job, tmp_path):
 def test_plan_counts_the_cost_of_the_search(job):
     plain = make_plan(job(method="sft")).flops
     pruned, taught = make_plan(job()).flops, make_plan(job(method__distill=0.5)).flops
-    assert pruned["total"] / pruned["step"] == pytest.approx(plain["total"] / plain["step"] + 5, rel=0.05)
-    assert taught["total"] > 1.4 * pruned["total"]
+    assert pruned.total / pruned.step == pytest.approx(plain.total / plain.step + 5, rel=0.05)
+    assert taught.total > 1.4 * pruned.total
 
 
 def test_distillation_changes_the_losses_but_not_the_kind_of_model(job, tmp_path):

@@ -39,7 +39,7 @@ def test_the_fewest_rows_that_hold_the_tokens_are_taken(job, no_minimum):
         prepared = prepare_training(one)
         plan = make_plan(one, prepared)
         width = compute_shape(one, prepared, plan.steps, dtype=plan.dtype, attention=None).intermediate
-        rows = select_calibration_rows(prepared.sequences, one, plan.model.get("calibration_rows", 0))
+        rows = select_calibration_rows(prepared.sequences, one, plan.model.calibration_rows)
         lengths = prepared.sequences.lengths[rows].tolist()
         assert sum(lengths[:-1]) < width <= sum(lengths)
         assert f"calibrated on {sum(lengths)} tokens in {len(rows)} training sequences" in plan.lines()
@@ -67,13 +67,13 @@ def test_open_rows_stay_open(job, name, no_minimum):
     assert "calibration_rows" not in dump(left_open.changed({"method.remaining": 0.7}))["method"]
     open_plan = make_plan(left_open)
     fixed_plan = make_plan(fixed)
-    assert open_plan.model.get("calibration_rows", 32) < fixed_plan.model.get("calibration_rows", 0) == 32
+    assert open_plan.model.calibration_rows < fixed_plan.model.calibration_rows == 32
 
 
 def test_long_rows_are_still_several(job, no_minimum, monkeypatch):
     monkeypatch.setattr(calibration, "MIN_ROWS", 8)
     monkeypatch.setattr(calibration, "TOKENS_PER_INPUT", 0)
-    assert make_plan(job(method=PRUNE)).model.get("calibration_rows") == 8
+    assert make_plan(job(method=PRUNE)).model.calibration_rows == 8
 
 
 def test_a_run_refuses_other_rows_than_it_has_counted(job, no_minimum):
@@ -84,7 +84,7 @@ def test_a_run_refuses_other_rows_than_it_has_counted(job, no_minimum):
     assert load_stored_plan(left_open, prepared, folder)
     with pytest.raises(ConfigError, match="calibration_rows: None -> 32"):
         load_stored_plan(job(method=PRUNE | {"calibration_rows": 32}), prepared, folder)
-    counted = make_plan(left_open, prepared).model.get("calibration_rows")
+    counted = make_plan(left_open, prepared).model.calibration_rows
     assert load_stored_plan(job(method=PRUNE | {"calibration_rows": counted}), prepared, folder)
 
 

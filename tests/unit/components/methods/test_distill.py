@@ -180,7 +180,7 @@ def test_an_adapter_artifact_is_a_teacher(job, teacher, tmp_path):
     tuned = job("tuned", method="sft", model__source=str(teacher), output={"artifact": "tuned"}, train__max_steps=2)
     ref = run_here(tuned, tmp_path / "scratch").artifact
     one = job(method__teacher__source="artifact:tuned")
-    assert make_plan(one).model["teacher"]["source"] == f"artifact:{ref}"
+    assert make_plan(one).model.teacher["source"] == f"artifact:{ref}"
     prepared: Any = prepare_training(one)
     check_step(one, tmp_path, prepared.teacher.model.folder, DistillationLoss(0.5, 0.5), kernels="fused")
 
@@ -217,11 +217,11 @@ def test_the_plan_counts_the_teacher(job, teacher):
     methods = {"method": "sft"}, {}, {"method__top_k": 5}, {"method": {"name": "sft", "kl_to_base": 1}}
     plain, full, cached, held = (make_plan(job(train__max_steps=40, **changes)) for changes in methods)
     assert [name for name in plain.fields if name.startswith("method.")] == ["method.name"], "stored run keys hold"
-    assert held.run_key != plain.run_key and held.flops["total"] > 1.4 * plain.flops["total"]
+    assert held.run_key != plain.run_key and held.flops.total > 1.4 * plain.flops.total
     assert full.memory_bytes["teacher"] == read_shape(teacher).weights_bytes and "teacher" not in held.memory_bytes
-    per_step, epoch = full.flops["step"] - plain.flops["step"], plain.data["rows"] / 4
-    assert full.flops["total"] - plain.flops["total"] == pytest.approx(40 * per_step) and per_step > 0
-    assert cached.flops["total"] - plain.flops["total"] == pytest.approx(epoch * per_step)
+    per_step, epoch = full.flops.step - plain.flops.step, plain.data.rows / 4
+    assert full.flops.total - plain.flops.total == pytest.approx(40 * per_step) and per_step > 0
+    assert cached.flops.total - plain.flops.total == pytest.approx(epoch * per_step)
     assert any(line.startswith(f"teacher    {teacher}") and "top 5" in line for line in cached.lines())
     sharded = make_plan(job(sharding="fsdp2", resources__workers=2))
     assert sharded.memory_bytes["teacher"] == full.memory_bytes["teacher"]

@@ -122,14 +122,14 @@ def test_plan_reports_the_token_share_of_each_source(job, corpus, tmp_path, weig
     plan, ready = make_plan(one), prepare_training(one)
     texts = sum(len(tokens) for tokens in ready.train.examples if ".jsonl" not in tokens.where)
     chats = sum(len(tokens) for tokens in ready.train.examples if ".jsonl" in tokens.where)
-    assert plan.data["mixture"] == {str(corpus): texts, str(chat): chats}
+    assert plan.data.mixture == {str(corpus): texts, str(chat): chats}
     every = (
         sum(len(tokens) for tokens in prepare_training(job(mixed(chat), data__eval=None)).train.examples) - texts / 2
     )
     assert chats / every == pytest.approx(weight, rel=0.1)
     (line,) = [line for line in plan.lines() if line.startswith("mixture")]
     assert f"{chat} {chats / (chats + texts):.1%} of the tokens" in line
-    assert plan.data["rows"] == math.ceil((texts + chats - 1) / 63) - left_out(ready)
+    assert plan.data.rows == math.ceil((texts + chats - 1) / 63) - left_out(ready)
 
 
 def left_out(ready) -> int:
@@ -150,8 +150,8 @@ def test_source_can_put_the_loss_on_whole_conversations(job, tmp_path):
 def test_plan_describes_the_corpus(job):
     plan = make_plan(job())
     lines = "\n".join(plan.lines())
-    assert f"sequences  {plan.data['rows']} of 64 tokens" in lines and "with cross-document attention" in lines
-    assert plan.data["train_tokens"] <= plan.data["rows"] * 64
+    assert f"sequences  {plan.data.rows} of 64 tokens" in lines and "with cross-document attention" in lines
+    assert plan.data.train_tokens <= plan.data.rows * 64
     assert plan.warnings == () and "100% of examples" in lines and "0 over 64 tokens dropped" in lines
     apart = make_plan(job(method={"name": "pretrain", "cross_document_attention": False}))
     assert "without cross-document attention" in "\n".join(apart.lines()) and apart.run_key != plan.run_key

@@ -144,7 +144,7 @@ def test_the_teacher_is_in_the_plan_and_only_then_in_the_run_key(job, teacher, m
     plain, taught = (make_plan(job(method={**method, "teacher": one})) for one in (None, {"source": str(teacher)}))
     assert not any("teacher" in name for name in plain.fields) and "teacher" not in plain.memory_bytes
     assert taught.fields["method.teacher.digest"] and taught.memory_bytes["teacher"] > 0
-    assert taught.flops["total"] > plain.flops["total"] and "teacher" in taught.reasons["loss"]
+    assert taught.flops.total > plain.flops.total and "teacher" in taught.reasons["loss"]
 
 
 def test_the_plan_describes_the_pruning_and_names_ignored_settings(job):

@@ -51,7 +51,7 @@ def test_plan_train_and_load_on_three_nodes(url, bucket, tiny_model, tiny_data, 
     job = tiny_job(url, f"{bucket}/rows.jsonl", bucket, **changes)
     head = node("head")
     plan = TrainPreamble(job).make_plan(job)
-    assert plan.data["digest"] == local_plan.data["digest"]
+    assert plan.data.digest == local_plan.data.digest
     assert ("has no SHA256SUMS" in str(plan.warnings)) != is_registered
     assert "SHA256SUMS" not in str(local_plan.warnings)
 

@@ -72,7 +72,7 @@ def list_shards(folder):
 def test_plan_downloads_no_weights_and_run_hashes_none(hub, sharded, hashed, digest, tmp_path):
     job = tiny_job(Path(REPO), write_jsonl(tmp_path / "rows.jsonl", tiny_rows()), tmp_path, train__max_steps=1)
     plan = make_plan(job)
-    assert hub.downloads == [] and plan.model["digest"] == digest
+    assert hub.downloads == [] and plan.model.digest == digest
     assert run_here(job, tmp_path / "scratch").status == "succeeded"
     assert sorted(hub.downloads) == list_shards(sharded) and hashed == []
     assert make_plan(job).run_key == plan.run_key and hashed == []

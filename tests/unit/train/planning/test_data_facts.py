@@ -24,14 +24,14 @@ def test_lengths_are_nearest_rank_percentiles(prepared):
     many = [TokenizedExample(tuple(range(n)), (IGNORED,) * (n - 1) + (2,)) for n in range(2, 102)]
     facts = summarize_data(with_examples(prepared, many), max_length=256)
     names = ("tokens_median", "tokens_p90", "tokens_p95", "tokens_p99", "tokens_max")
-    assert [facts[name] for name in names] == [51, 91, 96, 100, 101]
-    assert facts["supervised_tokens"] == 100
+    assert [getattr(facts, name) for name in names] == [51, 91, 96, 100, 101]
+    assert facts.supervised_tokens == 100
 
 
 def test_clean_data_has_no_warnings(prepared):
     facts = summarize_data(prepared, max_length=256)
-    assert facts["stop"] == {"token": "<|im_end|>", "id": 2, "examples": facts["train_examples"], "share": 1.0}
-    assert facts["bos"]["examples"] == facts["train_examples"] and facts["bos"]["doubled"] == 0
+    assert facts.stop == {"token": "<|im_end|>", "id": 2, "examples": facts.train_examples, "share": 1.0}
+    assert facts.bos["examples"] == facts.train_examples and facts.bos["doubled"] == 0
     assert find_data_warnings(facts) == []
 
 
@@ -59,7 +59,7 @@ def test_tokens_of_preference_data_are_counted_by_source(tiny_model, tmp_path, m
         job = job.changed({"data.train": [{"source": name} for name in names]})
         return summarize_data(prepare_training(job), max_length=256)
 
-    assert summarize(*sources)["mixture"] == {name: summarize(name)["train_tokens"] for name in sources}
+    assert summarize(*sources).mixture == {name: summarize(name).train_tokens for name in sources}
 
 
 def test_dropped_speaker_names_are_warned_about(tiny_model, tmp_path):

@@ -14,7 +14,6 @@ from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.callbacks.base import TrainerState
 from lmray.train.finished import TrainingRecord
-from lmray.train.planning.facts import ModelFacts
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import train
@@ -68,7 +67,7 @@ def test_a_run_resumes_with_the_settings_of_its_plan_and_keeps_its_curve(tiny_mo
     monkeypatch.setattr(evaluator, "generate_completions", observe_generation)
     plan = make_plan(fitted)
     settings = {CHECKPOINTING: True, "train.per_device_train_batch_size": 1, "evaluate.batch_size": 2}
-    plan = replace(plan, model=ModelFacts(plan.model, settings=settings))
+    plan = replace(plan, model=replace(plan.model, settings=settings))
     context = LocalContext(run_folder(fitted), scratch=tmp_path / "scratch")
     assert train(fitted, context, plan=plan).status == "succeeded"
 
@@ -81,7 +80,7 @@ def test_a_repeated_ending_takes_no_larger_micro_batch_than_its_plan(tiny_model,
     job = tiny_job(tiny_model, tiny_data, tmp_path, train__global_batch_size=4)
     prepared = prepare_training(job)
     plan = make_plan(job, prepared)
-    plan = replace(plan, model=ModelFacts(plan.model, settings={"train.per_device_train_batch_size": 2}))
+    plan = replace(plan, model=replace(plan.model, settings={"train.per_device_train_batch_size": 2}))
 
     state = TrainerState(plan.run_key, 6, 24, 0.0).to_json()
     record = TrainingRecord(state, 4, 1, 1, 1, peak_memory_bytes=(), warnings=())

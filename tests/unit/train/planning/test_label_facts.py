@@ -48,7 +48,7 @@ def test_answers_that_are_no_labels_are_still_held_out():
 
 def test_the_plan_counts_labels_and_names_the_gaps(job):
     plan = make_plan(job)
-    counts = {facts["label"]: (facts["train"], facts["eval"]) for facts in plan.data["labels"]}
+    counts = {facts["label"]: (facts["train"], facts["eval"]) for facts in plan.data.labels}
     assert counts == {"fine": (17, 2), "fraud": (1, 1), "odd": (1, 0)}
     assert "`odd`" in str(plan.warnings) and "`fraud`" not in str(plan.warnings)
     assert "rows.jsonl:1" in str(plan.warnings)  # it has no input, and is dropped

@@ -39,13 +39,13 @@ def test_the_load_balancing_loss_follows_the_router(plan):
     assert "router     frozen, no load-balancing loss" in lora.lines()
     assert any(line.startswith("experts    trained: 2 of 4") for line in lora.lines())
     assert "router     trained, load-balancing loss times 0.001" in full.lines()
-    assert plan("qwen3_moe", adapter="full", train__router_aux_loss_coef=0).model["router_aux_loss_coef"] == 0
+    assert plan("qwen3_moe", adapter="full", train__router_aux_loss_coef=0).model.router_aux_loss_coef == 0
 
 
 def test_a_run_that_started_without_the_load_balancing_loss_resumes_without_it(plan):
     stored = plan("qwen3_moe", adapter="full").to_json()
     del stored["model"]["router_aux_loss_coef"]
-    assert plan("qwen3_moe", adapter="full", previous=stored).model["router_aux_loss_coef"] == 0
+    assert plan("qwen3_moe", adapter="full", previous=stored).model.router_aux_loss_coef == 0
 
 
 def test_parts_that_will_not_change_are_named(plan):
@@ -95,11 +95,11 @@ def test_only_the_chosen_experts_cost_time(folders):
 def test_a_frozen_tower_is_planned_once_per_image_and_a_trained_one_at_every_use(plan, folders, tmp_path):
     same, different = (write_image_rows(tmp_path / f"{n}.jsonl", [[seed % n] for seed in range(8)]) for n in (1, 8))
     frozen = plan("idefics3", same)
-    once, _ = count_image_flops(read_shape(folders["idefics3"]), tokens=frozen.data["images"]["train_tokens"] / 8)
+    once, _ = count_image_flops(read_shape(folders["idefics3"]), tokens=frozen.data.images["train_tokens"] / 8)
     assert any(line.startswith("tower      frozen") for line in frozen.lines())
-    assert plan("idefics3", different).flops["total"] - frozen.flops["total"] == pytest.approx(7 * once)
+    assert plan("idefics3", different).flops.total - frozen.flops.total == pytest.approx(7 * once)
     trained = plan("idefics3", same, model__vision={"freeze_tower": False})
-    assert trained.flops["step"] - frozen.flops["step"] == pytest.approx(4 * 2 * once)
+    assert trained.flops.step - frozen.flops.step == pytest.approx(4 * 2 * once)
     assert trained.row_bytes > frozen.row_bytes
     with pytest.raises(ConfigError, match="images"):
         plan("idefics3", same, adapter="prompt_tuning")

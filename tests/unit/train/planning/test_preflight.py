@@ -39,9 +39,9 @@ def test_preflight_estimates(job):
     plan = make_plan(one)
     found = preflight(one, plan, (SMALL,), flops_per_s=1e9)
     assert found.max_micro_batch and found.max_micro_batch > 4 and not found.warnings
-    assert found.total_seconds[1] == pytest.approx(plan.flops["total"] / 1e9 / 0.5)
+    assert found.total_seconds[1] == pytest.approx(plan.flops.total / 1e9 / 0.5)
     assert found.cost == pytest.approx([one / 1000 for one in found.total_seconds])
-    assert plan.flops["total"] == pytest.approx(plan.steps * plan.flops["step"] + plan.flops["eval"])
+    assert plan.flops.total == pytest.approx(plan.steps * plan.flops.step + plan.flops.eval)
     assert preflight(job(), plan, (SMALL,), flops_per_s=1e9).cost is None
     quarter = preflight(job(resources={"cpus_per_worker": 1}), plan, (SMALL,), flops_per_s=1e9)
     assert quarter.total_seconds[1] == pytest.approx(4 * found.total_seconds[1])

@@ -64,7 +64,7 @@ def test_prompt_completion_data_uses_the_plain_template(base_model, tmp_path):
     assert ready.tokenizer.decode(tokens.labels[tokens.labels >= 0]) == " four<|endoftext|>"
     plan = make_plan(job, ready)
     assert any(line.startswith("template   plain (prompt, completion, EOS)") for line in plan.lines())
-    assert plan.model["chat_template"] == "plain" and "add_tokens" not in plan.model
+    assert plan.model.chat_template == "plain" and "add_tokens" not in plan.to_json()["model"]
 
 
 def test_tokens_outside_the_vocabulary_are_rejected(model, tmp_path):
