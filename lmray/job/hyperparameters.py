@@ -11,8 +11,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
-from lmray.components.methods.base import get_data_kind
-
 if TYPE_CHECKING:
     from lmray.data.question import Question
     from lmray.job.train import TrainJob
@@ -264,7 +262,7 @@ def _classify_method(job: TrainJob) -> MethodFamily:
         return "pooling"
     if job.trains_new_head:
         return "reward"
-    return "preference" if get_data_kind(job.method) in ("pairs", "unpaired") else "supervised"
+    return "preference" if job.method.data_kind in ("pairs", "unpaired") else "supervised"
 
 
 def _choose_epochs(workload: Workload, batch_size: int) -> tuple[float, str]:

@@ -20,7 +20,7 @@ from pydantic import (
 )
 
 from lmray.component_types import TASKS
-from lmray.components.methods.base import get_data_kind, list_validation_metrics
+from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
 from lmray.config.search import MAX_ENUMERATED, Pick, SchedulerConfig, SearchConfig, Space
 from lmray.errors import ConfigError, did_you_mean
@@ -143,7 +143,7 @@ class SweepJob(Job):
             return False
         sizes = tuple(self.job.data.train_fraction * fraction for fraction in CURVE_FRACTIONS)
         selects = self.job.output or self.constraints or self.stops_early or len(self.objectives) > 1
-        has_loss_task = self.job.method.is_generative and get_data_kind(self.job.method) != "prompts"
+        has_loss_task = self.job.method.is_generative and self.job.method.data_kind != "prompts"
         has_its_tasks = bool(self.job.evaluate.tasks) or not has_loss_task  # a curve adds that task where it can
         return self.space[FRACTION_KEY].choice == sizes and has_its_tasks and not selects
 

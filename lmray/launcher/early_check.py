@@ -286,14 +286,13 @@ def _check_rows(read: Callable[[int | None, bool], object]) -> None:
 
 
 def _read_training_rows(job: TrainJob, max_rows: int | None, takes_images: bool) -> None:
-    from lmray.components.methods.base import get_data_kind
     from lmray.data.examples import read_examples
     from lmray.data.retrieval import read_retrieval_examples
 
     if job.method.pooling:
         read_retrieval_examples(_limit_rows(job.data, max_rows), is_reranker=job.method.pooling == "rerank")
         return
-    kind = get_data_kind(job.method)
+    kind = job.method.data_kind
     read_examples(
         job.data,
         preferences=kind in ("pairs", "unpaired"),

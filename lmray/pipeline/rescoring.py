@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lmray.common.logs import get_logger
 from lmray.component_types import TASKS
-from lmray.components.methods.base import Method, get_data_kind
+from lmray.components.methods.base import Method
 from lmray.context import Result
 from lmray.errors import OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation
@@ -41,7 +41,7 @@ def can_score_again(job: Job, metric: str) -> bool:
 
     training = _get_training(job)
     has_own_references = type(training.method).has_reference is not Method.has_reference
-    if has_own_references and get_data_kind(training.method) != "answers":
+    if has_own_references and training.method.data_kind != "answers":
         return False  # an evaluation job does not know which answers a plug-in's method takes for good ones
     if any(task.reports(metric) or task.reports_share(metric) for task in training.evaluate.tasks):
         return True
@@ -72,7 +72,7 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
         target = Target(label="tuned", model=ARTIFACT_PREFIX + candidate)
 
     tasks = training.evaluate.tasks
-    data_kind = get_data_kind(training.method) if training.data.eval else "answers"
+    data_kind = training.method.data_kind if training.data.eval else "answers"
     if data_kind != "answers":  # the training has left out the tasks for which no row has a reference
         tasks = tuple(task for task in tasks if any(map(task.reports, version.metrics)))
     has_token_loss = training.has_token_loss or isinstance(job, FederateJob)

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from lmray.components.methods.base import get_data_kind
 from lmray.components.recipes.base import RecipeInput
 from lmray.components.recipes.document_qa import DocumentQa
 from lmray.config import Document, decode
@@ -230,7 +229,7 @@ def scaffold_embed_pipeline(inputs: PipelineInputs, *, model: str, teacher: str,
 def _check_method(inputs: PipelineInputs) -> None:
     """Raises ConfigError for a method that cannot train on the rows that a teacher writes."""
     method = find_method(inputs.overrides)
-    if get_data_kind(method) not in ("pairs", "unpaired"):
+    if method.data_kind not in ("pairs", "unpaired"):
         return
     flags = "`--unlabeled`" if inputs.unlabeled else "`--documents`"
     if inputs.unlabeled and inputs.documents:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Any
 
-from lmray.components.methods.base import get_data_kind, list_validation_metrics
+from lmray.components.methods.base import list_validation_metrics
 from lmray.components.tasks.base import Task
 from lmray.config import dump, dump_for_run_key
 from lmray.config.search import Space
@@ -95,7 +95,7 @@ def prepare_probes(job: TrainJob, points: Sequence[Mapping[str, Any]]) -> list[P
     by_inputs = dict[str, Probe]()
     for values in points:
         trial = make_probe_job(job, values)
-        inputs = repr([dump(trial.model), dump(trial.data), get_data_kind(trial.method), trial.method.pooling])
+        inputs = repr([dump(trial.model), dump(trial.data), trial.method.data_kind, trial.method.pooling])
         if inputs not in by_inputs:
             by_inputs[inputs] = _prepare_probe(values, trial)
         probes.append(replace(by_inputs[inputs], values=values, job=trial))

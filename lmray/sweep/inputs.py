@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from lmray.common.logs import get_logger
-from lmray.components.methods.base import get_data_kind
 from lmray.config import dump
 from lmray.data.mappings.decision import UNKNOWN_LABEL
 from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError, RunConflictError
@@ -53,7 +52,7 @@ def name_inputs(job: TrainJob) -> str:
     """A key made of all settings that the digests of model, data and teacher depend on. If two jobs have the same key,
     only a changed file can make their digests differ."""
     method = job.method
-    parts = [dump(job.model), dump(job.data), method.name, get_data_kind(method), method.teacher_config]
+    parts = [dump(job.model), dump(job.data), method.name, method.data_kind, method.teacher_config]
     if job.data.replay is not None:  # the size of the replay sample depends on the tokens that are trained on
         parts += [method.concat_mode, method.reserved_fraction]
         if method.reserved_fraction:  # the seed chooses the rows that are reserved
@@ -138,7 +137,7 @@ def check_same_references(sweep: SweepJob, folder: Path, trials: Sequence[Trial]
     wanted = {*sweep.objectives, *sweep.constraints}
     for trial in select_planned(sweep, folder, earlier):
         job = make_trial_job(sweep, trial.values, trial.id)
-        kind = get_data_kind(job.method)
+        kind = job.method.data_kind
         if kind not in ("unpaired", "prompts"):
             continue
 

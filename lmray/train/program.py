@@ -27,7 +27,6 @@ import yaml
 from lmray.common.redaction import redact_urls
 from lmray.components.adapters.lora import Lora
 from lmray.components.methods._pooling import PoolingMethod
-from lmray.components.methods.base import get_data_kind
 from lmray.components.trackers.base import TrackedRun
 from lmray.config import dump
 from lmray.context import Result, RunContext
@@ -509,7 +508,7 @@ def _make_built_in_callbacks(
         callbacks.append(source)
         if source.dispatcher is not None:
             callbacks.append(source.dispatcher)
-    if job.method.needs_reference and get_data_kind(job.method) in ("pairs", "unpaired"):
+    if job.method.needs_reference and job.method.data_kind in ("pairs", "unpaired"):
         callbacks.append(ReferenceCache(collator, source, num_rows=plan.data.rows, rows_per_step=plan.rows_per_step))
     if policy.method_callback is not None:
         callbacks.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))

@@ -19,7 +19,7 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.common.units import human_seconds
 from lmray.component_types import METHODS
-from lmray.components.methods.base import Method, get_data_kind
+from lmray.components.methods.base import Method
 from lmray.config import Component, Config, Document, decode, with_overrides
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, apply_overrides, fill_template, to_inline_yaml
@@ -293,9 +293,9 @@ def draft_data(
     notes += [f"template   {reason}" for reason in describe_remedy(section)]
     values: dict[str, Any] = draft.values | {"model": section}
     values["method"] = "sft" if examples.has_chats else "pretrain"
-    sides = ChosenRejected(examples.train) if get_data_kind(method) == "pairs" else None
+    sides = ChosenRejected(examples.train) if method.data_kind == "pairs" else None
     values |= choose_data_settings(examples, resolved, measured=sides)
-    if get_data_kind(method) in (
+    if method.data_kind in (
         "pairs",
         "unpaired",
     ):  # a sequence is one pair, and the method reports its own validation metrics
@@ -338,7 +338,7 @@ def read_draft(
         for one in make_data_spec(own.train, filters).train  # a column that selects the rows gets no other role
     ]
     candidates = [inspect_held_out(source, guesses, is_named=bool(eval)) for source in own.held_out]
-    has_preferences = get_data_kind(find_method(overrides)) in ("pairs", "unpaired")
+    has_preferences = find_method(overrides).data_kind in ("pairs", "unpaired")
     if has_preferences:
         guesses = list(map(_use_both_sides, guesses))
         candidates = list(map(_use_both_sides, candidates))

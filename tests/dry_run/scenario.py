@@ -14,7 +14,6 @@ from unittest import mock
 import torch
 
 import lmray
-from lmray.components.methods.base import get_data_kind
 from lmray.context import LocalContext
 from lmray.inference.engines._native.paged_core import PagedCore
 from lmray.inference.engines._native.slot_core import SlotCore
@@ -264,7 +263,7 @@ def _write_rows(folder: Path, job, low: int, high: int) -> Path:
     for number in range(max(20 if low > 10_000 else 160, min(2 * per_step * per_row, 800))):
         length = rng.randint(low, high) - TEMPLATE_TOKENS
         prompt, good, bad = ("".join(rng.choices("abcdefgh", k=int(length * part))) for part in (0.6, 0.4, 0.4))
-        row = {"chosen": good, "rejected": bad} if get_data_kind(job.method) == "pairs" else {"completion": good}
+        row = {"chosen": good, "rejected": bad} if job.method.data_kind == "pairs" else {"completion": good}
         if job.model.vision.processor_kwargs:
             (image := folder / f"{number}.png").write_bytes(make_image_bytes(number, (256, 256)))
             row["images"] = [str(image)]

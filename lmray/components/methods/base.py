@@ -441,11 +441,6 @@ def list_validation_metrics(method: Method) -> tuple[str, ...]:
     return tuple(dict.fromkeys((method.objective().metric_for_best, *method.validation_metrics)))
 
 
-def get_data_kind(method: Method) -> DataKind:
-    """The kind of data that `method` trains on."""
-    return method.data_kind
-
-
 def has_good_answer(kind: DataKind, example: Example) -> bool:
     """Whether the completion of an example of this `kind` is one that a model should give."""
     if kind in ("pairs", "unpaired"):  # both kinds are read alike, so either may hold labeled rows

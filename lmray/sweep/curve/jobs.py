@@ -7,7 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from lmray.component_types import TASKS
-from lmray.components.methods.base import get_data_kind, list_validation_metrics
+from lmray.components.methods.base import list_validation_metrics
 from lmray.components.tasks.base import Task
 from lmray.config import Document, decode, dump_written
 from lmray.errors import ConfigError, DataError, did_you_mean
@@ -83,7 +83,7 @@ def _lacks_example_values(sweep: SweepJob, metric: str) -> bool:
 def _select_tasks(job: TrainJob) -> list[Task]:
     """The job's tasks that score single examples, which a bootstrap needs; and the loss, which costs nothing."""
     tasks = [task for task in job.evaluate.tasks if task.needs != "model"]
-    has_loss = job.method.is_generative and get_data_kind(job.method) != "prompts"
+    has_loss = job.method.is_generative and job.method.data_kind != "prompts"
     if has_loss and all(task.name != "loss" for task in tasks):
         tasks.append(TASKS.load("loss")())
     return tasks

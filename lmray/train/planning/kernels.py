@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from lmray.components.methods.base import get_data_kind
 from lmray.components.sharding.base import Sharding
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
@@ -63,7 +62,7 @@ def _choose_on_gpu(
     needs_flex = support.traits is not None and support.traits.needs_flex
     isolates = job.method.concat_mode == "apart" or (job.data.packing and not job.method.concat_mode)
     needs_padding = job.micro_batch_size > 1 and not job.method.concat_mode
-    shares = job.train.prefix_sharing == "on" or get_data_kind(job.method) == "pairs"
+    shares = job.train.prefix_sharing == "on" or job.method.data_kind == "pairs"
     if not (needs_flex or isolates or needs_padding or shares):
         return None, f"{DEFAULT_REASON}; sequences need neither a mask nor padding"
     preferred, *others = (FLEX, FLASH) if needs_flex else (VARLEN, FLASH, FLEX)
@@ -149,7 +148,7 @@ def check_packing_support(job: TrainJob, support: PackingSupport) -> None:
     found = "the model's code does not pass the boundaries of packed examples to attention"
     if support.is_recurrent:
         found = "the model has recurrent layers, which carry state from one packed example into the next"
-    if get_data_kind(job.method) in ("pairs", "unpaired"):  # whatever `data.packing` says
+    if job.method.data_kind in ("pairs", "unpaired"):  # whatever `data.packing` says
         found = f"`{job.method.name}` packs two completions into each sequence, and {found}"
         allowed = "a method that reads one completion at a time, such as `sft` or `grpo`"
         hint = "use a `model.source` that supports packing: see the support matrix in docs/models.md"

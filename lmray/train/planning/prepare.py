@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from lmray.components.methods.atp import Atp
-from lmray.components.methods.base import DataKind, get_data_kind
+from lmray.components.methods.base import DataKind
 from lmray.components.rewards._episodes import check_environment_rewards
 from lmray.config import dump
 from lmray.data.base import Example
@@ -183,7 +183,7 @@ def _prepare(job: TrainJob) -> PreparedTraining:
     config = load_config(model.folder, trust_remote_code=trust_remote_code, rope_scaling=job.model.rope_scaling)
     _check_model(job, model, config)
 
-    data_kind = get_data_kind(job.method)
+    data_kind = job.method.data_kind
     examples = read_job_examples(job, takes_images=model.find_image_processor(trust_remote_code=trust_remote_code))
     references = select_references(job, examples.eval)
     scored = select_scored(job, examples.eval, references)
@@ -222,7 +222,7 @@ def _prepare(job: TrainJob) -> PreparedTraining:
 def _select_reference_sequences(job: TrainJob, prepared: PreparedTraining) -> PackedDataset:
     table = prepared.eval.examples
     has_reference = np.fromiter(map(job.method.has_reference, prepared.examples.eval), bool)
-    if get_data_kind(job.method) in ("pairs", "unpaired"):  # each row has two sides in the table
+    if job.method.data_kind in ("pairs", "unpaired"):  # each row has two sides in the table
         return select_chosen(table.filter(has_reference[table.sources // 2]))
     return make_unpacked(table.filter(has_reference[table.sources]))
 
@@ -379,7 +379,7 @@ def read_job_examples(job: TrainJob, *, takes_images: TakesImages = False) -> Da
     if job.method.pooling:
         return call_or_sample(partial(read_retrieval_examples, job.data, is_reranker=job.method.pooling == "rerank"))
 
-    kind = get_data_kind(job.method)
+    kind = job.method.data_kind
     read = partial(
         read_examples,
         job.data,
@@ -435,7 +435,7 @@ def _reserve_search_data(
 
 def _make_sequences(job: TrainJob, train: TokenizedData) -> PackedDataset | ChunkedDataset:
     """Arranges the examples of `train` in sequences: concatenated and chunked, packed, or one each."""
-    if get_data_kind(job.method) == "prompts":  # an online method samples completions for each prompt by itself
+    if job.method.data_kind == "prompts":  # an online method samples completions for each prompt by itself
         return make_unpacked(train.examples)
 
     max_length = job.data.max_length

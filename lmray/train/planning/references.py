@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from lmray.components.methods.base import get_data_kind
 from lmray.components.tasks.base import Task
 from lmray.data.base import Example
 from lmray.data.caching.examples import select_examples
@@ -45,7 +44,7 @@ def drop_unscorable_tasks(job: TrainJob, *, has_references: bool) -> TrainJob:
 
 
 def find_reference_warnings(job: TrainJob, *, has_references: bool) -> Iterator[str]:
-    missing = describe_reference(get_data_kind(job.method))
+    missing = describe_reference(job.method.data_kind)
     for task in list_unscorable_tasks(job, has_references=has_references):
         if task.needs == "loss" and job.quantize:  # `add_quantized_loss` adds it to any such job
             continue
@@ -53,4 +52,4 @@ def find_reference_warnings(job: TrainJob, *, has_references: bool) -> Iterator[
 
 
 def _needs_references(job: TrainJob, task: Task) -> bool:
-    return needs_references(get_data_kind(job.method), task)
+    return needs_references(job.method.data_kind, task)

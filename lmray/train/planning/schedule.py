@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from lmray.components.methods.base import get_data_kind
 from lmray.config.writer import to_inline_yaml
 from lmray.job import TrainArgs, TrainJob
 from lmray.job.hyperparameters import BATCH_SIZE, Workload, choose_settings, compute_rate_limit, knows_rate
@@ -91,7 +90,7 @@ def find_schedule_warnings(
 def describe_workload(job: TrainJob, data: DataFacts, num_parameters: int) -> Workload:
     """What the rule for hyperparameters needs to know of `job`, whose base model has `num_parameters`."""
     # A plan counts two examples for each preference row. The rule counts one, as it does for a chunk of plain text.
-    data_kind = get_data_kind(job.method)
+    data_kind = job.method.data_kind
     is_packed = job.data.packing and not data.joined and data_kind == "answers"
     workload = Workload(
         num_examples=data.train_examples if is_packed else data.rows,

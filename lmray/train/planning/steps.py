@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 
-from lmray.components.methods.base import get_data_kind
 from lmray.components.sharding.base import Sharding
 from lmray.components.sharding.fsdp2 import Fsdp2, check_separate_experts_supported
 from lmray.errors import ConfigError
@@ -85,7 +84,7 @@ def check_virtual_tokens(job: TrainJob) -> None:
         return
 
     found = f"the virtual tokens of `{job.adapter.name}` would precede only the first example of a packed sequence"
-    if get_data_kind(job.method) in ("pairs", "unpaired"):  # PEFT also drops the position ids that keep them apart
+    if job.method.data_kind in ("pairs", "unpaired"):  # PEFT also drops the position ids that keep them apart
         found = f"`{job.method.name}` packs two completions into each sequence, and {found}"
         raise ConfigError("adapter.name", found, hint="`adapter: {name: lora}`")
     if job.method.concat_mode == "apart":

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
-from lmray.components.methods.base import get_data_kind
 from lmray.config import dump
 from lmray.inference.episodes.args import EpisodeArgs
 from lmray.job import TrainJob
@@ -97,7 +96,7 @@ def make_row(job: TrainJob, index: int) -> Tree:
     prompt = f"{index} + 1?"
     right = f"It is {index + 1}."
     wrong = f"Not {index}."
-    kind = get_data_kind(job.method)
+    kind = job.method.data_kind
     if job.fits_head:
         return {"text": prompt, "label": index % 2 == 0}
     if job.method.pooling:
