@@ -17,10 +17,10 @@ from pathlib import Path
 
 from environments import peer_packages
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.cli.convert.program import convert_file
 from lmray.job import load
 from lmray.models.loading.source import find_model
+from lmray.programs import run_on_one_rank
 from lmray.testing.jobs import curve, write_jsonl
 from lmray.train.planning.prepare import prepare_training
 
@@ -72,7 +72,7 @@ def compare(config: Path) -> bool:
     Path("job.yaml").write_text(convert_file(str(config)).text)
     job = load("job.yaml", f"storage={Path.cwd() / 'store'}")
     rows = [[row.input_ids.tolist(), row.labels.tolist()[1:]] for row in prepare_training(job).train.examples]
-    run_in_process(job)
+    run_on_one_rank(job)
     is_same = sorted(rows) == sorted(theirs["rows"])
     loss = curve(job)[0]
     counts = [sum(label >= 0 for _, labels in side for label in labels) for side in (theirs["rows"], rows)]

@@ -28,7 +28,6 @@ import numpy as np
 import torch
 from machine import describe
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.cli.new import DEFAULT_MODEL
 from lmray.components.tasks.accuracy import Accuracy
 from lmray.components.tasks.base import ScoredExample
@@ -36,6 +35,7 @@ from lmray.components.tasks.decision import Decision
 from lmray.config import dump
 from lmray.evaluate.confidence import wilson_interval
 from lmray.job import ServeJob, TrainJob, load
+from lmray.programs import run_on_one_rank
 from lmray.serve.http.build import ModelReplicas
 from lmray.serve.prepare import prepare_models
 from lmray.serve.replica.live import LiveEngine
@@ -88,7 +88,7 @@ def train(arm: str, work: Path) -> None:
         fields["data"]["eval"] = {"sources": [fields["data"]["train"][0] | {"source": str(work / "validation.jsonl")}]}
         fields["evaluate"] = {"tasks": ["decision"], "base": False}
 
-    result = run_in_process(TrainJob.model_validate(fields))
+    result = run_on_one_rank(TrainJob.model_validate(fields))
     metrics = {name: round(value, 3) for name, value in result.metrics.items() if name.startswith(("eval.", "run."))}
     print(f"{arm}: {metrics}", flush=True)
 

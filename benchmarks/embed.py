@@ -35,9 +35,9 @@ from sentence_transformers import SentenceTransformer, SentenceTransformerTraine
 from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
 from transformers import TrainerCallback
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.cli.new import DEFAULT_EMBEDDER
 from lmray.job import TrainJob
+from lmray.programs import run_on_one_rank
 from lmray.testing.jobs import curve, write_jsonl
 from lmray.testing.listening import free_port
 
@@ -80,7 +80,7 @@ def train_ours(pairs: list[dict[str, str]], work: Path) -> float:
     tree = {"name": "speed", "storage": str(folder), "model": {"source": DEFAULT_EMBEDDER}, "method": "embed"}
     tree |= {"data": {"train": [{"source": str(write_jsonl(folder / "pairs.jsonl", pairs))}]}, "adapter": "full"}
     tree |= {"sharding": "single", "train": {"per_device_train_batch_size": BATCH_SIZE, "max_steps": STEPS}}
-    run_in_process(job := TrainJob.model_validate(tree | {"resources": {"cpus_per_worker": THREADS}}))
+    run_on_one_rank(job := TrainJob.model_validate(tree | {"resources": {"cpus_per_worker": THREADS}}))
     times = curve(job, "time")[:STEPS]
     return (STEPS - 1) * BATCH_SIZE / (times[-1] - times[0])
 

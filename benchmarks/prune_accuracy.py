@@ -30,12 +30,12 @@ from statistics import fmean, stdev
 
 from machine import describe
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.components.tasks.rouge import Rouge
 from lmray.data.base import Example
 from lmray.job import EvaluateJob, TrainJob
 from lmray.models.loading.load import load_config
 from lmray.models.loading.source import find_model
+from lmray.programs import run_on_one_rank
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.files import sha256_json, write_atomic, write_json
 from lmray.store.storage.store import run_folder
@@ -234,7 +234,7 @@ class Comparison:
 
         earlier_steps = self.measure("tune", 1.0).steps if ARMS[arm].starts_tuned else 0
         started = time.process_time()
-        metrics = run_in_process(job).metrics
+        metrics = run_on_one_rank(job).metrics
         own_steps = int(metrics["train.steps"])
         search_steps = 0
         if job.method.prunes:
@@ -308,7 +308,7 @@ class Comparison:
         source = str(run_folder(trained) / "model") if trained.method.prunes else f"artifact:{trained.name}"
         fields = self._make_shared_fields(f"test-{trained.name}", source) | self._make_banking77_fields("test")
         job = EvaluateJob.model_validate(fields | {"targets": [{"label": "model"}]})
-        run_in_process(job)
+        run_on_one_rank(job)
         lines = (run_folder(job) / "answers-model.jsonl").read_text(encoding="utf-8").splitlines()
         return [json.loads(line)["scores"]["accuracy"] for line in lines]
 

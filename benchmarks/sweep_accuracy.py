@@ -25,12 +25,12 @@ import yaml
 from decide import read_shuffled
 from machine import describe
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.cli.new import DEFAULT_MODEL
 from lmray.cli.output import format_table
 from lmray.config import dump
 from lmray.evaluate.metric_table import comparison_rows
 from lmray.job import EvaluateJob, SweepJob
+from lmray.programs import run_on_one_rank
 from lmray.store.metrics.events import read_events
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
@@ -183,7 +183,7 @@ def compare_winners(full: SweepJob, early: SweepJob, work: Path) -> None:
             "resources": full.job.resources,
         }
     )
-    details = run_in_process(job).details
+    details = run_on_one_rank(job).details
     print(f"\nOn {len((work / 'test.jsonl').read_bytes().splitlines())} test rows:")
     print(format_table(*comparison_rows(details)))
 

@@ -17,7 +17,6 @@ import yaml
 from peft import AutoPeftModelForCausalLM, PeftModel
 from transformers import AutoConfig, AutoModel, AutoModelForCausalLM, AutoModelForSequenceClassification
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.components.rewards.model import Model
 from lmray.data.question import PosedQuestion
 from lmray.errors import ArtifactError
@@ -41,6 +40,7 @@ from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_config, tiny_model_folder, tiny_tokenizer
 from lmray.train.planning.teacher import hash_teacher
 from tests.pooling_models import copy_with, save_model
+from tests.support.in_process import run_in_process
 
 pytestmark = pytest.mark.integration
 CASES = [

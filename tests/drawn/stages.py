@@ -20,7 +20,6 @@ import transformers
 from peft import PeftConfig, PeftModel
 from safetensors.torch import load_file, save_file
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import dump
 from lmray.context import Result
 from lmray.data.question import PosedQuestion
@@ -46,6 +45,7 @@ from tests.drawn.outputs import IMAGE, INPUTS_FILE, PROMPT, compute_outputs, enc
 from tests.drawn.running import make_variables, post, train
 from tests.pooling_models import load_theirs, read_head
 from tests.support.decisions import compute_probabilities
+from tests.support.in_process import run_in_process
 
 NAME = "tuned"
 EXPORTED = Path("exported")

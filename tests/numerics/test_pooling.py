@@ -10,7 +10,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.components.methods.embed import Embed
 from lmray.config import Document, dump
 from lmray.data.retrieval import read_retrieval_examples as split_by_row
@@ -23,6 +22,7 @@ from lmray.testing.jobs import curve, run_here
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
 from tests.pooling_models import WIDTH, load_theirs, make_job, make_rows, save_model
+from tests.support.in_process import run_in_process
 
 pytestmark = pytest.mark.integration
 KINDS = ("encoder", "decoder", "reranker")

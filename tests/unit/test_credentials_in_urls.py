@@ -13,7 +13,6 @@ from fastapi import HTTPException, Request
 from fastapi.responses import FileResponse
 from fastapi.testclient import TestClient
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.common.redaction import redact_urls
 from lmray.config import Document, dump
 from lmray.data.readers.downloads import download
@@ -30,6 +29,7 @@ from lmray.teams.console.routes import API, make_store_app
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import listening
 from lmray.train.reporting.report import write_report
+from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
 from tests.unit.federate.conftest import run as federate  # noqa: F401  a fixture
 from tests.unit.generate.teacher import Teacher, make_job, read_rows

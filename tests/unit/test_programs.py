@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.api.runner.kinds import JOB_KINDS
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
@@ -17,6 +16,7 @@ from lmray.job import EvaluateJob
 from lmray.programs import run_program
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
+from tests.support.in_process import run_in_process
 
 
 def test_import_loads_neither_torch_nor_ray():

@@ -21,7 +21,6 @@ import requests
 import yaml
 
 import lmray
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode, dump
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
@@ -43,6 +42,7 @@ from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.homes import make_home
 from tests.on_ray.local import TOKEN
+from tests.support.in_process import run_in_process
 
 pytestmark = pytest.mark.usefixtures("no_token_of_other_tests")
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 import lmray
-from lmray.api.runner.in_process import run_in_process
 from lmray.data.examples import read_examples
 from lmray.evaluate.baseline_report import format_next_run
 from lmray.evaluate.command import EvaluateCommand, make_job
@@ -26,6 +25,7 @@ from lmray.sweep.sampler import sample_next_values
 from lmray.sweep.step import advance_trial
 from lmray.testing.jobs import write_jsonl
 from tests.pooling_models import WORDS, add_head, save_model
+from tests.support.in_process import run_in_process
 from tests.unit.cli.test_new_model import SMALL, h100, publish  # noqa: F401  fixtures
 
 EMBEDDER = SMALL_EMBEDDER.source

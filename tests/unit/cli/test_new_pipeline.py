@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.context import LocalContext
 from lmray.data.provenance import make_provenance
 from lmray.data.retrieval import read_retrieval_examples
@@ -17,6 +16,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from tests.pooling_models import make_rows, save_model
+from tests.support.in_process import run_in_process
 
 DOCUMENTS = "my docs: #1"
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.cli.retraining import choose_next_name
 from lmray.config import dump
 from lmray.context import Result
@@ -19,6 +18,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.files import folder_digests, write_json
 from lmray.store.storage.store import open_store, run_folder
 from lmray.train.planning.plan import make_plan
+from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
 
 TEAMS = ("card", "payroll")

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.cli.summary import StoreAccess, format_summary
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext, Result
@@ -15,6 +14,7 @@ from lmray.job import PipelineJob, SweepJob
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
+from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
 
 pytestmark = pytest.mark.slow

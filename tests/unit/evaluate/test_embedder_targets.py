@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from lmray.api.runner.checks import check_evaluate
-from lmray.api.runner.in_process import run_in_process
 from lmray.errors import LmrayError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.completions import read_completions
@@ -19,6 +18,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import write_jsonl
 from tests.pooling_models import WORDS, add_head, load_theirs, save_model
+from tests.support.in_process import run_in_process
 
 TEAMS = ("billing", "cards", "other")
 MAPPING = "{name: decision, input: text, label: team, instructions: 'Which team?', choices: [billing, cards, other]}"

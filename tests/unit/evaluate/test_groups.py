@@ -8,7 +8,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.cli.summary import format_summary
 from lmray.components.tasks.accuracy import Accuracy
 from lmray.components.tasks.base import ScoredExample
@@ -24,6 +23,7 @@ from lmray.job import EvaluateJob
 from lmray.store.runs.layout import list_foreign_files
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.record import read_record
+from tests.support.in_process import run_in_process
 from tests.unit.teams.console.endpoints import make_workbook
 
 

@@ -10,7 +10,6 @@ from safetensors.torch import load_file, save_file
 from sklearn.metrics import cohen_kappa_score
 
 from lmray.api.runner.checks import check_evaluate, check_synthesize
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError
@@ -24,6 +23,7 @@ from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder
 from lmray.train.planning.plan import make_plan
 from lmray.train.reporting.report import write_report
+from tests.support.in_process import run_in_process
 from tests.unit.components.tasks.judge_server import judge, running_judge  # noqa: F401
 from tests.unit.generate.teacher import Teacher, make_job, read_rows
 

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.data.examples import read_examples
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
@@ -18,6 +17,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.fingerprints import get_fingerprints_key, read_trained_rows
 from lmray.store.storage.store import open_store
 from lmray.train.planning.plan import make_plan
+from tests.support.in_process import run_in_process
 
 
 @pytest.fixture

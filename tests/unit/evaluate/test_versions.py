@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.data.question import Question
 from lmray.data.tokenization.decisions import pose_question
 from lmray.evaluate.command import EvaluateCommand, make_job
@@ -13,6 +12,7 @@ from lmray.models.loading.source import find_model
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from tests.support.in_process import run_in_process
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.evaluate.confidence import wilson_interval
 from lmray.federate import outcome, site_worker
 from lmray.federate.jobs import make_site_job
@@ -21,6 +20,7 @@ from lmray.pipeline.rescoring import make_evaluation, read_scores, score_version
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import curve, run_here
+from tests.support.in_process import run_in_process
 
 
 def test_single_site_equals_plain_training_bitwise(make, run, tmp_path):

@@ -16,7 +16,6 @@ from PIL import Image
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.api.runner.checks import check_synthesize
-from lmray.api.runner.in_process import run_in_process
 from lmray.components.tasks.rouge import Rouge
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
@@ -34,6 +33,7 @@ from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_tokenizer
+from tests.support.in_process import run_in_process
 from tests.unit.generate.teacher import HANG, Teacher, list_pairs, make_job, read_rows
 from tests.unit.serve.protocol import test_tool_formats as tool_formats
 

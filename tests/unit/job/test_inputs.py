@@ -17,7 +17,6 @@ from typing import Any
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext, Result
 from lmray.errors import ConfigError, LmrayError
@@ -31,6 +30,7 @@ from lmray.store.runs.archive import is_run_conflict
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_generate_job, tiny_job, tiny_rows
 from lmray.testing.tiny import tiny_model_folder
+from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
 from tests.unit.federate.conftest import MACHINE, LocalSites
 

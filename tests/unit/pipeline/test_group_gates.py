@@ -5,7 +5,6 @@ import re
 import pytest
 
 from lmray.api.runner.checks import check_pipeline
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import dump
 from lmray.context import LocalContext, Result
 from lmray.errors import ConfigError
@@ -15,6 +14,7 @@ from lmray.pipeline.gates import check_gates
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
+from tests.support.in_process import run_in_process
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN, Fake
 
 GATE = "eval.exact_match >= production.eval.exact_match in every group"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import dump
 from lmray.context import LocalContext
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
+from tests.support.in_process import run_in_process
 
 
 def test_train_evaluate_promote_export_and_generate(tiny_model, tiny_data, tmp_path, make, capsys):

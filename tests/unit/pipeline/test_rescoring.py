@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.context import LocalContext, Result
 from lmray.evaluate import score_digests
 from lmray.job import TrainJob
@@ -17,6 +16,7 @@ from lmray.testing.jobs import write_jsonl
 from lmray.train.record import read_record
 from lmray.train.reporting.compare import RunComparison
 from tests.pooling_models import WORDS, save_model
+from tests.support.in_process import run_in_process
 from tests.unit.pipeline.conftest import PROMOTE, TRAIN
 
 

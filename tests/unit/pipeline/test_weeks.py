@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode, dump
 from lmray.config.decode import with_overrides
 from lmray.context import LocalContext
@@ -23,6 +22,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.artifacts.fingerprints import get_fingerprints_key
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
+from tests.support.in_process import run_in_process
 from tests.unit.pipeline.conftest import PROMOTE
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,6 @@ import yaml
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import dump
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import load
@@ -32,6 +31,7 @@ from lmray.testing.families import tiny_family_folder
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import CHATML, tiny_model_folder
 from lmray.train.planning.prepare import prepare_training
+from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
 
 

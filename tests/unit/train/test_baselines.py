@@ -6,7 +6,6 @@ import shlex
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config.reader import parse_value
 from lmray.evaluate.baseline_report import format_next_run
 from lmray.evaluate.command import EvaluateCommand, make_job
@@ -23,6 +22,7 @@ from lmray.models.spec import ModelSpec
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.baselines import choose_next_run, make_embedder_run
+from tests.support.in_process import run_in_process
 
 TEAMS = ("card", "loan", "payroll")
 MAPPING = {"name": "decision", "input": "ticket", "label": "team", "instructions": "Team?", "choices": TEAMS}

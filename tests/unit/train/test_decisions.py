@@ -11,7 +11,6 @@ import pytest
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.data.question import PosedQuestion, Question, get_fold
 from lmray.data.tokenization.decisions import pose_question
 from lmray.errors import DataError
@@ -27,6 +26,7 @@ from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
 from tests.support.decisions import compute_probabilities
+from tests.support.in_process import run_in_process
 from tests.support.serving import build_gateway_app, prepare_endpoint
 
 TEAMS = ("card arrival", "card lost", "payroll")

@@ -10,7 +10,6 @@ from fastapi import Response
 
 import lmray
 from lmray.api.runner.checks import check_evaluate, check_pipeline, check_synthesize
-from lmray.api.runner.in_process import run_in_process
 from lmray.cli.remote import Paths, Transfer, _place_files
 from lmray.config import Document, decode, dump
 from lmray.config.paths import list_paths
@@ -24,6 +23,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from tests.architecture.source import ROOT
+from tests.support.in_process import run_in_process
 from tests.unit.evaluate.hosted.provider_replies import select
 
 pytestmark = pytest.mark.integration

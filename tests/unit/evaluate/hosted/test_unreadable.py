@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from fastapi import Response
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode
 from lmray.errors import ConfigError, DataError
 from lmray.job import EvaluateJob
 from lmray.pipeline.gates import evaluate_gates
 from lmray.testing.jobs import write_jsonl
+from tests.support.in_process import run_in_process
 
 pytestmark = pytest.mark.integration
 CUT_OFF = {"message": {"content": "[1"}, "finish_reason": "length"}

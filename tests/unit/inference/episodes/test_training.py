@@ -9,7 +9,6 @@ from functools import wraps
 import pytest
 from safetensors.torch import load_file
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, RemoteError
@@ -24,6 +23,7 @@ from lmray.testing.jobs import curve, run_here
 from lmray.train.planning.plan import make_plan
 from lmray.train.rollouts import rows
 from tests.rollout_workers import LocalRolloutWorker
+from tests.support.in_process import run_in_process
 from tests.support.sweeps import SerialEngine
 from tests.unit.inference.episodes.drawers import make_job, save_warm_model
 from tests.unit.inference.episodes.environments import HERE, Drawers

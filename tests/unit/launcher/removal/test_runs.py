@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.errors import ArtifactError
 from lmray.launcher.removal.runs import check_archivable, check_export_archivable
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import tiny_job
+from tests.support.in_process import run_in_process
 from tests.unit.launcher.removal.test_references import add_job, add_model_run, register
 
 

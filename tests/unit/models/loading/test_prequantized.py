@@ -14,7 +14,6 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, BitsAndBytesConfig
 from transformers.quantizers import quantizer_mxfp4
 
-from lmray.api.runner.in_process import run_in_process
 from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.generate.plan import prepare_generation
@@ -27,6 +26,7 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
 from tests.gpu.mxfp4 import set_quantization, write_mxfp4_model
+from tests.support.in_process import run_in_process
 from tests.unit.inference.engines import vllm_command
 
 pytestmark = pytest.mark.integration

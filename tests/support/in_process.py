@@ -1,4 +1,4 @@
-"""The in-process runner: runs training, evaluation or batch inference without Ray or a supervisor."""
+"""Runs training, evaluation or batch inference without Ray or a supervisor."""
 
 from __future__ import annotations
 
