@@ -87,7 +87,7 @@ class TrainArgs(Config):
     gradient_checkpointing: Annotated[bool | None, OmitFromRunKey()] = None
     """Recompute the decoder layers' activations in the backward pass: less memory, about a third more time. Empty: on
     if the job does not fit its GPUs without it, or would have to be sharded."""
-    activation_offloading: bool = False
+    activation_offloading: Annotated[bool, OmitFromRunKey()] = False
     """With `gradient_checkpointing`, keep each layer's saved input in host memory instead of on the GPU. If neither is
     set, the plan turns on both when nothing else fits a GPU. Not part of the run key."""
     neftune_noise_alpha: Annotated[float, Field(gt=0.0)] | None = None

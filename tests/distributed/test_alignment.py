@@ -11,7 +11,7 @@ from lmray.train.planning.plan import make_plan
 from lmray.train.program import read_finished_result
 from tests.support.ranks import train_ranks
 
-OWN = {"rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_questions": 5, "num_generations": 4}
+OWN = {"rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_prompts": 5, "num_generations": 4}
 METHODS = {
     "dpo": "dpo",
     "reward": "reward",
@@ -107,7 +107,7 @@ def test_rank_0_validates_a_merged_result_alone(job, method, sharding):
 @pytest.mark.slow
 @pytest.mark.parametrize("sharding", ["ddp", {"name": "deepspeed", "stage": 2}], ids=["ddp", "deepspeed"])
 def test_rounds_of_equal_rewards_are_skipped_on_all_ranks(job, tmp_path, sharding):
-    settings = {"method__num_questions": 1, "method__num_generations": 2, "train__max_steps": 10}
+    settings = {"method__num_prompts": 1, "method__num_generations": 2, "train__max_steps": 10}
     settings["method__rewards"] = [{"name": "regex", "pattern": "[a-zA-Z]"}]
     alone = job("alone", "raft", 1, **settings)
     shared = job("shared", "raft", 2, sharding=sharding, **settings)

@@ -26,7 +26,7 @@ from tests.support.ranks import run_ranks
 
 pytestmark = pytest.mark.integration
 
-ONLINE = {"rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_questions": 4, "num_generations": 4}
+ONLINE = {"rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_prompts": 4, "num_generations": 4}
 CASES: dict[str, dict[str, Any]] = {
     "sft": {},
     "shared prefix": {"train__prefix_sharing": "on"},

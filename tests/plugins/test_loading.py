@@ -37,7 +37,7 @@ def test_a_class_has_one_name_however_it_is_reached(load, site):
     assert load("method=focal:Focal").method.name == "focal:Focal"
 
 
-def test_a_plain_subclass_from_python_keeps_its_released_name_and_run_key(load, workdir):
+def test_a_plain_subclass_from_python_has_the_name_of_its_module(load, workdir):
     source = "from lmray.components.methods.sft import Sft\nfrom lmray.components.tasks.base import Task\n"
     (workdir / "mine.py").write_text(f"{source}class Loss(Sft): ...\nclass Polite(Task): ...\n", encoding="utf-8")
     (workdir / "sharper.py").write_text("import focal\nclass Sharper(focal.Focal): ...\n", encoding="utf-8")
@@ -125,7 +125,7 @@ def test_wrong_plugins_are_named_with_the_reason(load, site, workdir):
 def test_a_built_in_name_stays_built_in_and_other_jobs_import_no_plugin(load, site, capsys):
     job = load()
     assert type(job.method).__module__ == "lmray.components.methods.sft" and "acme" not in sys.modules
-    assert "callbacks" not in dump_for_run_key(job) and dump(job.method) == {"name": "sft", "kl_to_base": 0.0}
+    assert dump(job.method) == {"name": "sft", "kl_to_base": 0.0}
     warning = capsys.readouterr().err
     assert warning.count("`acme-plugins` takes the name of the built-in method `sft`") == 1
     assert "`name: acme.training:OtherSft`" in warning

@@ -32,7 +32,7 @@ PLACEMENT_FIELDS = ("name", "storage", "sharding", "resources", "output", "repor
 """Job fields that do not affect the computation."""
 FAILURE_FIELDS = ("train.divergence_factor", "data.bad_rows")
 """Nested fields that only decide when a run fails; they may change on resume."""
-SPEED_FIELDS = ("train.prefix_sharing", "train.profile", "train.activation_offloading")
+SPEED_FIELDS = ("train.prefix_sharing", "train.profile")
 """Nested fields that only change or measure the speed or memory of a run; they may change too."""
 CHANGEABLE_PREFIXES = (EVALUATE_PREFIX, JUDGES_PREFIX, "train.save_steps", "train.eval_steps")
 """The plan's `fields` that a resumed run may change, as far as they leave its weights alone."""

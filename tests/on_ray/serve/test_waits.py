@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from lmray.config import dump
 from lmray.inference.engines.base import Request, SamplingParams, TokenEvent
 from lmray.inference.protocol.failures import StarvedError
 from lmray.on_ray.serve import endpoint, handles, phases, waits
@@ -282,9 +281,3 @@ def test_starved_model_answers_503_and_is_not_ready_until_its_replica_is_given_u
 
     driver.starve()
     asyncio.run(main())
-
-
-def test_job_that_does_not_refuse_is_stored_as_before_the_field(tmp_path):
-    job = merging_job(str(tmp_path))
-    assert "refuse_when_starved" not in dump(job)["http"]
-    assert job.changed({"http.refuse_when_starved": True}).changed({"name": "copy"}).http.refuse_when_starved

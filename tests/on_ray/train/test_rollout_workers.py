@@ -23,7 +23,7 @@ from lmray.testing.tiny import tiny_adapter_folder
 from lmray.train.rollouts.worker import RemoteEpisodeRequest
 from tests.unit.inference.episodes.environments import make_request
 
-METHOD = {"name": "grpo", "num_questions": 4, "num_generations": 4, "max_completion_length": 6}
+METHOD = {"name": "grpo", "num_prompts": 4, "num_generations": 4, "max_completion_length": 6}
 
 
 @pytest.fixture

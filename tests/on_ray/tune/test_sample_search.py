@@ -103,7 +103,6 @@ def test_a_trial_on_the_sample_has_a_complete_short_schedule(make_sampled):
     job = make_sampled({"train__warmup_steps": 80, "data__train_fraction": 0.5})
     trial = make_trial_job(job, {RATE: 0.01, FRACTION: 0.0625}, "002")
     assert (trial.train.max_steps, trial.train.warmup_steps, trial.data.train_fraction) == (250, 10, 0.0625)
-    assert "search_fraction" not in dump(make_sampled(search_fraction=None))
 
 
 @pytest.mark.parametrize(

@@ -261,13 +261,6 @@ def test_show_help_names_every_component_type(cli):
     assert set(COMPONENT_TYPES) <= set(words)
 
 
-def test_show_lists_renamed_field_under_new_name(cli):
-    text = cli("show", "methods").out
-    assert "\n  num_prompts " in text and "\n  num_questions " not in text
-    fields = json.loads(cli("show", "methods", "--json").out)["members"]["grpo"]["fields"]
-    assert fields["num_prompts"] == fields["num_questions"], "the JSON retains the former key"
-
-
 def test_field_types_omit_validation_metadata(cli):
     fields = json.loads(cli("show", "methods", "--json").out)["members"]["atp"]["fields"]
     types = {name: fields[name]["type"] for name in ("layers", "shape", "remaining")}

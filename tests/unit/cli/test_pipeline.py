@@ -9,7 +9,6 @@ import pytest
 import yaml
 
 from lmray.cli.run import format_result
-from lmray.config.tree import to_yaml_names
 from lmray.context import Result
 
 
@@ -37,7 +36,7 @@ def test_show_prints_graph_above_runnable_yaml(cli, pipeline_file):
     again.write_text(result.out, encoding="utf-8")
     stored = json.loads(cli("show", again, "--json").out)
     assert stored == json.loads(cli("show", pipeline_file, "--json").out)
-    assert to_yaml_names(stored) == yaml.safe_load(result.out)
+    assert stored == yaml.safe_load(result.out)
 
 
 def test_check_covers_independent_steps(cli, pipeline_file):

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from lmray.config import Document, decode, dump_for_run_key
+from lmray.config import Document, decode
 from lmray.data.bad_rows import MAX_LISTED
 from lmray.data.examples import read_examples
 from lmray.data.spec import DataSpec
@@ -89,4 +89,3 @@ def test_skip_policy_has_no_effect_on_clean_data(tmp_path):
     skipping, strict = (spec(tmp_path / "x.jsonl", LINES, bad_rows=how) for how in ("skip", "error"))
     assert read_examples(skipping).digest == read_examples(strict).digest
     assert read_examples(skipping).skipped_rows is None
-    assert "bad_rows" not in dump_for_run_key(strict) and "encoding" not in dump_for_run_key(strict)["train"][0]

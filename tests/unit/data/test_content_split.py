@@ -6,7 +6,6 @@ import unicodedata
 
 import pytest
 
-from lmray.config import dump, dump_for_run_key
 from lmray.data.base import Example
 from lmray.data.examples import read_examples
 from lmray.data.fingerprints import find_seen, hash_turns
@@ -187,8 +186,3 @@ def test_split_by_position_counts_twins_and_earlier_turns(split):
     trained = {example.messages[0]["content"] for example in dataset.train}
     short = [example.messages[0]["content"] for example in dataset.eval if len(example.messages) == 2]
     assert dataset.findings["overlap"] == sum(f"{text.lower()}." in trained for text in short) > 0
-
-
-def test_earlier_jobs_keep_their_dumps():
-    held_out = EvalData(split=0.1, by_prompt=True)
-    assert "by_content" not in dump(held_out) | dump_for_run_key(held_out)

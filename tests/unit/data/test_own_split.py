@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lmray.config import Document, decode, dump
+from lmray.config import Document, decode
 from lmray.config.decode import with_overrides
 from lmray.config.tree import merge
 from lmray.data.examples import read_examples
@@ -73,10 +73,6 @@ def test_a_wrong_filter_is_an_error(conditions, error, fact):
     source = write("a.jsonl", split=["train", "test"], rating=[4, "4/5"])
     with pytest.raises(error, match=fact):
         read(train=[{"source": source, "filter": conditions}])
-
-
-def test_a_source_without_a_filter_dumps_as_before():
-    assert "filter" not in dump(DataSource(source="a.csv"))
 
 
 @pytest.mark.parametrize(

@@ -72,7 +72,7 @@ def test_learning_rate_scales_with_number_of_sites(job):
     )
     peak = job.job.train.learning_rate
     assert rates(job, 1) == {peak} and rates(job, 3) == {peak * math.sqrt(3)}
-    assert rates(job.model_copy(update={"plan": Planning(raise_rate=False)}), 3) == {peak}
+    assert rates(job.model_copy(update={"plan": Planning(scale_learning_rate=False)}), 3) == {peak}
     assert rates(job.model_copy(update={"plan": None}), 3) == {peak}
 
 

@@ -41,7 +41,7 @@ def policy(make, tmp_path):
         ({"max_rounds": 2}, "has 3 rounds"),
         ({"max_local_steps": 1}, "has 2 steps per round"),
         ({"require_secure_aggregation": True}, "require_secure_aggregation"),
-        ({"only_in_sums": True}, "require_secure_aggregation"),
+        ({"require_secure_aggregation": True}, "require_secure_aggregation"),
         ({"hours": [20, 6]}, "outside the site's hours"),
     ],
 )

@@ -352,7 +352,7 @@ class Scripted(Toy):
 
 
 def test_training_continues_from_slightly_worse_round_and_best_is_saved(make):
-    job = make(count=2, rounds=5, send_dtype="float32", protect={"patience": None, "detour": 0.02})
+    job = make(count=2, rounds=5, send_dtype="float32", protect={"patience": None, "max_loss_increase": 0.02})
     log, sites = [], Scripted(job, [2.0, 1.0, 1.015, 1.019, 1.03, 1.03, 1.01])
     result = run_toy(job, sites, log)
     rounds = read_rounds(Path(result.run))

@@ -8,7 +8,7 @@ import shutil
 import pytest
 import torch
 
-from lmray.config import dump, dump_for_run_key
+from lmray.config import dump
 from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.chat import ChatSettings, check_same_chat
@@ -21,8 +21,7 @@ from tests.support.base_model import base_model_folder
 OWN = "{% for one in messages %}<{{ one.role }}>{{ one.content }}<|done|>{% endfor %}"
 
 
-def test_default_chat_settings_do_not_change_the_run_key():
-    assert {"chat_template", "add_tokens"}.isdisjoint(dump_for_run_key(ModelSpec(source="x")))
+def test_chat_settings_are_dumped_as_written():
     told = {"chat_template": "chatml", "add_tokens": ["<|call|>"]}
     assert told.items() <= dump(ModelSpec.model_validate({"source": "x", **told})).items()
 

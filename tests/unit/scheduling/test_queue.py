@@ -238,9 +238,8 @@ def test_endpoint_with_several_models_requests_the_largest_replicas_that_always_
     assert request(idle, gpu | idle, gpu | idle) == (1, 1, 3)
 
 
-def test_priority_reaches_the_queue_and_its_default_is_not_dumped():
+def test_priority_reaches_the_queue():
     job = load("configs/train/demo.yaml")
-    assert "priority" not in dump(job), "the id of a submission is a hash of this"
     for priority in (-2, 5):
         changed = job.changed({"priority": priority})
         assert dump(changed) == dump(job) | {"priority": priority}

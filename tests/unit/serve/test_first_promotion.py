@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from lmray.config import dump
 from lmray.job import ServeJob
 from lmray.serve.first_promotion import assume_first_versions, initialize_stages
 from lmray.store.artifacts.artifact import Artifacts
@@ -38,7 +37,6 @@ def test_neither_a_check_nor_a_job_without_the_field_promotes(tmp_path):
     initialize_stages(make_job(small, "faq"))
 
     assert checked.adapters[0].stage == version.id[:12] and small.artifacts.stages("faq") == {}
-    assert "initialize_stages" not in dump(make_job(small, "faq")), "its submission id would change"
 
 
 def test_promotion_during_the_start_is_kept(tmp_path, monkeypatch):

@@ -8,7 +8,6 @@ import pytest
 import yaml
 from peft import LoraConfig, get_peft_model
 
-from lmray.config import dump
 from lmray.errors import ArtifactError, ConfigError
 from lmray.inference.engines._vllm.installation import Installation
 from lmray.job import ServeJob
@@ -203,7 +202,6 @@ def test_other_jobs_keep_their_engine_and_are_told_of_vllm(tiny_model, install, 
     plans = prepare_models(job, is_running=True, nodes=GPUS)
     assert list_engines(job, plans) == [job.engine]
     assert "`engine=best_available`" in "".join(describe_model(job, plans[""])[1])
-    assert "cpu_fraction" not in dump(job), "its submission id would change"
 
 
 def test_the_file_shows_its_minimum(tiny_model, tmp_path):

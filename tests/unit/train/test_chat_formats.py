@@ -70,7 +70,7 @@ def test_rewards_get_the_parsed_answer(model, data, tmp_path, monkeypatch):
     logprobs = tuple(TokenLogprob(token_id, -1.0) for token_id in (*IDS, TOKENIZER.eos_token_id))
     sample = SampledCompletion(tuple(IDS), logprobs)
     monkeypatch.setattr(Policy, "sample", lambda self, requests, **_: [sample] * len(requests))
-    method = {"name": "grpo", "num_questions": 2, "num_generations": 2, "max_completion_length": 64}
+    method = {"name": "grpo", "num_prompts": 2, "num_generations": 2, "max_completion_length": 64}
     method["rewards"] = [{"name": "exact_match"}]
     job = tiny_job(
         model, data, tmp_path / "store", method=method, data__eval=None, data__max_length=128, train__max_steps=1

@@ -28,7 +28,7 @@ from tests.pooling_models import copy_with
 from tests.unit.evaluate.plain_vision import IMAGES, PlainModel, list_digests, write_image_rows
 
 REWARD = {"name": "regex", "pattern": "[aeiou01234]"}
-GRPO = {"name": "grpo", "num_questions": 4, "num_generations": 4, "max_completion_length": 6, "rewards": [REWARD]}
+GRPO = {"name": "grpo", "num_prompts": 4, "num_generations": 4, "max_completion_length": 6, "rewards": [REWARD]}
 
 
 @pytest.fixture(scope="module")

@@ -90,7 +90,9 @@ def test_worker_stores_and_follows_the_given_plan(job, tmp_path, monkeypatch):
     policy = program.make_policy
     monkeypatch.setattr(program, "make_policy", lambda *a, **k: made.append(policy(*a, **k)) or made[-1])
     program.train(one, LocalContext(run_folder(one), scratch=tmp_path / "scratch"), plan=plan)
-    assert json.loads((run_folder(one) / "plan.json").read_text()) == json.loads(json.dumps(plan.to_json()))
+    assert json.loads((run_folder(one) / "plan.json").read_text()) == json.loads(
+        json.dumps({"format": 1, **plan.to_json()})
+    )
     assert get_compute_dtype(made[0].model) == torch.bfloat16
 
 

@@ -18,7 +18,7 @@ from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy
 
-GRPO = {"name": "grpo", "rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_questions": 2}
+GRPO = {"name": "grpo", "rewards": [{"name": "regex", "pattern": "[aeiou0-4]"}], "num_prompts": 2}
 GRPO |= {"num_generations": 4, "max_completion_length": 4, "num_iterations": 2, "beta": 0.05}
 
 

@@ -14,7 +14,7 @@ from lmray.train.rollouts.worker import RolloutSampler, split_requests
 
 def test_separate_sampler_gives_the_same_losses(tiny_model, tiny_data, tmp_path, monkeypatch):
     reward = {"name": "regex", "pattern": "[aeiou01234]"}
-    method = {"name": "grpo", "num_questions": 4, "num_generations": 4, "max_completion_length": 6, "rewards": [reward]}
+    method = {"name": "grpo", "num_prompts": 4, "num_generations": 4, "max_completion_length": 6, "rewards": [reward]}
     changes = {"method": method, "train__per_device_train_batch_size": 8, "resources__cpus_per_worker": 1}
     alone, apart = (tiny_job(tiny_model, tiny_data, tmp_path, name=name, **changes) for name in ("alone", "apart"))
     run_here(alone, tmp_path / "scratch")

@@ -109,14 +109,14 @@ CASES = {
     "adapter.lora_dropout=0 method.label_smoothing=0 sharding.stage=3 resources.workers=8",
     trl("reward", "pairs"): "train.learning_rate=1e-4 data.over_long=drop",
     trl("grpo", "pairs") + "reward_funcs: [own.rewards.score]\nreward_weights: [2]\nnum_processes: 2\n"
-    "gradient_accumulation_steps: 3\nnum_generations: 4\nscale_rewards: false": "method.num_questions=12 "
+    "gradient_accumulation_steps: 3\nnum_generations: 4\nscale_rewards: false": "method.num_prompts=12 "
     "method.rewards.0.function=own.rewards:score method.rewards.0.weight=2 method.scale_rewards=none",
-    GRPO + "use_peft: true\nuse_vllm: true\nvllm_mode: server": "method.engine.name=vllm resources.answer_workers=1 "
+    GRPO + "use_peft: true\nuse_vllm: true\nvllm_mode: server": "method.engine.name=vllm resources.rollout_workers=1 "
     "method.max_staleness=0",
-    GRPO + "use_vllm: true\nvllm_mode: server": "method.engine.name=native resources.answer_workers=0",
+    GRPO + "use_vllm: true\nvllm_mode: server": "method.engine.name=native resources.rollout_workers=0",
     GRPO + "use_peft: true\nuse_vllm: true\nvllm_mode: colocate": "method.engine.name=native",
     GRPO + "use_peft: true\nmax_staleness: 4\nweight_sync_steps: 1\nqueue_maxsize: 64": "method.max_staleness=1 "
-    "method.engine.name=vllm resources.answer_workers=1",
+    "method.engine.name=vllm resources.rollout_workers=1",
     LMFLOW + "--use_qlora 1 --bf16 --output_dir $OUT": "adapter.lora_alpha=32 adapter.lora_dropout=0.1 "
     "model.quantization=nf4 data.max_length=1024 model.dtype=bfloat16",
     "CUDA_VISIBLE_DEVICES=0,1,2 " + LMFLOW + "--use_lisa=1 --disable_group_texts 0": (

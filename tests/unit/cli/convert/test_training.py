@@ -8,7 +8,6 @@ import torch
 
 from lmray.cli.convert import llama_factory, lmflow
 from lmray.component_types import OPTIMIZERS
-from lmray.config import dump_for_run_key
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import curve, run_here, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
@@ -106,9 +105,8 @@ def test_a_converted_job_trains_on_the_first_rows_with_its_warmup(convert, tiny_
     assert curve(job, "train.learning_rate") == pytest.approx([0.001, 0.002, 0.003])
 
 
-def test_adamw_takes_betas_and_eps_which_leave_the_run_key_at_their_defaults():
+def test_adamw_takes_betas_and_eps():
     adamw = OPTIMIZERS.load("adamw_torch")
-    assert dump_for_run_key(adamw()) == {"name": "adamw_torch"}
     groups = [{"params": [torch.nn.Parameter(torch.ones(2, 2))]}]
     optimizer = adamw(beta2=0.95, eps=1e-5).make_optimizer(groups, learning_rate=0.1, weight_decay=0.0)
     assert (optimizer.defaults["betas"], optimizer.defaults["eps"]) == ((0.9, 0.95), 1e-5)

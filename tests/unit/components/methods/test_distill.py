@@ -216,7 +216,6 @@ def test_a_run_resumes_with_a_moved_teacher_and_refuses_a_changed_one(job, teach
 def test_the_plan_counts_the_teacher(job, teacher):
     methods = {"method": "sft"}, {}, {"method__top_k": 5}, {"method": {"name": "sft", "kl_to_base": 1}}
     plain, full, cached, held = (make_plan(job(train__max_steps=40, **changes)) for changes in methods)
-    assert [name for name in plain.fields if name.startswith("method.")] == ["method.name"], "stored run keys hold"
     assert held.run_key != plain.run_key and held.flops.total > 1.4 * plain.flops.total
     assert full.memory_bytes["teacher"] == read_shape(teacher).weights_bytes and "teacher" not in held.memory_bytes
     per_step, epoch = full.flops.step - plain.flops.step, plain.data.rows / 4

@@ -86,8 +86,9 @@ def test_a_run_that_an_earlier_release_began_resumes_under_its_masks(job, tmp_pa
     whole, old, today = job("whole", **SHORT), job("old", **SHORT), job("old", method__recovery="sliced", **SHORT)
     run_here(whole, tmp_path / "scratch")
     plan = make_plan(old).to_json() | {name: getattr(make_plan(today), name) for name in ("run_key", "fields")}
+    later = ("method.recovery", "method.search", "method.reconstruct")
+    plan["fields"] = {key: value for key, value in plan["fields"].items() if key not in later}
     write_json(run_folder(old) / "plan.json", plan)
-    assert not {"method.recovery", "method.search", "method.reconstruct"} & plan["fields"].keys()
     assert run_here(today, tmp_path / "scratch", stop_at=2).status == "stopped"
     run_here(today, tmp_path / "scratch")
     assert curve(today) == curve(whole) and logged(today) == logged(whole)

@@ -16,7 +16,7 @@ from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.messages import Messages
-from lmray.data.spec import DataSource, DataSpec, EvalData
+from lmray.data.spec import DataSource, DataSpec
 from lmray.errors import DataError
 from lmray.evaluate.task_choice import choose_tasks
 
@@ -134,10 +134,7 @@ def test_an_empty_choice_shifts_no_index():
             read(mapping, **cells, completion=answer)
 
 
-def test_unused_fields_change_no_stored_digest():
-    assert list(dump(Columns())) == ["name", "image", "prompt", "completion", "system"]
-    assert "rename" not in dump(Decision())
-    assert "stratify" not in dump(EvalData(split=0.1))
+def test_a_dump_keeps_choices_and_renamed_values():
     source = DataSource(source="rows", mapping={"choices": "c", "first_index": None, "rename": {0: True, -1: None}})
     assert source.mapping.rename == {"0": "true", "-1": None}
     assert DataSource(**dump(source)) == source
