@@ -23,7 +23,7 @@ from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
 from lmray.config.reader import extend_document, parse_value
 from lmray.data.readers.folder_splits import find_split
 from lmray.errors import ConfigError, DataError
-from lmray.job import Job, TrainJob, decode_job, load
+from lmray.job import Job, TrainJob, decode_job, load, open_stored_job
 from lmray.launcher.input_files import is_local_path
 from lmray.launcher.job_files import JOB_FILE
 from lmray.on_ray.jobs.data_upload import pack_job, pack_sources
@@ -282,7 +282,8 @@ def _read_job_with_tables(job: JobSource) -> tuple[Job, Tables]:
     storage = job.get("storage")
     store = storage if isinstance(storage, str | os.PathLike) and os.path.isdir(storage) else None
     tables: Tables = {}
-    document = extend_document(Document("job", _to_tree(job, store, tables)))
+    document = open_stored_job(Document("job", _to_tree(job, store, tables)))
+    document = extend_document(document, open_stored_job)
     with decoding_file_in(Path()):
         decoded = decode_job(document)
     resolved = resolve_beside_job(decoded, document)  # a parent's data may lie beside that file

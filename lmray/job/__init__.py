@@ -101,6 +101,7 @@ __all__ = [
     "TrainJob",
     "decode_job",
     "load",
+    "open_stored_job",
 ]
 
 KINDS: dict[str, type[Job]] = {

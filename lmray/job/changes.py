@@ -56,10 +56,8 @@ class _Comparison:
 
         if isinstance(before, Mapping) and isinstance(now, Mapping):
             for name in {*before, *now}:
-                inner_key = f"{key}.{name}".removeprefix(".")
-                is_new_field = name not in before and inner_key in self.unwritten
-                if not is_new_field:
-                    yield from self.find_differences(before.get(name), now.get(name), inner_key)
+                if not self._is_new_field(before, key, name):
+                    yield from self.find_differences(before.get(name), now.get(name), _join(key, name))
         elif isinstance(before, list) and isinstance(now, list) and len(before) == len(now):
             for index, (old_item, new_item) in enumerate(zip(before, now, strict=True)):
                 if any(self.find_differences(old_item, new_item, f"{key}.{index}")):
@@ -67,6 +65,24 @@ class _Comparison:
                     return
         elif not _is_pinned(before, now):
             yield key
+
+    def _is_new_field(self, before: Mapping[str, Any], key: str, name: str) -> bool:
+        """Whether `name` belongs to a field that the stored section `before` at `key` does not know, and that the job
+        leaves at its default. If `name` is dotted, the outermost unknown field counts."""
+        if name in before:
+            return False
+        parts = name.split(".")
+        for end in range(1, len(parts) + 1):
+            outer = ".".join(parts[:end])
+            if outer in before:
+                return False
+            if not any(known.startswith(f"{outer}.") for known in before):
+                return _join(key, outer) in self.unwritten
+        return False
+
+
+def _join(key: str, name: str) -> str:
+    return f"{key}.{name}" if key else name
 
 
 def _is_pinned(before: object, now: object) -> bool:

@@ -30,7 +30,7 @@ from lmray.job.inputs import (
     read_inputs,
     write_inputs,
 )
-from lmray.job.stored import keep_chosen_values
+from lmray.job.stored import StoredJob, keep_chosen_values
 from lmray.models.loading.load import read_stop_token_ids
 from lmray.pipeline.record import SUCCEEDED, StepRecord
 from lmray.pipeline.resolve import PLACEMENT, compute_step_key
@@ -212,6 +212,21 @@ class ChangeDetector:
             if is_run_conflict(error):
                 return False
             raise
+
+
+def keep_unchanged_steps(job: PipelineJob, stored: StoredJob | None) -> PipelineJob:
+    """Returns `job` with the values that lmray chose for the `stored` pipeline, in each step whose work is the same."""
+    kept = keep_chosen_values(job, stored)
+    if stored is None or kept is job:
+        return job
+
+    ignore = ["gate", "after", *(f"job.{key}" for key in PLACEMENT)]
+    steps = dict(job.steps)
+    for name, step in kept.steps.items():
+        before = stored.values["steps"].get(name)
+        if before is not None and not list_changes(before, step, ignore=ignore):
+            steps[name] = step
+    return job.model_copy(update={"steps": steps})
 
 
 def _continue_step(earlier: StepRecord, config: Config, dependency_keys: Mapping[str, str]) -> Config | None:

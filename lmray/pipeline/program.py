@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from html import escape
@@ -20,11 +21,11 @@ from lmray.common.redaction import redact_urls
 from lmray.common.units import human_seconds
 from lmray.config import Config, dump
 from lmray.context import Result, RunContext
-from lmray.errors import LmrayError
+from lmray.errors import ArtifactError, LmrayError
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import find_dependencies, sort_into_levels
-from lmray.job.stored import StoredJob, write_stored_job
-from lmray.pipeline.changes import ChangeDetector, StepIdentity
+from lmray.job.stored import StoredJob, read_stored_job, write_stored_job
+from lmray.pipeline.changes import ChangeDetector, StepIdentity, keep_unchanged_steps
 from lmray.pipeline.gates import check_gates
 from lmray.pipeline.graph import format_graph, render_graph
 from lmray.pipeline.outdated import describe_outdated
@@ -83,6 +84,8 @@ def pipeline(job: PipelineJob, ctx: RunContext, executor: StepExecutor) -> Resul
     has each step by name (`steps`) and the reasons for a failure (`failed`); artifact and metrics are those of the last
     step that has any. Raises ConfigError, before anything starts, for a gate that cannot be checked.
     """
+    with suppress(ArtifactError):  # a corrupt file is replaced, and each step's record has its values too
+        job = keep_unchanged_steps(job, read_stored_job(ctx.folder))
     return _Pipeline(job, ctx, executor).run()
 
 
@@ -108,7 +111,7 @@ class _Pipeline:
         check_gates(self._job, self._tree, [name for name in self._order if name not in complete])
         write_owner_if_new(self._ctx.folder)
         (self._ctx.folder / RESULT).unlink(missing_ok=True)  # lists and reports would take it for this attempt's
-        write_stored_job(self._ctx.folder, self._job, resumes=False)  # each step's record has what that step keeps
+        write_stored_job(self._ctx.folder, self._job)
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
             while self._start_ready_steps(threads):
                 write_report(self._ctx.folder, self._job, self._all_records())

@@ -18,7 +18,14 @@ from lmray.store.artifacts.artifact import UNQUANTIZED
 from lmray.store.runs.storage import make_run_storage
 from lmray.store.storage.store import open_store
 from lmray.sweep.record import RESULT_FILE, Trial, read_trials
-from lmray.sweep.trial_jobs import apply_values, get_train_job, make_trial_job, produces_any, resolve_trial_job
+from lmray.sweep.trial_jobs import (
+    apply_values,
+    get_train_job,
+    keep_trial_values,
+    make_trial_job,
+    produces_any,
+    resolve_trial_job,
+)
 from lmray.sweep.trials import TrialStore
 
 PLACEMENT_FIELDS = (
@@ -142,7 +149,8 @@ def get_timed_metrics(sweep: SweepJob) -> set[str]:
 
 def make_best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
     """The original job with the best trial's values, which `lmray run` can repeat."""
-    return resolve_trial_job(sweep, trial.values).changed({"name": f"{sweep.name[:59]}-best"})
+    job = keep_trial_values(sweep, resolve_trial_job(sweep, trial.values), trial.id)
+    return job.changed({"name": f"{sweep.name[:59]}-best"})
 
 
 def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:

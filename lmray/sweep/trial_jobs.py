@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import Any
 
 from lmray.components.methods.base import list_validation_metrics
 from lmray.config import dump
+from lmray.errors import ArtifactError
 from lmray.job import SweepJob, Task, TrainJob
 from lmray.job.space import with_values
 from lmray.job.stored import keep_chosen_values, read_stored_job
@@ -63,12 +65,17 @@ def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) ->
         changes["evaluate.base"] = any(task.needs_base for task in sweep.job.evaluate.tasks)
     if job.evaluate.engine is not None and "eval.loss" in wanted and apply_values(sweep, values).quantize:
         changes["evaluate.tasks"] = ["loss", *tasks]
-    job = job.changed(changes)
-
-    # The space may name a component, whose defaults the sweep's own job does not have.
-    job = keep_chosen_values(job, read_stored_job(run_folder(sweep) / "trials" / trial_id))
+    job = keep_trial_values(sweep, job.changed(changes), trial_id)
     trackers = tuple(tracker.with_group(sweep.name) for tracker in job.report_to)
     return job.model_copy(update={"report_to": trackers, "output": job.unregistered_output})
+
+
+def keep_trial_values(sweep: SweepJob, job: TrainJob, trial_id: str) -> TrainJob:
+    """`job` with the values that lmray chose for that trial's run. The space may name a component, whose defaults the
+    sweep's own job does not have."""
+    with suppress(ArtifactError):  # the trial's own run names a corrupt file
+        return keep_chosen_values(job, read_stored_job(run_folder(sweep) / "trials" / trial_id))
+    return job
 
 
 def produces_any(task: Task, wanted: set[str]) -> bool:

@@ -13,8 +13,6 @@ from contextlib import chdir, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import yaml
-
 from lmray.common.logs import get_logger
 from lmray.components.tasks.base import Task
 from lmray.config import Document, decode
@@ -26,6 +24,7 @@ from lmray.evaluate.completions import CompletionRecord, completions_path, sampl
 from lmray.evaluate.score_digests import ALL_SCORING_RULES, hash_answer_score
 from lmray.evaluate.served_answers import ScoredRows
 from lmray.job import TrainJob
+from lmray.job.stored import parse_stored_job
 from lmray.launcher.job_files import list_input_keys, restore_job_files
 from lmray.launcher.records import list_record_keys, read_records
 from lmray.store.artifacts.artifact import Artifact
@@ -157,11 +156,10 @@ def _read_job(store: Store, run: ScoredRun) -> TrainJob:
     """Imports no plug-in, since a colleague may have written the file."""
     where = f"{run.place}/{JOB}"
     try:
-        tree = yaml.safe_load(store.get(where) or b"")
-    except yaml.YAMLError:
-        tree = None
-    if not isinstance(tree, dict):
-        raise ArtifactError(where, "is missing or corrupt, so the rows that were scored are unknown")
+        stored = parse_stored_job(store.get(where) or b"", where)
+    except ArtifactError as error:
+        raise ArtifactError(where, "is missing or corrupt, so the rows that were scored are unknown") from error
+    tree = stored.values
     if tree.get("kind") != "train":
         raise ArtifactError(where, f"is a job of kind `{tree.get('kind')}`", allowed="a training run, or a trial")
 

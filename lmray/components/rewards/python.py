@@ -15,7 +15,7 @@ from typing import Annotated, Any
 from pydantic import field_validator
 
 from lmray.components.rewards.base import Reward, RewardFn, RewardInput
-from lmray.config.annotations import HoldsCode, OmitFromRunKey
+from lmray.config.annotations import HoldsCode
 from lmray.data.base import Example
 from lmray.data.chat.contents import IMAGE_MARK, list_images, to_content_parts
 from lmray.data.chat.turn_weights import strip_weights
@@ -31,7 +31,7 @@ class Python(Reward):
     parameters: `prompts`, `completions`, `completion_ids`, `final_answers` (completions without reasoning content),
     `expected` (the dataset's answers), `images` (each prompt's, as Pillow images), `environments` and any dataset
     column. It returns a number for each completion, or None if it does not apply."""
-    conversational: Annotated[bool | None, OmitFromRunKey()] = None
+    conversational: bool | None = None
     """Conversational format: pass prompts and completions as lists of messages instead of strings. Default: as in TRL,
     if the column `prompt` holds messages."""
 

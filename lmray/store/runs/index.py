@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
@@ -21,11 +22,13 @@ import numpy as np
 from pydantic_core import from_json
 
 from lmray.common.redaction import redact_urls
+from lmray.errors import ArtifactError
 from lmray.store.runs.event_segments import EVENTS, combine_stamps, read_event_log
 from lmray.store.runs.listing import RUNS_FOLDER, SUMMARY_FILES, is_run_name, is_running, parse_file, parse_last_event
 from lmray.store.runs.owner import OWNER_FILE, decode_owner
 from lmray.store.storage.listings import PacedListing
 from lmray.store.storage.store import MAX_CONCURRENT_READS, Store
+from lmray.store.upgrade.jobs import upgrade_job
 
 FILES = (*SUMMARY_FILES, OWNER_FILE, EVENTS)
 IDLE_AFTER_S = 24 * 3600
@@ -144,6 +147,8 @@ class RunIndex:
         event = {} if result else parse_last_event(read(EVENTS))
         metrics = select_finite(result.get("metrics") or {key: value for key, value in event.items() if "." in key})
         step = metrics.get("train.steps", event.get("step"))
+        with suppress(ArtifactError):  # a run of a newer format is listed with its record as it is
+            job, _ = upgrade_job(job, path)
         settings = redact_urls(dict(flatten(job)))  # here, so that a search cannot find a credential either
         owner = decode_owner(read(OWNER_FILE))
         return IndexedRun(

@@ -7,6 +7,7 @@ written.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -32,17 +33,16 @@ _EPISODE_FIELDS = (
     *("tool_timeout_s", "episode_timeout_s", "rewards", "max_completion_length"),
 )
 _OPEN = {
-    "TrainArgs": ("activation_offloading", "gradient_accumulation_steps"),
+    "TrainArgs": ("activation_offloading",),
     "methods.atp": ("calibration_rows",),
     "methods.prune": ("calibration_rows",),
     "tasks.episodes": _EPISODE_FIELDS,
     "engines.vllm": _VLLM_SIZES,
     "engines.best_available": (*_VLLM_SIZES, "gguf_type"),
 }
-"""The fields that a record lacks if the job left them to its plan, its method or its GPU. They stay open."""
+"""The fields that a record lacks if the job left them to its plan, its GPU or its method's episodes. They stay open."""
 
 _FULL_ADAPTERS = ("full", "lisa", "partial")
-_ONLINE_METHODS = ("grpo", "raft", "distill")
 _BEST_METRICS = {
     **dict.fromkeys(("dpo", "kto", "orpo", "simpo", "reward"), "eval.preference_loss"),
     **dict.fromkeys(("grpo", "raft"), "eval.reward"),
@@ -113,7 +113,7 @@ def fill_in_defaults(part: str, value: object) -> None:
     """Writes out every default that `value`, a `part` of a job of format 0, relied on."""
     for _, section, fields in walk_sections(part, value):
         if section.name == "jobs.train" and isinstance(fields.get("train"), dict):
-            fields["train"] = _get_method_defaults(fields) | fields["train"]
+            fields["train"] = _get_method_defaults(fields) | _get_accumulation(fields) | fields["train"]
         for name in list_closed_fields(section):
             fields.setdefault(name, section.copy_default(name))
 
@@ -125,7 +125,7 @@ def list_closed_fields(section: Section) -> list[str]:
 
 def _get_name(job: Tree, component: str) -> object:
     fields = job.get(component)
-    return fields.get("name") if isinstance(fields, dict) else fields
+    return fields.get("name") if isinstance(fields, dict) else None
 
 
 def _get_method_defaults(job: Tree) -> Tree:
@@ -133,6 +133,20 @@ def _get_method_defaults(job: Tree) -> Tree:
         return {}
     is_full = _get_name(job, "adapter") in _FULL_ADAPTERS
     return {"learning_rate": 1e-6 if is_full else 1e-5, "lr_scheduler_type": {"name": "constant"}}
+
+
+def _get_accumulation(job: Tree) -> Tree:
+    """The gradient accumulation of a GRPO job that left its batch size to the method: four steps of micro-batches of
+    eight rows trained on the rollouts of a round."""
+    if _get_name(job, "method") != "grpo" or "per_device_train_batch_size" in job["train"]:
+        return {}
+
+    method = {**find_section("methods", job["method"]).defaults, **job["method"]}
+    num_rollouts = method["num_prompts"] * method["num_generations"] * method["num_iterations"]
+    workers = job.get("resources", {}).get("workers", 1)
+    max_workers = workers["max"] if isinstance(workers, dict) else workers
+    data_parallel_size = max(1, max_workers // job.get("sharding", {}).get("context_parallel", 1))
+    return {"gradient_accumulation_steps": math.ceil(num_rollouts / (4 * 8 * data_parallel_size))}
 
 
 def _list_written(part: str, values: Tree) -> Iterator[str]:
@@ -170,7 +184,7 @@ def _list_derived(section: Section, fields: Tree) -> Iterator[str]:
             value = train[name]
             if value == default or (isinstance(value, dict) and value.get("name") == default["name"]):
                 yield f"train.{name}"
-        if method in _ONLINE_METHODS:  # it depended on the number of workers
+        if method == "grpo":  # it depended on the number of workers
             yield "train.gradient_accumulation_steps"
     elif section.name == "jobs.sweep":
         best_metric = train.get("metric_for_best_model")

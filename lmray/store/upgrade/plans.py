@@ -36,6 +36,11 @@ def upgrade_plan(record: Mapping[str, Any], where: str) -> Tree:
     if kind != "train" or not isinstance(model, dict):
         return plan
 
+    # Without this setting, a function got strings if it treated messages as strings. What it got is not recorded.
+    for reward in fields.get("method.rewards") or ():
+        if reward.get("name") == "python" and reward.get("conversational") is None:
+            reward.pop("conversational", None)
+
     facts: Tree = {"target_rule": "peft"}  # `all-linear` meant what it means to PEFT
     if fields.get("method.name") in _PRUNING_METHODS:
         facts["calibration_rows"] = fields.get(_CALIBRATION_KEY, _CALIBRATION_ROWS)

@@ -116,6 +116,10 @@ def _list_ignored(job: TrainJob, stored: Mapping[str, Any]) -> list[str]:
     if job.method.pooling:  # its columns may be guessed or named, and the data's digest tells which were read
         ignored.append("*.mapping")
 
+    for index, reward in enumerate(stored["fields"].get("method.rewards") or ()):
+        if "conversational" not in reward:  # it is not recorded, so the job may say what the function needs
+            ignored.append(f"method.rewards.{index}.conversational")
+
     planned_rows = stored["model"].get("calibration_rows")
     if CALIBRATION_KEY not in stored["fields"] and getattr(job.method, "calibration_rows", None) == planned_rows:
         ignored.append(CALIBRATION_KEY)  # the job names the number that the plan has chosen

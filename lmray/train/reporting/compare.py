@@ -10,13 +10,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from lmray.errors import ArtifactError
 from lmray.evaluate.completions import CompletionRecord
 from lmray.evaluate.error_page import load_errors, render_changes
 from lmray.evaluate.page import render_completions
 from lmray.evaluate.row_changes import RowChanges, compare_rows
+from lmray.job.stored import parse_stored_job
 from lmray.store.artifacts.evaluations import is_score
 from lmray.store.metrics.names import METRICS, get_metric
 from lmray.store.metrics.page import (
@@ -251,7 +250,8 @@ def _format_setting(value: object) -> str:
 
 def _settings(run: RunRecord) -> dict[str, Any]:
     """The job by dotted key, and the model and data digests, which reveal the same job on changed data."""
-    tree = {key: value for key, value in yaml.safe_load(run.job).items() if key not in NOT_COMPARED}
+    values = parse_stored_job(run.job, str(run.folder)).values
+    tree = {key: value for key, value in values.items() if key not in NOT_COMPARED}
     digests = {"model digest": run.plan.model.digest[:12], "data digest": run.plan.data.digest[:12]}
     return _flatten(tree) | digests
 

@@ -6,9 +6,11 @@ import json
 
 import pytest
 
+from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.job.changes import check_same_plan
+from lmray.job.changes import check_same_plan, list_changes
+from lmray.job.ending import flatten_fields
 
 JOB = TrainJob.model_validate({"name": "one", "model": {"source": "m"}, "data": {"train": [{"source": "a.jsonl"}]}})
 
@@ -37,6 +39,15 @@ def test_more_steps_on_finished_run_hints_at_training_from_artifact(tmp_path):
     with pytest.raises(ConfigError) as caught:
         check_same_plan(plan("x"), plan("y", digest="e"), JOB, tmp_path)
     assert "artifact:" not in str(caught.value)
+
+
+def test_switching_a_section_on_with_its_defaults_is_a_change():
+    job = JOB.changed({"train.weight_averaging": {}})
+    now = flatten_fields(dump(job))
+    assert "train.weight_averaging.last_fraction" in list_changes(flatten_fields(dump(JOB)), job, now=now)
+
+    unknown = {key: value for key, value in now.items() if not key.startswith("train.weight_averaging")}
+    assert list_changes(unknown, job, now=now) and not list_changes(unknown, JOB, now=flatten_fields(dump(JOB)))
 
 
 def test_equal_keys_decide_nothing(tmp_path):

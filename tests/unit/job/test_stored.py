@@ -14,7 +14,12 @@ from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.job import DataSpec, TrainArgs, decode_job, load
 from lmray.job.changes import list_changes
 from lmray.job.stored import StoredJob, keep_chosen_values, read_stored_job, write_stored_job
-from lmray.store.storage.store import run_folder
+from lmray.store.runs.index import RunIndex
+from lmray.store.storage.files import write_atomic
+from lmray.store.storage.store import open_store, run_folder
+from lmray.sweep.jobs import make_best_job
+from lmray.sweep.record import Trial
+from lmray.sweep.trial_jobs import make_trial_job
 from lmray.testing.jobs import curve, run_here, tiny_job
 from tests.support.defaults import changed_default
 
@@ -110,6 +115,21 @@ def test_an_edit_of_a_stored_file_counts(tmp_path, edit, expected):
     path.write_text(path.read_text().replace("warmup_ratio", "warmup_ration"))
     with pytest.raises(ConfigError, match=r"job\.yaml:\d+: train\.warmup_ration: unknown key"):
         load(path)
+
+
+def test_the_best_job_has_the_values_of_its_trial(tmp_path):
+    space = {"adapter": {"choice": ["lora", "ia3"]}}
+    sweep = make(SWEEP, job=TRAIN | {"adapter": "ia3"}, space=space, storage=str(tmp_path))
+    values = {"adapter": "lora"}
+    stored = with_other_values(make_trial_job(sweep, values, "001"), adapter__r=64)
+    write_atomic(run_folder(sweep) / "trials/001/job.yaml", stored.to_yaml())
+    assert make_best_job(sweep, Trial("001", values, "finished", {})).adapter.r == 64
+
+
+def test_the_console_lists_settings_and_no_key_of_the_record(tmp_path):
+    write_stored_job(tmp_path / "runs/one", make())
+    settings = RunIndex(open_store(str(tmp_path))).read_run("one").settings
+    assert "train.seed" in settings and not {"format", "written"} & settings.keys()
 
 
 def test_a_newer_format_is_refused(tmp_path):

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lmray.job import TrainArgs
+from lmray.job import TrainArgs, load
 from lmray.job.inputs import list_inputs
 from lmray.pipeline.resolve import step_job
 from lmray.store.artifacts.artifact import Artifacts
@@ -67,6 +67,7 @@ def test_a_finished_pipeline_stays_finished_after_a_default_has_changed(fake, ma
     fake(make(steps))
     with changed_default(TrainArgs, "learning_rate", 0.5):
         assert (fake(make(steps)).status, fake.ran) == ("already-done", [])
+        assert load(run_folder(make(steps)) / "job.yaml").steps["train"].job.train.learning_rate == 2e-4
         written = make(steps).changed({"steps.train.job.train.learning_rate": 0.5})
         assert fake(written).status == "succeeded" and fake.ran[0] == "train"
 

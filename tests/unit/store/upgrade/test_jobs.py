@@ -82,6 +82,20 @@ def test_what_was_left_to_the_method_or_the_plan_stays_so():
     assert "calibration_rows" not in values["method"] and values["method"]["reconstruct"] is True
 
 
+def test_a_batch_size_that_was_left_to_grpo_is_written_out(tmp_path):
+    record = FIRST | {"method": FIRST["method"] | {"num_questions": 16}, "train": {}}
+    users = USERS | {"method": USERS["method"] | {"num_prompts": 16}}
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(record))
+    assert load(tmp_path / "job.yaml").global_batch_size == decode_job(Document("job", users)).global_batch_size == 32
+    assert not resume(users, record)[1]
+
+
+def test_a_plan_does_not_know_what_a_reward_function_got():
+    rewards = [{"name": "python", "function": "a:b"}, {"name": "python", "function": "a:c", "conversational": False}]
+    plan = upgrade_plan({"fields": {"method.name": "grpo", "method.rewards": rewards}, "model": {}}, "plan.json")
+    assert ["conversational" in reward for reward in plan["fields"]["method.rewards"]] == [False, True]
+
+
 def test_a_sweep_keeps_its_calibration_and_its_default_objective():
     space = {"adapter.r": {"choice": [4, 8]}}
     sweep = {"kind": "sweep", "name": "ranks", "space": space}
