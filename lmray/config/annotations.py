@@ -59,8 +59,11 @@ def walk_fields(value: object, place: Place = ()) -> Iterator[tuple[Place, Confi
 
 def find_annotated(value: object, kind: type[Mark]) -> Iterator[tuple[Place, Any, Mark]]:
     """Key path, value and annotation of every field annotated with `kind`, recursively."""
+    on_server: Place | None = None
     for place, section, name in walk_fields(value):
         if kind is HoldsPath and section.is_name_on_server(name):
+            on_server = place
+        if on_server is not None and place[: len(on_server)] == on_server:  # nothing within that field is a path
             continue
         for mark in type(section).model_fields[name].metadata:
             if isinstance(mark, kind):

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Annotated, Any, Literal, Self, TypeVar, cast
 
-from pydantic import Field, ValidationError, field_validator, model_serializer, model_validator
+from pydantic import Field, SerializationInfo, ValidationError, field_validator, model_serializer, model_validator
 
 from lmray.component_types import ENGINES, TASKS
 from lmray.components.tasks.base import Task
@@ -170,9 +170,10 @@ class Job(Config):
         return all(job._can_resume() for job in self.list_inner_jobs())
 
     @model_serializer(mode="wrap")
-    def _serialize(self, handler) -> Any:
-        """A job that was built in Python has not set its `kind`, without which no dump can be decoded."""
-        tree = {"kind": self.kind, **handler(self)}
+    def _serialize(self, handler, info: SerializationInfo) -> Any:
+        tree = handler(self)
+        if info.exclude_unset:  # a job that was built in Python has not set its `kind`, which decoding needs
+            tree = {"kind": self.kind, **tree}
         self._omit_open_fields(tree)
         return tree
 

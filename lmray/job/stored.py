@@ -11,7 +11,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeGuard, TypeVar
 
 import yaml
 
@@ -161,7 +161,7 @@ def _list_sections(value: object, place: Place) -> list[tuple[Place, object]]:
     return [(place, value)]
 
 
-def _is_same_class(value: object, tree: object) -> bool:
+def _is_same_class(value: object, tree: object) -> TypeGuard[Config]:
     """Whether `value` is a section, and `tree` the dump of a section of its class."""
     if not (isinstance(value, Config) and isinstance(tree, dict)):
         return False

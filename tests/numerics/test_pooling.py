@@ -262,5 +262,5 @@ def test_a_reranker_that_was_split_by_row_does_not_resume(models, tmp_path, monk
     with monkeypatch.context() as earlier:
         earlier.setattr("lmray.train.planning.pooling.read_retrieval_examples", lambda data, **_: split_by_row(data))
         run_here(job, tmp_path / "scratch", stop_at=1)
-    with pytest.raises(ConfigError, match=r"(?s)split by query.*--restart"):
+    with pytest.raises(ConfigError, match=r"(?s)read differently.*--restart"):
         run_here(job, tmp_path / "scratch")

@@ -58,13 +58,13 @@ class InboundFilter:
         if not isinstance(tree, dict):
             raise self._refuse("", "is not a job")
 
-        tree = rename_fields(tree)  # a server belongs to another organization, which upgrades at its own pace
-        evaluate = get_value(tree, ("job", "evaluate"))
-        if isinstance(evaluate, dict) and _is_evaluated_centrally(tree):
-            kept = {key: value for key, value in evaluate.items() if key not in ("tasks", "engine")}
-            tree = {**tree, "job": {**tree["job"], "evaluate": kept}}
+        # A server belongs to another organization, which upgrades at its own pace.
+        job: dict[str, Any] = rename_fields(tree)
+        evaluate = get_value(job, ("job", "evaluate"))
+        if isinstance(evaluate, dict) and _is_evaluated_centrally(job):
+            job["job"]["evaluate"] = {key: value for key, value in evaluate.items() if key not in ("tasks", "engine")}
 
-        return self._filter(allowlist.FEDERATION, tree, "")
+        return self._filter(allowlist.FEDERATION, job, "")
 
     def check_overrides(self, overrides: object) -> None:
         """Checks the keys and the values with which a plan changes the training job."""

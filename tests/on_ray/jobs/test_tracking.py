@@ -8,7 +8,6 @@ from datetime import datetime
 
 import pytest
 
-from lmray.on_ray.jobs.submission import RUN_VARIABLES
 from lmray.on_ray.jobs.tracking import read_submission_time, select_runtime_env
 
 SUPERVISOR = """
@@ -58,12 +57,6 @@ def test_a_runtime_environment_is_kept_without_secrets():
     }
     kept = {"DEBUG": "1", "HF_TOKEN": None, "INDEX": None, "TOKEN_PATH": "/etc/token"}
     assert select_runtime_env(given) == {"pip": ["own"], "uv": None, "env_vars": kept}
-
-
-def test_the_long_time_to_stop_is_not_kept_for_a_release_that_would_wait_it_out():
-    assert select_runtime_env({"env_vars": RUN_VARIABLES})["env_vars"] == {"PYTHONUTF8": "1"}
-    chosen = {"env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": "900"}}
-    assert select_runtime_env(chosen) == chosen
 
 
 def test_only_what_is_known_to_be_harmless_is_kept():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from lmray.config import dump
+from lmray.config import dump, dump_written
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.job.space import list_combinations
@@ -39,7 +39,7 @@ def scaffold(tiny_model, tiny_data, tmp_path):
     [("", (True, 0)), ("preemptible: true\npriority: 5\n", (True, 5)), ("preemptible: false\n", (False, 0))],
 )
 def test_the_sweep_takes_over_the_jobs_terms_in_the_queue(tiny_model, tiny_data, tmp_path, lines, expected):
-    tree = dump(tiny_job(tiny_model, tiny_data, tmp_path / "store", data__eval=None))
+    tree = dump_written(tiny_job(tiny_model, tiny_data, tmp_path / "store", data__eval=None))
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(tree) + lines)
     job = load(tmp_path / "job.yaml")
     text = scaffold_sweep(job, "job.yaml", name=None, prune=False, budget=None, time=lambda _: 1200).text

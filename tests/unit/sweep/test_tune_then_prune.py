@@ -6,7 +6,6 @@ import json
 
 import pytest
 
-from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.job.space import value_of
@@ -115,11 +114,6 @@ def test_a_sweep_keeps_the_calibration_that_it_began_with(make_phased, tmp_path)
     write_stored_job(tmp_path, left_open)
     with pytest.raises(ConfigError, match="calibration_rows"):
         check_sweep(fixed, tmp_path)
-
-
-def test_the_dump_of_other_sweeps_has_no_new_field(make):
-    tree = dump(make())
-    assert "prune_after_tuning" not in tree and "margin" not in tree["pick"] and "keep_weights" not in tree["search"]
 
 
 def test_the_winner_is_pruned_once_to_each_size(make_phased, tmp_path, monkeypatch):

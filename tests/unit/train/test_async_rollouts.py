@@ -137,8 +137,7 @@ def test_a_stop_while_waiting_keeps_the_adapter_of_the_awaited_round(job, whole,
     assert curve(one) == curve(whole[0])
 
 
-def test_the_option_is_in_the_run_key_only_when_it_is_on(job):
-    assert "method.max_staleness" not in make_plan(job("off", method__max_staleness=0)).fields
+def test_the_option_is_among_the_fields_that_a_resume_compares(job):
     assert make_plan(job("on")).fields["method.max_staleness"] == 1
 
 

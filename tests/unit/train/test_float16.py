@@ -170,4 +170,4 @@ def test_tf32_holds_during_the_run_and_is_named_where_it_has_no_effect(make, exa
     on_gpu = make(**ON_GPU, train__tf32=True)
     plans = make_plan(job), make_plan(on_gpu, machines=(T4,)), make_plan(on_gpu, machines=(A100,))
     assert [any("train.tf32" in line for line in plan.warnings) for plan in plans] == [True, True, False]
-    assert plans[0].fields["train.tf32"] and "train.tf32" not in make_plan(exact).fields
+    assert plans[0].fields["train.tf32"] and not make_plan(exact).fields["train.tf32"]

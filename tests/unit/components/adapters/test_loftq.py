@@ -230,7 +230,7 @@ def _as_if_installed(monkeypatch):
 @pytest.mark.usefixtures("_as_if_installed")
 def test_plan_counts_the_trained_rank(job):
     sizes = [make_plan(job(adapter=SETTINGS | {"init_lora_weights": init})).model for init in (True, "loftq")]
-    assert sizes[0]["trainable_parameters"] == sizes[1]["trainable_parameters"]
+    assert sizes[0].trainable_parameters == sizes[1].trainable_parameters
 
 
 @pytest.mark.usefixtures("_as_if_installed")

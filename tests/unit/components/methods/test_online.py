@@ -16,6 +16,7 @@ from lmray.config import dump
 from lmray.data.batching.batch import Batch
 from lmray.errors import ConfigError, LmrayError
 from lmray.job import TrainJob, load
+from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
@@ -237,6 +238,7 @@ def test_grpo_has_its_own_defaults_and_an_earlier_run_keeps_those_of_sft(job, tm
     former = {"train.learning_rate": 2e-4, "train.lr_scheduler_type": "cosine", "train.gradient_accumulation_steps": 1}
     former["train.max_steps"] = 2
     run_here(one.changed(former), tmp_path / "scratch", stop_at=1)
+    write_json(run_folder(one) / "job.yaml", dump(one.changed(former)))  # format 0 does not say what was written
     assert run_here(one.changed({"train.max_steps": 2}), tmp_path / "scratch").status == "succeeded"
     assert min(curve(one, "train.learning_rate")) > 1e-5
     assert load(run_folder(one) / "job.yaml").train.learning_rate == 2e-4

@@ -140,9 +140,9 @@ def test_the_tuned_dense_artifact_teaches_from_its_cache_and_not_in_calibration(
 
 
 @pytest.mark.parametrize("method", [PRUNE, TINY_ATP], ids=["prune", "atp"])
-def test_the_teacher_is_in_the_plan_and_only_then_in_the_run_key(job, teacher, method):
+def test_the_teacher_is_in_the_plan_with_its_digest(job, teacher, method):
     plain, taught = (make_plan(job(method={**method, "teacher": one})) for one in (None, {"source": str(teacher)}))
-    assert not any("teacher" in name for name in plain.fields) and "teacher" not in plain.memory_bytes
+    assert plain.fields["method.teacher"] is None and "teacher" not in plain.memory_bytes
     assert taught.fields["method.teacher.digest"] and taught.memory_bytes["teacher"] > 0
     assert taught.flops.total > plain.flops.total and "teacher" in taught.reasons["loss"]
 

@@ -11,7 +11,7 @@ from fastapi import Response
 from fastapi.responses import JSONResponse
 
 from lmray.components.tasks._judge.config import ChatServer
-from lmray.config import Document, decode, dump
+from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.store.storage.target import CA_VARIABLES
 from tests.certificates import make_certificate
@@ -46,16 +46,6 @@ def test_a_header_is_a_credential_by_the_words_of_its_name(server, tmp_path):
     server.reply = str
     (outcome,) = ask(server, [" ".join(values)], headers_file=str(tmp_path / "headers"))
     assert outcome.reply.text.split() == values[: len(plain)] + ["***"] * len(secret)
-
-
-def test_a_server_without_such_files_has_the_dump_whose_digests_are_stored():
-    assert set(dump(ChatServer(url="http://host"))) == {
-        "url",
-        "api_key_file",
-        "timeout_s",
-        "max_concurrency",
-        "extra_body",
-    }
 
 
 def test_headers_follow_no_redirect(server, headers_file):

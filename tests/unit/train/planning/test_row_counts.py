@@ -95,5 +95,5 @@ def test_reference_reward_rejects_rows_without_a_completion(tiny_model, tmp_path
 
 def test_a_method_with_an_unknown_data_kind_is_refused(tiny_model, tmp_path, monkeypatch):
     monkeypatch.setattr(Kto, "data_kind", "labeled")
-    with pytest.raises(ConfigError, match=r"`data_kind` `labeled`.*answers, pairs, unpaired, prompts"):
+    with pytest.raises(ConfigError, match=r"(?s)`data_kind` `labeled`.*answers, pairs, unpaired, prompts"):
         tiny_job(tiny_model, tmp_path / "rows.jsonl", tmp_path, method="kto")
