@@ -23,7 +23,7 @@ from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
 from lmray.config.reader import extend_document, parse_value
 from lmray.data.readers.folder_splits import find_split
 from lmray.errors import ConfigError, DataError
-from lmray.job import Job, TrainJob, decode_job, load, open_stored_job
+from lmray.job import JOB_READING, Job, TrainJob, decode_job, load, open_stored_job
 from lmray.launcher.input_files import is_local_path
 from lmray.launcher.job_files import JOB_FILE
 from lmray.on_ray.jobs.data_upload import pack_job, pack_sources
@@ -283,7 +283,7 @@ def _read_job_with_tables(job: JobSource) -> tuple[Job, Tables]:
     store = storage if isinstance(storage, str | os.PathLike) and os.path.isdir(storage) else None
     tables: Tables = {}
     document = open_stored_job(Document("job", _to_tree(job, store, tables)))
-    document = extend_document(document, open_stored_job)
+    document = extend_document(document, JOB_READING)
     with decoding_file_in(Path()):
         decoded = decode_job(document)
     resolved = resolve_beside_job(decoded, document)  # a parent's data may lie beside that file
@@ -293,11 +293,12 @@ def _read_job_with_tables(job: JobSource) -> tuple[Job, Tables]:
 def _to_tree(value: Any, store: StrPath | None, tables: Tables, path: tuple[str, ...] = ()) -> Any:
     """Returns a part of a job as a job file would hold it.
 
-    Paths become strings, and rows in a `source` below `data` become snapshots, which are added to `tables`.
+    Paths become strings, and rows in the place of a source of `data` become snapshots, which are added to `tables`.
     """
     if isinstance(value, os.PathLike):
         return os.fspath(value)
-    if "data" in path and path[-1] == "source" and not isinstance(value, str | None):
+    is_source = "data" in path and path[-1] == "source" and not isinstance(value, str | None)
+    if is_source or ("data" in path and _is_whole_source(value, path)):
         source = dataset(value, store=store)
         tables[source] = ".".join(map(str, path)), value
         return source
@@ -306,10 +307,16 @@ def _to_tree(value: Any, store: StrPath | None, tables: Tables, path: tuple[str,
     if isinstance(value, list | tuple):
         return [_to_tree(inner, store, tables, (*path, str(index))) for index, inner in enumerate(value)]
     if is_table(value):
-        found = f"holds a {type(value).__name__}, and only a `source` below `data` takes one"
-        hint = 'write `"data": {"train": [{"source": rows}]}`, or pass `lmray.dataset(rows)` in the place of a path'
+        found = f"holds a {type(value).__name__}, and only a source of `data` takes one"
+        hint = 'write `"data": rows`, or pass `lmray.dataset(rows)` in the place of a path'
         raise ConfigError(f"job: {'.'.join(map(str, path))}", found, hint=hint)
     return value
+
+
+def _is_whole_source(value: object, path: tuple[str, ...]) -> bool:
+    """Whether `value` is a table in the short form of a source."""
+    key = next(key for key in reversed(path) if not str(key).isdigit())
+    return key in ("data", "train", "eval", "sources", "replay") and is_table(value)
 
 
 def _select_splits(

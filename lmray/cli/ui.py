@@ -233,7 +233,7 @@ def make_console_job(
     `overrides` name an engine. Raises ConfigError."""
     from lmray.config import Document, with_overrides
     from lmray.config.plugins import allow_plugins
-    from lmray.job import decode_job
+    from lmray.job import ServeJob, decode_job
     from lmray.serve.default_engine import choose_gpu_engine
 
     entries = [{"name": _derive_name(source), "model": {"source": source}} for source in dict.fromkeys(models)]
@@ -250,7 +250,7 @@ def make_console_job(
     def make_job(engine: str) -> ServeJob:
         document = Document("lmray ui", tree | {"engine": {"name": engine, "max_batch_size": 8}})
         with allow_plugins():  # the overrides are the user's own
-            return decode_job(with_overrides(document, overrides))
+            return decode_job(with_overrides(document, overrides, ServeJob))
 
     names_engine = any(re.match(r"engine(\.name)?\s*=", override) for override in overrides)
     if names_engine or not tree["resources"]["gpus_per_worker"]:

@@ -4,6 +4,7 @@ from lmray.config.annotations import HoldsPath, OmitFromRunKey, dump_for_run_key
 from lmray.config.base import Component, ComponentConfig, Config, Name, is_name, validate_name
 from lmray.config.decode import decode, dump, dump_written, with_overrides
 from lmray.config.reader import read_document
+from lmray.config.short_forms import OneOrMore, ShortForm, ShortSection
 from lmray.config.tree import Document, set_value
 
 __all__ = [
@@ -14,6 +15,9 @@ __all__ = [
     "HoldsPath",
     "Name",
     "OmitFromRunKey",
+    "OneOrMore",
+    "ShortForm",
+    "ShortSection",
     "decode",
     "dump",
     "dump_for_run_key",

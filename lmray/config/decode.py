@@ -11,7 +11,8 @@ from lmray.config.base import Config
 from lmray.config.plugins import allow_loaded_plugins
 from lmray.config.problems import list_problems
 from lmray.config.reader import parse_value
-from lmray.config.tree import Document, get_value, set_value
+from lmray.config.short_forms import expand_short_forms, set_field
+from lmray.config.tree import Document, get_value
 from lmray.errors import ConfigError
 
 T = TypeVar("T", bound=Config)
@@ -24,6 +25,7 @@ def decode(cls: type[T], document: Document) -> T:
         try:
             return cls.model_validate(document.tree)
         except ValidationError as error:
+            document = expand_short_forms(cls, document)  # the places of the errors are those of the long forms
             raise ConfigError.of(list_problems(cls, document, error)) from None
 
 
@@ -56,8 +58,9 @@ def open_sections(tree: dict[str, Any], config: Config, place: Sequence[str | in
         plain = get_value(plain, [str(key)])
 
 
-def with_overrides(document: Document, overrides: Sequence[str]) -> Document:
-    """`document` with each `a.b=value` applied. Raises ConfigError for text without `=` or with an empty key."""
+def with_overrides(document: Document, overrides: Sequence[str], cls: type[Config] = Config) -> Document:
+    """`document` with each `a.b=value` applied. Both may have the short forms of `cls`. Raises ConfigError for text
+    without `=` or with an empty key."""
     for override in overrides:
         key, equals, text = override.partition("=")
         parts = tuple(key.strip().split("."))
@@ -66,5 +69,5 @@ def with_overrides(document: Document, overrides: Sequence[str]) -> Document:
                 f"override `{override}`", "is not `key=value`", hint="write it like `train.learning_rate=2e-4`"
             )
         origin = f"override `{override}`"
-        document = set_value(document, parts, parse_value(text, origin), origin)
+        document = set_field(cls, document, parts, parse_value(text, origin), origin)
     return document

@@ -7,14 +7,19 @@ import typing
 from collections.abc import Sequence
 from typing import Any
 
+import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from lmray.common.redaction import redact_urls
-from lmray.config.base import ClassSelector, ComponentConfig
+from lmray.config.base import ClassSelector, Component, ComponentConfig
+from lmray.config.short_forms import ShortSection
 from lmray.config.tree import Document, Path_, get_value
 from lmray.errors import Problem, did_you_mean
 
+MAX_LISTED_KEYS = 12
+"""A section with more keys is not listed in an error."""
+MAX_VALUE_CHARS = 60
 BOUNDS = {
     "greater_than": ("gt", "greater than"),
     "greater_than_equal": ("ge", "greater than or equal to"),
@@ -41,11 +46,11 @@ def _to_problem(cls: type[BaseModel], document: Document, error: ErrorDetails) -
     where = f"{document.where(path)}: {'.'.join(map(str, path))}" if path else document.source
     context = error.get("ctx") or {}
     if error["type"] == "extra_forbidden":
-        owner = _find_class_at(cls, document.tree, path[:-1])
-        known = _list_keys(owner) if owner else ()
-        return Problem(where, "unknown key", ", ".join(known) or None, did_you_mean(str(path[-1]), known))
+        return _describe_unknown_key(cls, document, path, where)
     if error["type"] == "missing":
-        return Problem(where, "is missing", None, f"add `{path[-1]}:`")
+        section = _find_class_at(cls, document.tree, path)
+        allowed = section.short_form.example if section and issubclass(section, ShortSection) else None
+        return Problem(where, "is missing", allowed, f"add `{path[-1]}:`")
     if error["type"] == "value_error":
         found, _, hint = str(context.get("error", error["msg"])).partition("; hint: ")
         return Problem(where, found, None, hint or None)
@@ -54,12 +59,73 @@ def _to_problem(cls: type[BaseModel], document: Document, error: ErrorDetails) -
         return Problem(where, found, context.get("allowed") or None, context.get("hint") or None)
     allowed = error["msg"].removeprefix("Input should be ")
     if error["type"] == "model_type" and (owner := _find_class_at(cls, document.tree, path)) is not None:
-        allowed = f"a mapping with {', '.join(_list_keys(owner))}"
+        allowed = _give_example(owner)
+    if error["type"] == "tuple_type":
+        is_item = isinstance(error["input"], str | int | float) and len(str(error["input"])) <= MAX_VALUE_CHARS
+        allowed = f"a list, like `{redact_urls(_to_flow([error['input']]))}`" if is_item else "a list, like `[A, B]`"
     if error["type"] in BOUNDS and path and (owner := _find_class_at(cls, document.tree, path[:-1])) is not None:
         field = owner.model_fields.get(str(error["loc"][-1]))
         ends = _describe_bounds([field.annotation, *field.metadata]) if field else []
         allowed = " and ".join(dict.fromkeys(ends)) or allowed
     return Problem(where, f"found {_format_value(error['input'])}", allowed)
+
+
+def _describe_unknown_key(cls: type[BaseModel], document: Document, path: Path_, where: str) -> Problem:
+    owner = _find_class_at(cls, document.tree, path[:-1])
+    if owner is None:
+        return Problem(where, "unknown key")
+
+    key = str(path[-1])
+    known = _list_keys(owner)
+    hint = did_you_mean(key, known) or _find_abbreviated(key, known)
+    hint = _find_inner_key(owner, document, path) or hint or _find_other_component(cls, document, path)
+    if len(known) <= MAX_LISTED_KEYS:
+        return Problem(where, "unknown key", ", ".join(known) or None, hint)
+    return Problem(where, "unknown key", None, hint or "docs/reference.md lists the fields of each section")
+
+
+def _find_abbreviated(key: str, known: Sequence[str]) -> str | None:
+    """A hint naming the keys for which `key` may stand, as `lr` and `epochs` do."""
+    names = [name for name in known if "".join(word[:1] for word in name.split("_")) == key or key[:1] == name]
+    names = names or [name for name in known if f"_{key}_" in f"_{name}_"]
+    return f"did you mean {' or '.join(f'`{name}`' for name in names[:3])}?" if names else None
+
+
+def _find_inner_key(owner: type[BaseModel], document: Document, path: Path_) -> str | None:
+    """A hint for a key that belongs one level further in, such as `learning_rate` at the top of a job."""
+    for name, field in owner.model_fields.items():
+        value = get_value(document.tree, [*map(str, path[:-1]), name])
+        inner = _find_field_class([field.annotation, *field.metadata], field.default if value is None else value)
+        if inner is not None and path[-1] in inner.model_fields:
+            return f"it belongs under `{name}`, like `{name}: {{{path[-1]}: ...}}`"
+    return None
+
+
+def _find_other_component(cls: type[BaseModel], document: Document, path: Path_) -> str | None:
+    """A hint for a field of another implementation, such as a pruning ratio beside `method: sft`."""
+    holder = _find_class_at(cls, document.tree, path[:-2])
+    field = holder.model_fields.get(str(path[-2])) if holder and len(path) > 1 else None
+    component = next((mark for mark in field.metadata if isinstance(mark, Component)), None) if field else None
+    if component is None:
+        return None
+
+    kind = component.component_type
+    names = [name for name in kind.names() if path[-1] in kind.load(name).model_fields]
+    return f"it is a field of {' and '.join(f'`{name}`' for name in names)}; set `name` to that" if names else None
+
+
+def _give_example(section: type[BaseModel]) -> str:
+    """How `section` is written: by its own example, or with its first fields that have a plain default."""
+    if issubclass(section, ShortSection):
+        return section.short_form.example
+    fields = section.model_fields
+    required = {name: "VALUE" for name, field in fields.items() if field.is_required()}
+    defaults = [(name, field.default) for name, field in fields.items() if isinstance(field.default, str | int | float)]
+    return f"a mapping, like `{_to_flow(required or dict(defaults[:2]))}`"
+
+
+def _to_flow(value: object) -> str:
+    return yaml.safe_dump(value, default_flow_style=True, allow_unicode=True, sort_keys=False).strip()
 
 
 def _describe_bounds(parts: Sequence[Any]) -> list[str]:
@@ -77,7 +143,7 @@ def _describe_bounds(parts: Sequence[Any]) -> list[str]:
 
 def _format_value(value: object) -> str:
     text = redact_urls(repr(value))  # before the cut, after which a URL is not recognized
-    return f"{text if len(text) <= 60 else text[:57] + '...'} ({type(value).__name__})"
+    return f"{text if len(text) <= MAX_VALUE_CHARS else text[: MAX_VALUE_CHARS - 3] + '...'} ({type(value).__name__})"
 
 
 def _list_keys(cls: type[BaseModel]) -> tuple[str, ...]:

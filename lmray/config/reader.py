@@ -8,14 +8,16 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 from yaml.reader import ReaderError
 
+from lmray.config.base import Config
 from lmray.config.other_tools import check_not_other_tool
 from lmray.config.shipped import find_job
-from lmray.config.tree import Document, Path_, get_value, merge, set_value
+from lmray.config.short_forms import merge_documents, set_field
+from lmray.config.tree import Document, Path_, get_value
 from lmray.errors import ConfigError
 
 CHECK = "check indentation, brackets and quotes"
@@ -54,22 +56,26 @@ _Loader.add_implicit_resolver(
 )
 
 
-Convert = Callable[[Document], Document]
-"""Is applied to each file as it is read, before the file is merged with others."""
+class Reading(NamedTuple):
+    """What the reader must know of jobs, which lie above it. The defaults are for any other YAML file."""
+
+    convert: Callable[[Document], Document] = lambda document: document
+    """Is applied to each file as it is read, before the file is merged with others."""
+    find_class: Callable[[dict[str, Any]], type[Config]] = lambda tree: Config
+    """The class that has the short forms of a tree."""
 
 
-def _keep(document: Document) -> Document:
-    return document
+PLAIN = Reading()
 
 
-def read_document(path: str | Path, convert: Convert = _keep) -> Document:
+def read_document(path: str | Path, reading: Reading = PLAIN) -> Document:
     """Reads `path` and merges it over its parent, if any. Raises ConfigError if it is unreadable."""
-    return _read(find_job(Path(path), path), (), convert)
+    return _read(find_job(Path(path), path), (), reading)
 
 
-def extend_document(document: Document, convert: Convert = _keep) -> Document:
+def extend_document(document: Document, reading: Reading = PLAIN) -> Document:
     """Merges a job that has no file over its parents, which it names from the working directory."""
-    return _resolve_extends(document, Path("job.yaml"), (), convert)
+    return _resolve_extends(document, Path("job.yaml"), (), reading)
 
 
 def parse_value(text: str, origin: str) -> Any:
@@ -83,12 +89,12 @@ def parse_value(text: str, origin: str) -> Any:
         raise ConfigError(origin, f"malformed YAML: {reason}", hint="quote it as your shell and YAML need it") from None
 
 
-def _read(path: Path, children: tuple[Path, ...], convert: Convert) -> Document:
+def _read(path: Path, children: tuple[Path, ...], reading: Reading) -> Document:
     text = read_config_text(path)
     if not children:
         check_not_other_tool(text, path)
-    document = convert(parse_document(text, str(path)))
-    return _resolve_extends(document, path, (*children, path.resolve()), convert)
+    document = reading.convert(parse_document(text, str(path)))
+    return _resolve_extends(document, path, (*children, path.resolve()), reading)
 
 
 def read_config_text(path: Path) -> str:
@@ -190,26 +196,27 @@ def _construct_scalar(node: yaml.Node, loader: _Loader, where: str) -> Any:
         raise ConfigError(where, f"malformed YAML: the value does not fit its tag `{node.tag}`", hint=CHECK) from None
 
 
-def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...], convert: Convert) -> Document:
+def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...], reading: Reading) -> Document:
     """Resolves `extends:` at the top level, in a nested `job:` and in pipeline steps, where a file name means the same.
     A child's value replaces its parent's, and mappings merge. Then applies each step's `changes:`."""
     for prefix in ((), ("job",), ("fine_tuning", "job")):
-        _merge_parent(document, prefix, path, children, convert)
+        _merge_parent(document, prefix, path, children, reading)
 
     steps = document.tree.get("steps")
     if not isinstance(steps, dict):
         return document
-    for name, step in steps.items():
+    for name in steps:
+        step = document.tree["steps"][name]  # the changes of an earlier step have copied the tree
         if isinstance(step, dict):
             if isinstance(step.get("job"), str):
                 step["job"] = {"extends": step["job"]}
-            _merge_parent(document, ("steps", name, "job"), path, children, convert)
-            document = _apply_changes(document, name)
+            _merge_parent(document, ("steps", name, "job"), path, children, reading)
+            document = _apply_changes(document, name, reading.find_class(document.tree))
     return document
 
 
 def _merge_parent(
-    document: Document, prefix: tuple[str, ...], path: Path, children: tuple[Path, ...], convert: Convert
+    document: Document, prefix: tuple[str, ...], path: Path, children: tuple[Path, ...], reading: Reading
 ) -> None:
     holder = get_value(document.tree, prefix)
     if not isinstance(holder, dict) or "extends" not in holder:
@@ -220,16 +227,18 @@ def _merge_parent(
         raise ConfigError(document.where((*prefix, "extends")), f"`extends: {parent}` leads back to this file")
     if not parent.is_file():
         raise ConfigError(document.where((*prefix, "extends")), f"`extends` names a file that does not exist: {parent}")
-    base = _read(parent, children, convert)
-    merged = merge(base.tree, holder)
-    document.lines = {prefix + where: line for where, line in base.lines.items()} | document.lines
+    base = _read(parent, children, reading)
+    own_lines = {where[len(prefix) :]: line for where, line in document.lines.items() if where[: len(prefix)] == prefix}
+    merged = merge_documents(reading.find_class(base.tree | holder), base, Document(document.source, holder, own_lines))
+
+    document.lines |= {prefix + where: line for where, line in merged.lines.items()}
     if prefix:
-        get_value(document.tree, prefix[:-1])[prefix[-1]] = merged
+        get_value(document.tree, prefix[:-1])[prefix[-1]] = merged.tree
     else:
-        document.tree = merged
+        document.tree = merged.tree
 
 
-def _apply_changes(document: Document, name: str) -> Document:
+def _apply_changes(document: Document, name: str, cls: type[Config]) -> Document:
     step = document.tree["steps"][name]
     place = ("steps", name, "changes")
     changes = step.pop("changes", None)
@@ -240,5 +249,6 @@ def _apply_changes(document: Document, name: str) -> Document:
         hint = "write it like `changes: {train.max_steps: 20}`, beside `job`"
         raise ConfigError(f"{document.where(place)}: {'.'.join(place)}", found, hint=hint)
     for key, value in changes.items():
-        document = set_value(document, ("steps", name, "job", *key.split(".")), value, document.where((*place, key)))
+        path = ("steps", name, "job", *key.split("."))
+        document = set_field(cls, document, path, value, document.where((*place, key)))
     return document

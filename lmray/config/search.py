@@ -10,6 +10,7 @@ from pydantic import Field, GetJsonSchemaHandler, field_validator, model_validat
 from pydantic_core import CoreSchema
 
 from lmray.config.base import Config, Name
+from lmray.config.short_forms import ShortForm, ShortSection
 from lmray.errors import did_you_mean
 
 Seed = Annotated[int, Field(ge=0, lt=2**32)]
@@ -28,8 +29,10 @@ SEARCHERS = {
 """Ray Tune's short names: import path, and the package to install."""
 
 
-class Space(Config):
-    """The search space of one key: a list, or a range that includes both ends."""
+class Space(ShortSection):
+    """The search space of one key: a list, or a range that includes both ends. A list alone sets `choice`."""
+
+    short_form = ShortForm(array="choice", example="`[4, 8, 16]`, or `{loguniform: [1e-5, 1e-3]}`")
 
     choice: tuple[Any, ...] | None = None
     """Categorical: one of these values."""

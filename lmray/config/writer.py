@@ -9,8 +9,9 @@ from string import Template
 
 import yaml
 
-from lmray.config import Document, with_overrides
+from lmray.config import Config, Document, with_overrides
 from lmray.config.reader import parse_value
+from lmray.config.tree import get_value
 from lmray.errors import ConfigError
 
 
@@ -49,6 +50,24 @@ def to_inline_yaml(value: object) -> str:
 def fill_template(template: str, **values: object) -> str:
     """`template` with each `$name` replaced by its value as inline YAML."""
     return Template(template).substitute({name: to_inline_yaml(value) for name, value in values.items()})
+
+
+def expand_overrides(cls: type[Config], overrides: Sequence[str]) -> list[str]:
+    """`overrides` of a `cls`, with `model=NAME` as `model.source=NAME`, and so on for each short form of a section.
+    Raises ConfigError for a malformed override."""
+    expanded = []
+    for override in overrides:
+        key = override.partition("=")[0].strip()
+        empty = Document("command line", {})
+        written = get_value(with_overrides(empty, [override]).tree, key.split("."))
+        value = get_value(with_overrides(empty, [override], cls).tree, key.split("."))
+        if value is None or value == written:  # None: the key has an index, and no list is there
+            expanded.append(override)
+        elif isinstance(value, dict):
+            expanded += [f"{key}.{name}={to_inline_yaml(inner)}" for name, inner in value.items()]
+        else:
+            expanded.append(f"{key}={to_inline_yaml(value)}")
+    return expanded
 
 
 def apply_overrides(text: str, overrides: Sequence[str]) -> str:

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, model_validator
 
 from lmray.component_types import MAPPINGS
-from lmray.config import Component, Config, HoldsPath
+from lmray.config import Component, HoldsPath, OneOrMore, ShortForm, ShortSection
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
 from lmray.data.mappings.decision import Decision
@@ -35,7 +35,14 @@ READER_FIELDS = {"encoding", "sheet", "header_row"}
 """The fields of a source that are options of `open_source`."""
 
 
-class DataSource(Config):
+class DataSource(ShortSection):
+    """A file or a dataset, and how it is read. Its location alone sets `source`."""
+
+    short_form = ShortForm(
+        string="source",
+        example="`FILE`, or `{source: FILE, mapping: {prompt: COLUMN, completion: COLUMN}}`",
+    )
+
     source: Annotated[str, HoldsPath()]
     """Location of the data: a file or glob (`.jsonl .json .csv .tsv .parquet .arrow .xlsx .txt .md`; text files may be
     compressed as `.gz .bz2 .xz .zst`), a folder, a URL (http, s3, ...), `hf:OWNER/NAME[@REVISION][[:CONFIG]:SPLIT]`,
@@ -70,7 +77,19 @@ class DataSource(Config):
     It applies before `max_rows`. Default: all rows."""
 
 
-class EvalData(Config):
+Sources = Annotated[tuple[DataSource, ...], OneOrMore()]
+
+
+class EvalData(ShortSection):
+    """The validation set. `eval: 0.1` sets `split`, and `eval: FILE` or a list of sources sets `sources`."""
+
+    short_form = ShortForm(
+        number="split",
+        string="sources",
+        array="sources",
+        example="`0.1`, `FILE`, or `{split: 0.1, by: COLUMN}`",
+    )
+
     split: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
     """Fraction of the training rows held out as the validation set. Mutually exclusive with `sources`."""
     by: str | None = None
@@ -81,7 +100,7 @@ class EvalData(Config):
     stratify: bool = False
     """Holds out the fraction `split` of each label's rows, but at least one, and never all. The labels are the
     completions."""
-    sources: tuple[DataSource, ...] = ()
+    sources: Sources = ()
     """Separate validation data, instead of a `split`. A source without a `mapping` inherits that of the training data,
     unless its rows are in another format."""
     seed: int = 0
@@ -94,7 +113,7 @@ class EvalData(Config):
     @model_validator(mode="after")
     def _check_split(self):
         if (self.split is None) == (not self.sources):
-            raise ValueError("needs either `split` or `sources`; hint: `eval: {split: 0.1}` holds out a tenth")
+            raise ValueError("needs either `split` or `sources`; hint: `eval: 0.1` holds out a tenth")
         if self.by_prompt and (self.by is not None or self.split is None):
             raise ValueError("`by_prompt` needs `split` and no `by`; hint: `eval: {split: 0.1, by_prompt: true}`")
         if self.by_content and self.split is None:
@@ -108,6 +127,8 @@ class EvalData(Config):
 
 class Replay(DataSource):
     """General text or conversations that are mixed into training, so that the model forgets less."""
+
+    short_form = ShortForm(string="source", example="`FILE`, or `{source: FILE, fraction: 0.1}`")
 
     fraction: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.1
     """Fraction of an epoch's supervised tokens that come from a random sample of this source."""
@@ -129,8 +150,16 @@ class Replay(DataSource):
         return self
 
 
-class DataSpec(Config):
-    train: Annotated[tuple[DataSource, ...], Field(min_length=1)]
+class DataSpec(ShortSection):
+    """The training and validation data. `data: FILE`, or a list of sources, sets `train`."""
+
+    short_form = ShortForm(
+        string="train",
+        array="train",
+        example="`FILE`, or `{train: {source: FILE, mapping: {prompt: COLUMN, completion: COLUMN}}, eval: 0.1}`",
+    )
+
+    train: Annotated[tuple[DataSource, ...], Field(min_length=1), OneOrMore()]
     """The sources of the training data. Several are mixed, each by its `weight`."""
     eval: EvalData | None = None
     """Validation set. Default: none, and no evaluation."""
@@ -177,7 +206,11 @@ def _list_questions(sources: Iterable[DataSource]) -> list[Question]:
     return [source.mapping.question for source in sources if isinstance(source.mapping, Decision)]
 
 
-class PromptSource(Config):
+class PromptSource(ShortSection):
+    """A file or a dataset of prompts. Its location alone sets `source`."""
+
+    short_form = ShortForm(string="source", example="`FILE`, or `{source: FILE, mapping: {prompt: COLUMN}}`")
+
     source: Annotated[str, HoldsPath()]
     """Location of the prompts: a file, a glob, a folder, a URL, `hf:`, `pypi:` or any other training data source."""
     mapping: Annotated[Mapping, Component(MAPPINGS, default="columns")] | None = None
@@ -193,17 +226,27 @@ class PromptSource(Config):
     """Folder that relative image paths start from. Default: the folder of the data file."""
 
 
-class DocumentSource(Config):
+class DocumentSource(ShortSection):
+    """Documents. Their location alone sets `source`."""
+
+    short_form = ShortForm(string="source", example="`FOLDER`, or `{source: FOLDER, encoding: cp1252}`")
+
     source: Annotated[str, HoldsPath()]
     """A file, folder or glob of `.md .txt .html .pdf .docx` files. The last three need the extra `documents`."""
     encoding: Encoding | None = None
     """Encoding of text and HTML files that are not UTF-8, like `cp1252`."""
 
 
-class PromptSpec(Config):
-    """The prompts of a batch inference job, in file order."""
+class PromptSpec(ShortSection):
+    """The prompts of a batch inference job, in file order. `data: FILE`, or a list of sources, sets `sources`."""
 
-    sources: Annotated[tuple[PromptSource, ...], Field(min_length=1)]
+    short_form = ShortForm(
+        string="sources",
+        array="sources",
+        example="`FILE`, or `{sources: {source: FILE, mapping: {prompt: COLUMN}}, id: COLUMN}`",
+    )
+
+    sources: Annotated[tuple[PromptSource, ...], Field(min_length=1), OneOrMore()]
     """The sources of the prompts, read in this order."""
     id: str | None = None
     """Column copied to each completion as its `id`. Default: completions have only the row number."""

@@ -6,6 +6,7 @@ of its sections are re-exported here.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.config.monitor import Monitor
 from lmray.config.paths import decoding_file_in, resolve_beside_job
+from lmray.config.reader import Reading
 from lmray.config.search import SchedulerConfig, SearchConfig, Seed, Space
 from lmray.data.filters.base import TextFilter
 from lmray.data.spec import DataSpec, PromptSpec
@@ -126,7 +128,8 @@ def load(path: str | Path, *overrides: str) -> Any:
     Raises:
         ConfigError: The job is invalid. The error lists every problem.
     """
-    document = with_overrides(read_document(path, open_stored_job), overrides)
+    document = read_document(path, JOB_READING)
+    document = with_overrides(document, overrides, find_job_class(document.tree))
     with decoding_file_in(Path(path).parent):
         job = decode_job(document)
     resolved = resolve_beside_job(job, document)
@@ -147,6 +150,14 @@ def open_stored_job(document: Document) -> Document:
         with suppress(ConfigError), decoding_file_in(path.parent):  # an override may still mend the job
             tree = dump_written(restore_job(kind, StoredJob(values, tuple(written)), document))
     return Document(document.source, tree, document.lines)
+
+
+def find_job_class(tree: Mapping[str, Any]) -> type[Job]:
+    """The class of the job that `tree` describes. A sweep's job and a parent file may lack the `kind`."""
+    return KINDS.get(str(tree.get("kind")), TrainJob)
+
+
+JOB_READING = Reading(open_stored_job, find_job_class)
 
 
 def decode_job(document: Document) -> Any:

@@ -15,10 +15,11 @@ from pydantic import Field, SerializationInfo, ValidationError, field_validator,
 
 from lmray.component_types import ENGINES, TASKS
 from lmray.components.tasks.base import Task
-from lmray.config import Component, Config, Document, HoldsPath, Name, decode, dump, set_value
+from lmray.config import Component, Config, Document, HoldsPath, Name, ShortForm, ShortSection, decode, dump
 from lmray.config.annotations import OmitFromRunKey
 from lmray.config.decode import dump_written, open_sections
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
+from lmray.config.short_forms import set_field
 from lmray.inference.engines.base import EngineConfig
 from lmray.models.spec import MODEL_PATH
 from lmray.scheduling.queue import Cluster, ResourceRequest, to_request
@@ -99,7 +100,9 @@ class EvaluateArgs(Config):
 
 
 # The `output:` section of a job.
-class Output(Config):
+class Output(ShortSection):
+    short_form = ShortForm(string="artifact", number="artifact", example="`NAME`, or `{artifact: NAME, quantize: fp8}`")
+
     artifact: Name
     """The name under which the result is registered in the model registry."""
     merge_base: Annotated[str | None, MODEL_PATH] = None
@@ -199,7 +202,7 @@ class Job(Config):
 
         document = Document(source, tree)
         for key, value in values.items():
-            document = set_value(document, key.split("."), value, source)
+            document = set_field(type(self), document, key.split("."), value, source)
 
         with allow_plugins():
             return decode(type(self), document)

@@ -11,7 +11,7 @@ from pydantic import Field, field_validator, model_validator
 from lmray.component_types import AGGREGATORS
 from lmray.components.aggregators.base import Aggregator
 from lmray.config import Component, Config, HoldsPath, Name
-from lmray.data.spec import DataSource
+from lmray.data.spec import Sources
 from lmray.job.base import Job
 from lmray.job.train import TrainJob
 from lmray.scheduling.queue import ResourceRequest
@@ -25,7 +25,7 @@ class Site(Config):
 
     name: Name
     """The site's name, unique within the job. With `superlink`, it must equal the name in the site's policy file."""
-    data: tuple[DataSource, ...] = ()
+    data: Sources = ()
     """The site's training data, by its own paths. Empty at all sites: `job.data.train` is partitioned among them."""
     cpus: Annotated[float, Field(gt=0.0)] = 1.0
     """CPU cores reserved for the site. It computes on whole cores; a fraction counts in its plan, so 0.25 stands for a

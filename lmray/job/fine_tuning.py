@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, JsonValue, model_validator
+from pydantic import Field, JsonValue, field_validator, model_validator
 
-from lmray.config import Config
+from lmray.config import Config, Document
+from lmray.config.short_forms import expand_short_forms
+from lmray.job.train import TrainJob
 from lmray.scheduling.queue import Placement
 
 MethodType = Literal["supervised", "dpo", "reinforcement"]
@@ -31,6 +33,16 @@ class FineTuning(Config):
     """`reserved`: a job waits for cores and GPUs that no replica holds. `shared`: it trains on the head node beside the
     replicas, and reserves nothing. `auto`: `shared` for a single worker on a single machine with at most one GPU."""
 
+    @field_validator("job")
+    @classmethod
+    def _expand_job(cls, template: dict[str, JsonValue]):
+        return _expand_template(template)
+
+    @field_validator("by_method")
+    @classmethod
+    def _expand_changes(cls, templates: dict[MethodType, dict[str, JsonValue]]):
+        return {method: _expand_template(template) for method, template in templates.items()}
+
     @model_validator(mode="after")
     def _check_kind(self):
         if self.job.get("kind", "train") != "train":
@@ -42,6 +54,11 @@ class FineTuning(Config):
         for template in (self.job, *self.by_method.values()):
             refuse_episodes(template)
         return self
+
+
+def _expand_template(template: dict[str, JsonValue]) -> dict[str, JsonValue]:
+    """A template is merged with other trees before it is decoded, so it needs its long forms."""
+    return expand_short_forms(TrainJob, Document("fine_tuning", template)).tree
 
 
 def refuse_episodes(template: Mapping[str, Any]) -> None:

@@ -64,7 +64,7 @@ class GenerateJob(Job):
     def _check_input(self):
         self.engine.check_resources(self.resources.num_gpus)
         if (self.data is None) == (self.requests is None):
-            raise ValueError("needs either `data` or `requests`; hint: `data: {sources: [{source: FILE}]}`")
+            raise ValueError("needs either `data` or `requests`; hint: `data: FILE`")
         if self.requests is None:
             check_engine(self.engine, self.model, self.sampling)
             return self

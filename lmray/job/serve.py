@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from pydantic import Field, field_validator, model_validator
 
 from lmray.component_types import ENGINES, FILTERS
-from lmray.config import Component, Config
+from lmray.config import Component, Config, OneOrMore
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
 from lmray.data.filters.base import TextFilter
@@ -70,7 +70,7 @@ class ServedModel(Config):
     """The model's name in requests."""
     model: ModelSpec
     """The base model."""
-    adapters: tuple[ServedAdapter, ...] = ()
+    adapters: Annotated[tuple[ServedAdapter, ...], OneOrMore()] = ()
     """The adapters that are served on this model."""
     adapter_cache: AdapterCache | None = None
     """Limits of each replica's cache of adapters. Empty: the job's."""
@@ -95,7 +95,7 @@ class ServeJob(Job):
     """The base model of an endpoint that has one."""
     models: tuple[ServedModel, ...] = ()
     """Several base models behind one address, in place of `model` and `adapters`."""
-    adapters: tuple[ServedAdapter, ...] = ()
+    adapters: Annotated[tuple[ServedAdapter, ...], OneOrMore()] = ()
     """The adapters from the model registry that are served on `model`. List the `artifact:NAME@STAGE` of `model.source`
     here too, and its versions that are adapters run unmerged, on their own base model."""
     initialize_stages: bool = False

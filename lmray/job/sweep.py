@@ -29,6 +29,7 @@ from lmray.job.gate import Gate
 from lmray.job.graph import list_metrics
 from lmray.job.space import MODEL_KEY, list_combinations, with_values
 from lmray.job.train import TrainJob
+from lmray.models.spec import ModelSpec
 from lmray.scheduling.queue import ResourceRequest
 from lmray.store.metrics.names import METRICS, get_metric, is_metric
 from lmray.store.storage.store import open_store
@@ -102,6 +103,16 @@ class SweepJob(Job):
     search_fraction: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
     """Searches the learning rate on this fraction of the training rows, in complete short runs. The best rate is scaled
     to all rows, and trained once beside the baseline. Empty: every trial trains on all rows."""
+
+    @field_validator("space")
+    @classmethod
+    def _expand_models(cls, space: dict[str, Space]):
+        """A model's name among the choices of `model` stands for its section."""
+        models = space.get(MODEL_KEY)
+        if models is None or models.choice is None:
+            return space
+        sections = tuple(ModelSpec.expand_short_form(one) or one for one in models.choice)
+        return space | {MODEL_KEY: models.model_copy(update={"choice": sections})}
 
     @property
     def bounds(self) -> tuple[Gate, ...]:

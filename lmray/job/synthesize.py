@@ -10,10 +10,10 @@ from lmray.component_types import ENGINES, RECIPES, REWARDS
 from lmray.components.recipes.base import Recipe
 from lmray.components.rewards.base import Reward
 from lmray.components.tasks._judge.config import ChatServer
-from lmray.config import Component, Config, HoldsPath
+from lmray.config import Component, Config, HoldsPath, ShortForm, ShortSection
 from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.bad_rows import BadRows
-from lmray.data.spec import DataSource, EvalData
+from lmray.data.spec import EvalData, Sources
 from lmray.inference.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.job.generate import GenerateJob, check_engine
@@ -21,10 +21,12 @@ from lmray.models.spec import ModelSpec
 from lmray.scheduling.resources.spec import Resources
 
 
-class RealData(Config):
+class RealData(ShortSection):
     """The real rows, written as in the training job that will read the result."""
 
-    train: tuple[DataSource, ...] = ()
+    short_form = ShortForm(string="train", array="train", example="`FILE`, or `{train: FILE, eval: 0.1}`")
+
+    train: Sources = ()
     """The seed rows of `paraphrase` and `self_instruct`. With any recipe, a new row with one of their prompts is
     dropped."""
     eval: EvalData | None = None

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, JsonValue, field_validator
 
-from lmray.config import Config, HoldsPath
+from lmray.config import HoldsPath, ShortForm, ShortSection
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.chat import ChatSettings, read_template
 from lmray.models.rope import RopeScaling
@@ -18,8 +18,10 @@ MODEL_PATH = HoldsPath(or_name=True, names=frozenset(BUILTIN_MODELS))
 Role = Literal["query", "document"]
 
 
-class ModelSpec(Config):
-    """The model to load: its source, precision, kernels and chat format."""
+class ModelSpec(ShortSection):
+    """The model to load: its source, precision, kernels and chat format. `model: NAME` sets `source`."""
+
+    short_form = ShortForm(string="source", example="`OWNER/NAME`, or `{source: OWNER/NAME, dtype: bfloat16}`")
 
     source: Annotated[str, MODEL_PATH]
     """Model to load: a Hugging Face Hub id, a folder or a `.gguf` file (also at `s3://`, `gs://` or `az://`),

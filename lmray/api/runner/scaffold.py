@@ -101,10 +101,13 @@ def scaffold_training(
         raise ConfigError("--mapping", "does not apply to `--documents`", hint="leave it out, or name a table too")
 
     from lmray.config import Document, decode
+    from lmray.config.writer import expand_overrides
     from lmray.data.spec import DataSource
+    from lmray.job import TrainJob
     from lmray.pipeline.scaffold import PipelineInputs
     from lmray.train.scaffold import derive_name
 
+    overrides = expand_overrides(TrainJob, overrides)  # the draft finds its overrides by their keys
     options: dict[str, Any] = dict(reading)
     fields = {"source": "DATA", "mapping": mapping, **options}
     source = decode(DataSource, Document("command line", fields))  # refuses an unknown encoding too

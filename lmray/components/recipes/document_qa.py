@@ -13,6 +13,7 @@ from pydantic import Field
 
 from lmray.components.recipes._pairs import PairRecipe, parse_pairs
 from lmray.components.recipes.base import Candidate, RecipeInput, TeacherRequest, list_parents
+from lmray.config import OneOrMore
 from lmray.data.bad_rows import BadRowCollector
 from lmray.data.base import Example
 from lmray.data.spec import DocumentSource
@@ -42,7 +43,7 @@ DEMONSTRATIONS = (
 class DocumentQa(PairRecipe):
     """Splits documents into passages, and asks for questions with answers about each."""
 
-    documents: Annotated[tuple[DocumentSource, ...], Field(min_length=1)]
+    documents: Annotated[tuple[DocumentSource, ...], Field(min_length=1), OneOrMore()]
     """The documents that the questions are about."""
     max_passage_chars: Annotated[int, Field(ge=100)] = 1500
     """Maximum characters of a passage. It ends at a paragraph if possible, else at a sentence."""

@@ -25,6 +25,7 @@ from lmray.components.recipes.base import (
 )
 from lmray.components.tasks._labels import ask_for_label, read_asked_label
 from lmray.components.tasks._words import tokenize_answer
+from lmray.config import OneOrMore
 from lmray.data.base import Example, Prompt
 from lmray.data.conversations import normalize_json
 from lmray.data.spec import PromptSource, PromptSpec
@@ -36,7 +37,7 @@ class Label(Recipe):
     """Completes each prompt. Of its `sampling.n` completions, the most frequent one becomes the row. A prompt's tools
     are offered to the teacher, and stay in the row."""
 
-    unlabeled: Annotated[tuple[PromptSource, ...], Field(min_length=1)]
+    unlabeled: Annotated[tuple[PromptSource, ...], Field(min_length=1), OneOrMore()]
     """The prompts. Completions in these files are ignored."""
     labels: tuple[Annotated[str, Field(min_length=1)], ...] = ()
     """For classification: the labels, which the teacher is told. A completion becomes the first label that it names,

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from lmray.config import Config, validate_name
+from lmray.config import Config, ShortForm, ShortSection, validate_name
 
 Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
 
@@ -32,8 +32,13 @@ class Canary(Config):
     """Rollback threshold for quality: the drop in the mean score sent to `POST /admin/canaries/scores`."""
 
 
-class ServedAdapter(Config):
-    """An adapter from the model registry to serve."""
+class ServedAdapter(ShortSection):
+    """An adapter from the model registry to serve. `NAME` alone sets `artifact`, and `NAME@STAGE` also `stage`."""
+
+    short_form = ShortForm(
+        string="artifact",
+        example="`NAME@production`, or `{artifact: NAME, stage: production, merged: true}`",
+    )
 
     artifact: str
     """Artifact name, loaded before the endpoint starts serving; or a pattern with `*`, which selects all matching
@@ -46,6 +51,13 @@ class ServedAdapter(Config):
     """Merge the adapter into a copy of the base model with its own replicas, which are as fast as the base model's. A
     promotion to `stage` replaces them by a rolling update, and the adapter cannot be loaded or pinned. If false, it
     shares the base model's replicas with other adapters (multi-LoRA serving)."""
+
+    @classmethod
+    def expand_short_form(cls, value: object) -> dict[str, Any] | None:
+        if isinstance(value, str) and "@" in value:
+            artifact, _, stage = value.partition("@")
+            return {"artifact": artifact, "stage": stage}
+        return super().expand_short_form(value)
 
     @model_validator(mode="after")
     def _check_merged(self):

@@ -111,10 +111,9 @@ def test_all_problems_of_a_file_come_at_once_with_their_lines(tmp_path):
     ]
 
 
-def test_an_unknown_key_names_the_keys_there_are_and_the_closest(tmp_path):
+def test_an_unknown_key_names_the_closest(tmp_path):
     (found,) = problems(load, tmp_path, JOB.replace("lora_alpha", "lora_alfa"))
     assert "adapter.lora_alfa: unknown key" in found
-    assert "allowed: name, r, lora_alpha" in found
     assert "hint: did you mean `lora_alpha`?" in found
 
 
@@ -129,7 +128,7 @@ def test_an_unknown_key_deep_in_a_list_names_its_own_class():
 
 def test_a_missing_key_says_to_add_it(tmp_path):
     (found,) = problems(load, tmp_path, JOB.replace("model: {source: smollm2-135m}\n", ""))
-    assert found.endswith("model: is missing\n  hint: add `model:`")
+    assert "model: is missing" in found and found.endswith("hint: add `model:`")
 
 
 @pytest.mark.parametrize(
@@ -186,8 +185,8 @@ def test_true_is_accepted_where_a_bool_is_allowed():
         One.model_validate({**found.model_dump(), "bounds": [False, True]})
 
 
-def test_a_string_in_place_of_a_mapping_lists_the_keys():
-    assert of({"inner": "x"}) == ["file: inner: found 'x' (str)\n  allowed: a mapping with number, mapping"]
+def test_a_string_in_place_of_a_mapping_shows_an_example():
+    assert of({"inner": "x"}) == ["file: inner: found 'x' (str)\n  allowed: a mapping, like `{number: 0}`"]
 
 
 def test_a_wrong_item_does_not_also_make_its_list_too_short():
