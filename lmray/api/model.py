@@ -300,7 +300,7 @@ class Model:
     @cached_property
     def _loaded(self) -> LocalModel:
         from lmray.api.inference import LocalModel
-        from lmray.evaluate.command import list_origins
+        from lmray.job.origins import list_origins
         from lmray.models.loading.source import open_saved_model
 
         origin = self._source.origin if isinstance(self._source, Artifact) else list_origins(str(self._source))[0]

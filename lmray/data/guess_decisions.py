@@ -6,10 +6,11 @@ from collections.abc import Sequence
 
 from lmray.data.cells import find_turns
 from lmray.data.fields import get_field
-from lmray.data.guess import GuessedSource
+from lmray.data.guess import GuessedSource, find_example
 from lmray.data.labels import LabelColumn, read_labels
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
+from lmray.data.spec import DataSource
 
 
 def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[list[GuessedSource], LabelColumn]:
@@ -33,6 +34,21 @@ def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[li
             mapping = mapping.model_copy(update={"rename": labels.rename})
         labeled.append(source.with_mapping(mapping))
     return labeled, labels
+
+
+def apply_split_labels(
+    train: Sequence[GuessedSource], held_out: Sequence[GuessedSource], *, decides: bool
+) -> tuple[list[GuessedSource], list[DataSource], LabelColumn]:
+    """`apply_labels` for training and validation sources together, since they must ask one question. Of the validation
+    sources, only those with answers are returned."""
+    answered = [one for one in held_out if find_example(one.mapping, one.rows)]
+    alike = [one for one in answered if any(one.mapping == trained.mapping for trained in train)]
+    others = [one for one in answered if one not in alike]
+    labeled, labels = apply_labels([*train, *alike], decides=decides and not others)
+
+    # Only now is it known whether -1 hides the labels of a test file.
+    kept = [one.source for one in (*labeled[len(train) :], *others) if find_example(one.mapping, one.rows)]
+    return labeled[: len(train)], kept, labels
 
 
 def _find_answer_column(source: GuessedSource) -> str | None:

@@ -14,10 +14,11 @@ from lmray.data.column_kinds import GUESS_ROWS, list_columns
 from lmray.data.column_names import ROLE_WORDS, split_words
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.guess import read_head, try_detect
-from lmray.data.guess_retrieval import HEADER_NAMES, guess_retrieval_mapping
+from lmray.data.guess_retrieval import HEADER_NAMES, guess_retrieval_mapping, list_roles
 from lmray.data.mappings.beir import QRELS_COLUMNS, Beir
 from lmray.data.mappings.retrieval import Retrieval
 from lmray.data.mappings.text import Text
+from lmray.data.own_split import find_group
 from lmray.data.readers.sources import OpenedSource
 from lmray.data.retrieval_cells import TEXT_KEYS, read_document
 from lmray.data.source_rows import inherit_mappings
@@ -69,6 +70,16 @@ def map_source(source: DataSource, *, used: Collection[str] = ()) -> DataSource:
         error.hint = "; ".join([*opened.notes, error.hint or ""])
         raise
     return source.model_copy(update={"mapping": mapping})
+
+
+def find_retrieval_group(sources: Sequence[DataSource], *, is_reranker: bool) -> tuple[str | None, list[str]]:
+    """`find_group` for the `sources` of an embedder or a reranker, which have their mappings."""
+    mappings = [source.mapping for source in sources if isinstance(source.mapping, Retrieval)]
+
+    # Where documents are judged for a query, a group of one document would tie all its queries together.
+    if is_reranker or any(mapping.label for mapping in mappings):
+        return None, []
+    return find_group(sources, [column for mapping in mappings for column in list_roles(mapping)])
 
 
 def _is_beir_folder(source: DataSource) -> bool:

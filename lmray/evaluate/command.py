@@ -6,9 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -18,19 +16,16 @@ from lmray.common.logs import get_logger
 from lmray.config import Document, decode, dump, set_value
 from lmray.config.plugins import allow_plugins
 from lmray.config.reader import parse_value
-from lmray.data.base import DataRow, Mapping
+from lmray.data.base import Mapping
 from lmray.data.fields import has_field
 from lmray.data.guess import describe_columns, read_head
-from lmray.data.mappings.decision import Decision
-from lmray.data.question import format_choice
-from lmray.data.spec import DataSource
-from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError
+from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.evaluate.prepare import choose_max_new_tokens
 from lmray.job import EvaluateJob
+from lmray.job.origins import find_trained_mapping, join_mappings, list_origins
 from lmray.models.loading.source import ARTIFACT_PREFIX, find_model
 from lmray.models.saved import SavedBase, SavedModel, is_saved_folder
 from lmray.store.artifacts.artifact import KINDS, Artifact, Artifacts
-from lmray.store.storage.files import read_json
 from lmray.store.storage.store import open_store
 
 BASE = "base"
@@ -214,13 +209,13 @@ def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:
     whichever mapping was taken would favor its own target."""
     mappings: dict[str, Mapping] = {}
     for target in sorted(set(targets) - {BASE}):
-        if (mapping := _find_mapping(source, target)) is not None:
+        if (mapping := find_trained_mapping(source, target)) is not None:
             mappings[target] = mapping
     if not mappings:
         return {"source": source}
 
     _, head = read_head(source, split="validation")
-    shared = _join_mappings(source, list(mappings.values()))
+    shared = join_mappings(source, list(mappings.values()))
     if shared is None:
         options = [f"`--mapping {shlex.quote(json.dumps(dump(one), ensure_ascii=False))}`" for one in mappings.values()]
         found = f"{' and '.join(mappings)} were trained with different mappings, and all targets get the same rows"
@@ -228,77 +223,6 @@ def _read_as_trained(source: str, targets: Sequence[str]) -> dict[str, Any]:
 
     logger.info(f"{source}: read like the training data of {', '.join(mappings)}, {describe_columns(shared, head[0])}")
     return {"source": source, "mapping": dump(shared)}
-
-
-def _find_mapping(source: str, target: str) -> Mapping | None:
-    """The first mapping of the target's training data that reads the first row of `source`."""
-    for fields in _list_mappings(target):
-        with suppress(ConfigError, DataError):  # a plug-in's, or one of other columns
-            mapping = decode(DataSource, Document(target, {"source": source, "mapping": fields})).mapping
-            opened, head = read_head(source, split="validation")
-            if mapping and not opened.mapping and _can_read(mapping, head[0]):
-                return mapping
-    return None
-
-
-def _join_mappings(source: str, mappings: Sequence[Mapping]) -> Mapping | None:
-    """The mapping that serves for all of `mappings`, if there is one. A decision model is asked its own question, so
-    the rows only need to allow the labels of all."""
-    if all(dump(mapping) == dump(mappings[0]) for mapping in mappings) or _read_alike(source, mappings):
-        return mappings[0]
-
-    decisions = [mapping for mapping in mappings if isinstance(mapping, Decision)]
-    if len(decisions) < len(mappings) or len({(one.input, one.label) for one in decisions}) > 1:
-        return None
-    widest = max(decisions, key=lambda one: len(one.choices))
-    choices = {format_choice(choice): choice for one in (widest, *decisions) for choice in one.choices}
-    rename = {cell: label for one in decisions for cell, label in (one.rename or {}).items()}
-    for one in decisions:
-        own = {label: label for label in one.question.labels} | (one.rename or {})
-        if any(rename.get(cell, label) != label for cell, label in own.items()):  # one cell would have two meanings
-            return None
-    return widest.model_copy(update={"choices": tuple(choices.values()), "rename": rename or None})
-
-
-def _read_alike(source: str, mappings: Sequence[Mapping]) -> bool:
-    """Whether `mappings` make the same example of every row, as `alpaca` and its two columns by name may."""
-    if len({getattr(mapping, "image", None) for mapping in mappings}) > 1:
-        return False
-
-    opened, head = read_head(source, split="validation")
-    for row in chain(head, opened.rows):
-        try:
-            examples = [replace(mapping.to_example(row), columns={}) for mapping in mappings]
-        except DataError:
-            return False
-        if any(example != examples[0] for example in examples):
-            return False
-    return True
-
-
-def _can_read(mapping: Mapping, row: DataRow) -> bool:
-    """Raises DataError for a row of other columns."""
-    if isinstance(mapping, Decision):  # a label that is no choice is the row's fault, and is named with its line
-        return all(has_field(row.value, column) for column in (*mapping.input_columns, mapping.label))
-    return not mapping.to_example(row).is_preference
-
-
-def _list_mappings(target: str) -> list[Any]:
-    return [mapping for origin in list_origins(target) for mapping in origin.get("mappings", [])]
-
-
-def list_origins(target: str) -> list[dict[str, Any]]:
-    """What `target` records of its training data; for a merged or exported model, what its parents record."""
-    folder = Path(target).expanduser()
-    if is_saved_folder(folder):
-        path = folder.resolve().with_name("result.json")
-        result = read_json(path, hint="add `--mapping`") if folder.name in KINDS and path.is_file() else {}
-        return [result.get("details", {}).get("origin", {})]
-    with suppress(ArtifactError):  # a parent may have been removed
-        artifact = Artifacts(open_store()).find(target)
-        parents = () if artifact.origin.get("mappings") else artifact.parents
-        return [dict(artifact.origin), *chain.from_iterable(map(list_origins, parents))]
-    return []
 
 
 def _make_labels(targets: Sequence[str]) -> list[str]:

@@ -38,9 +38,8 @@ from lmray.data.guess import (
     inspect_source,
     to_fields,
 )
-from lmray.data.guess_decisions import apply_labels
+from lmray.data.guess_decisions import apply_split_labels
 from lmray.data.images.reader import has_image_processor
-from lmray.data.labels import LabelColumn
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
 from lmray.data.own_split import (
@@ -342,11 +341,11 @@ def read_draft(
     if has_preferences:
         guesses = list(map(_use_both_sides, guesses))
         candidates = list(map(_use_both_sides, candidates))
-    labeled, held_out, labels = _apply_labels(guesses, candidates, decides=decides)
+    labeled, held_out, labels = apply_split_labels(guesses, candidates, decides=decides)
     data = make_data_spec([one.source for one in labeled], overrides)
     examples = read_examples(data, preferences=has_preferences, takes_images=takes_images)
     if data.question is not None and examples.findings.get("generated"):  # a teacher's labels are trained as text
-        labeled, held_out, labels = _apply_labels(guesses, candidates, decides=False)
+        labeled, held_out, labels = apply_split_labels(guesses, candidates, decides=False)
         data = make_data_spec([one.source for one in labeled], overrides)
         examples = read_examples(data, takes_images=takes_images)
     specs = data.train
@@ -429,21 +428,6 @@ class _ModelSection(Config):
 
 class _MethodSection(Config):
     method: Annotated[Method, Component(METHODS, default="sft")]
-
-
-def _apply_labels(
-    train: Sequence[GuessedSource], held_out: Sequence[GuessedSource], *, decides: bool
-) -> tuple[list[GuessedSource], list[DataSource], LabelColumn]:
-    """`apply_labels` for training and validation sources together, since they must ask one question. Of the validation
-    sources, only those with answers are returned."""
-    answered = [one for one in held_out if find_example(one.mapping, one.rows)]
-    alike = [one for one in answered if any(one.mapping == trained.mapping for trained in train)]
-    others = [one for one in answered if one not in alike]
-    labeled, labels = apply_labels([*train, *alike], decides=decides and not others)
-
-    # Only now is it known whether -1 hides the labels of a test file.
-    kept = [one.source for one in (*labeled[len(train) :], *others) if find_example(one.mapping, one.rows)]
-    return labeled[: len(train)], kept, labels
 
 
 def _describe_held_out(candidates: Sequence[GuessedSource], kept: Sequence[DataSource]) -> Iterator[str]:

@@ -13,8 +13,9 @@ from lmray.data.base import Example
 from lmray.data.examples import DatasetSplits
 from lmray.data.guess_retrieval import list_roles
 from lmray.data.mappings.retrieval import Retrieval as RetrievalMapping
-from lmray.data.own_split import OwnSplit, describe_part, find_group, find_own_split
+from lmray.data.own_split import OwnSplit, describe_part, find_own_split
 from lmray.data.retrieval import (
+    find_retrieval_group,
     get_query,
     keep_positives,
     list_documents,
@@ -194,13 +195,10 @@ def _choose_validation(
         return None
     section = {"split": split, "by_content": True}
 
-    # Where documents are judged for a query, a group of one document would tie all its queries together.
-    mappings = [source.mapping for source in train if isinstance(source.mapping, RetrievalMapping)]
-    if not is_reranker and not any(mapping.label for mapping in mappings):
-        by, notes = find_group(train, [column for mapping in mappings for column in list_roles(mapping)])
-        own.notes += notes
-        if by is not None:
-            section["by"] = by
+    by, notes = find_retrieval_group(train, is_reranker=is_reranker)
+    own.notes += notes
+    if by is not None:
+        section["by"] = by
     return section
 
 
