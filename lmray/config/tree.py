@@ -17,7 +17,7 @@ _REPLACED_IN_EVAL = {
     "sources": ("split", "by", "by_prompt", "by_content", "stratify"),
     "split": ("sources",),
     "by": ("by_prompt",),
-    "by_prompt": ("by", "by_content"),
+    "by_prompt": ("by",),
     "by_content": ("by_prompt",),
 }
 """A way to validate in `data.eval` -> the keys of the ways that it cannot be combined with."""

@@ -45,6 +45,10 @@ SETTINGS = ("instructions", "separator", "use")
 """The fields of mappings whose text names no column."""
 
 
+class UnsureGuessError(DataError):
+    """The columns of a source have several readings."""
+
+
 def read_head(source: str, mapping: Mapping | None = None, **options: Any) -> tuple[OpenedSource, list[DataRow]]:
     """`source`, opened with `options`, and its first rows. Bad rows are left to the reading of the whole data. Raises
     DataError if there is no other."""
@@ -286,7 +290,7 @@ def inspect_source(
     if guess.doubt is not None:
         hint = "; ".join([*opened.notes, _suggest_mappings(chosen, guess)])
         allowed = "a `prompt`, which may be a list of columns, and a `completion`; `COLUMN.FIELD` is a nested field"
-        raise DataError(head[0].where, describe_doubt(guess), allowed=allowed, hint=hint)
+        raise UnsureGuessError(head[0].where, describe_doubt(guess), allowed=allowed, hint=hint)
 
     if isinstance(chosen, Preference):
         chosen = chosen.model_copy(update={"use": "chosen"})

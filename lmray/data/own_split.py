@@ -261,7 +261,7 @@ def _divide_rows(source: DataSource, own: OwnSplit, *, must_train: bool) -> None
         values = {"train": values["train"]}
     for split, texts in values.items():
         kept = tuple({text.casefold(): text or None for text in texts}.values())
-        conditions = {column.name: kept[0] if len(kept) == 1 else kept}
+        conditions = {**(source.filter or {}), column.name: kept[0] if len(kept) == 1 else kept}
         own.get_part(split or "train").append(source.model_copy(update={"filter": conditions}))
 
 

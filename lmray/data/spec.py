@@ -50,8 +50,8 @@ class DataSource(ShortSection):
     texts of a standard library module as `python:MODULE`, or images of handwritten digits as `sklearn:digits`. Data is
     streamed and may exceed memory; only JSON that is not JSON lines is loaded at once."""
     mapping: Annotated[Mapping, Component(MAPPINGS, default="columns")] | None = None
-    """Data format: a mapping's name, or columns like `{prompt: question, completion: answer}`. Default: detected from
-    the first rows and shown in the plan."""
+    """Data format: a mapping's name, or columns like `{prompt: question, completion: answer}`. Default: a known
+    format, else the columns of the artifact's last version, else guessed; the plan shows it. Null: a known format."""
     weight: Annotated[float, Field(gt=0.0)] = 1.0
     """Sampling weight: how often each training example of the source is seen per epoch. 1.0: once; 0.25: every fourth
     example; 2.5: each twice, and every other one a third time. Deterministic; the count is rounded half up."""
@@ -74,7 +74,8 @@ class DataSource(ShortSection):
     filter: RowFilter | None = None
     """Reads only the rows whose columns all have a given value, one of a list of values, or a number within bounds,
     like `{split: train, language: [en, de], rating: {min: 3}}`. Letter case does not count, and null is an empty cell.
-    It applies before `max_rows`. Default: all rows."""
+    It applies before `max_rows`. Training leaves out the rows and files that are marked as validation or test data,
+    unless the filter names their column, or is null."""
 
 
 Sources = Annotated[tuple[DataSource, ...], OneOrMore()]
@@ -93,22 +94,22 @@ class EvalData(ShortSection):
     split: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
     """Fraction of the training rows held out as the validation set. Mutually exclusive with `sources`."""
     by: str | None = None
-    """Column to group the split by: rows with the same value stay in the same set. Default: split by row;
-    for a reranker, by query."""
+    """Column to group the split by: rows with the same value stay in the same set. Default: a column that is
+    named like the id of a conversation or a document, if there is one; for a reranker, the query."""
     by_prompt: bool = False
-    """Groups the split by prompt: rows with the same prompt stay in the same set. No effect if all prompts differ."""
+    """Groups a split by position by its prompts: rows with the same prompt stay in the same set."""
     stratify: bool = False
     """Holds out the fraction `split` of each label's rows, but at least one, and never all. The labels are the
-    completions."""
+    completions. Default: true for decisions, and for a table whose guessed answers are labels."""
     sources: Sources = ()
     """Separate validation data, instead of a `split`. A source without a `mapping` inherits that of the training data,
     unless its rows are in another format."""
     seed: int = 0
     """Random seed of the split."""
-    by_content: bool = False
-    """Splits by each row's normalized input instead of its position, so that a row keeps its side when the data grows
-    or is sorted. Rows with the same input and the turns of one conversation stay together. The fraction is met
-    approximately, and an empty value of `by` joins no rows."""
+    by_content: bool = True
+    """Splits by each row's normalized input, so that a row keeps its side when the data grows or is sorted. Rows with
+    the same input and the turns of one conversation stay together. The fraction is met approximately, and an empty
+    value of `by` joins no rows. False: splits by position, and holds out exactly the fraction."""
 
     @model_validator(mode="after")
     def _check_split(self):
@@ -116,8 +117,10 @@ class EvalData(ShortSection):
             raise ValueError("needs either `split` or `sources`; hint: `eval: 0.1` holds out a tenth")
         if self.by_prompt and (self.by is not None or self.split is None):
             raise ValueError("`by_prompt` needs `split` and no `by`; hint: `eval: {split: 0.1, by_prompt: true}`")
+        if self.split is None and "by_content" not in self.model_fields_set:
+            object.__setattr__(self, "by_content", False)  # without a split, it has no other value
         if self.by_content and self.split is None:
-            raise ValueError("`by_content` needs `split`; hint: `eval: {split: 0.1, by_content: true}`")
+            raise ValueError("`by_content` needs `split`; hint: remove it")
         if self.stratify and self.split is None:
             raise ValueError("`stratify` needs `split`; hint: `eval: {split: 0.1, stratify: true}`")
         if any(source.weight != 1.0 for source in self.sources):
@@ -162,11 +165,12 @@ class DataSpec(ShortSection):
     train: Annotated[tuple[DataSource, ...], Field(min_length=1), OneOrMore()]
     """The sources of the training data. Several are mixed, each by its `weight`."""
     eval: EvalData | None = None
-    """Validation set. Default: none, and no evaluation."""
+    """Validation set. Default: the rows or files that the data marks as such, if there are any. Null: none."""
     max_length: Annotated[int, Field(ge=8)] = 1024
     """Maximum length of an example, and of a packed sequence, in tokens."""
     over_long: Literal["drop", "truncate", "error"] = "drop"
-    """Handling of an example longer than `max_length`: drop it, truncate its end, or fail. The plan counts them."""
+    """Handling of an example longer than `max_length`: drop it, truncate its end, or fail. The plan counts them.
+    An embedder that decides always truncates, as it does at an endpoint."""
     mask_history: bool = False
     """Computes the loss on the last assistant turn only. False: on every assistant turn."""
     mask_after_eos: bool = True

@@ -49,6 +49,7 @@ from lmray.evaluate.seen_rows import count_seen, leave_out_seen
 from lmray.inference.engines.base import EngineConfig
 from lmray.inference.episodes.chat import FEATURES
 from lmray.job import EvaluateJob, Target
+from lmray.job.choices import choose_scored_rows
 from lmray.job.groups import list_group_columns
 from lmray.models.call import ModelCall
 from lmray.models.kernels.packing_support import probe_packing_support
@@ -97,6 +98,7 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     """Resolve the models and read the data. Raises DataError without held-out data, ArtifactError for an unknown or
     mismatched adapter or a loss over another tokenizer, and ConfigError if `data.max_length` exceeds a context length
     or the engine cannot run the job."""
+    job = choose_scored_rows(job)
     if job.evaluate.is_pooling:
         return _prepare_retrieval(job)
     for target in job.targets:

@@ -14,6 +14,7 @@ from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
 from lmray.job.changes import check_same
+from lmray.job.choices import spell_out
 from lmray.job.stored import JOB_FILE, load_stored_job
 from lmray.scheduling.resources.spec import ONE_WORKER
 from lmray.store.runs.storage import open_run_storage
@@ -124,7 +125,7 @@ def make_eval_job(job: FederateJob, site: Site) -> EvaluateJob:
         name=site.name,
         storage=get_storage(job),
         model=job.job.model,
-        data=data,
+        data=spell_out(data),
         targets=(Target(label="base"),),
         evaluate=job.job.evaluate.model_copy(update={"tasks": (TASKS.load("loss")(),), "group_by": ()}),
         resources=trained.resources.model_copy(update={"workers": ONE_WORKER}),

@@ -8,10 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal, Self, TypeVar, cast
 
-from pydantic import Field, SerializationInfo, ValidationError, field_validator, model_serializer, model_validator
+from pydantic import (
+    Field,
+    PrivateAttr,
+    SerializationInfo,
+    ValidationError,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
 from lmray.component_types import ENGINES, TASKS
 from lmray.components.tasks.base import Task
@@ -126,6 +134,17 @@ class Output(ShortSection):
         return record
 
 
+@dataclass(frozen=True)
+class Choices:
+    """What a plan has chosen for a job. Jobs with the same values are equal, whoever chose them."""
+
+    keys: frozenset[str] = field(default=frozenset(), compare=False)
+    """The dotted keys that are set in the job, although the user did not write them."""
+    lines: tuple[str, ...] = field(default=(), compare=False)
+    """The plan's lines, with each choice and its reason."""
+    are_made: bool = field(default=False, compare=False)
+
+
 class Job(Config):
     """The base class of all jobs. A job is the validated, frozen form of a job file."""
 
@@ -140,6 +159,16 @@ class Job(Config):
     preemptible: Annotated[bool, OmitFromRunKey()] = False
     """When an endpoint needs the resources of this job, the job saves, waits in the cluster's queue, and resumes. Only
     the submitted job's setting counts. It has no effect with NVMe offload or `superlink`; an endpoint refuses it."""
+    _choices: Choices = PrivateAttr(default=Choices())
+
+    @property
+    def choices(self) -> Choices:
+        return self._choices
+
+    def with_choices(self, choices: Choices) -> Self:
+        job = self.model_copy()
+        job._choices = choices
+        return job
 
     @model_validator(mode="after")
     def _check_preemptible(self):
@@ -205,7 +234,7 @@ class Job(Config):
             document = set_field(type(self), document, key.split("."), value, source)
 
         with allow_plugins():
-            return decode(type(self), document)
+            return decode(type(self), document).with_choices(self.choices)
 
     def request_resources(self) -> ResourceRequest:
         """Returns the resources that the job needs of a cluster. The queue decides by them when the job may start."""

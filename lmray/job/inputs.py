@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
@@ -26,10 +25,10 @@ from lmray.config.plugin_source import hash_code
 from lmray.data.spec import DataSource, PromptSource
 from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.job.base import Job
+from lmray.job.choices import complete_job
 from lmray.job.federate import FederateJob
 from lmray.job.generate import BatchRequests, GenerateJob
 from lmray.job.pipeline import Export, Promotion
-from lmray.job.stored import keep_chosen_values, read_stored_job
 from lmray.job.sweep import SweepJob
 from lmray.models.builtin import BUILTIN_MODELS
 from lmray.store.artifacts.artifact import ArtifactRef, Artifacts
@@ -381,14 +380,12 @@ def _read_planned_versions(folder: Path) -> dict[str, Identity]:
 
 
 def resume_job(job: AnyJob, folder: Path | None = None) -> AnyJob:
-    """Returns `job` as its stored run has it, if there is one: with the values that lmray chose for that run, and with
-    the versions that it began with. `folder` is the run's folder, if the caller has pulled it."""
+    """Returns `job` as it runs: with the values of `complete_job`, and with the versions that its stored run began
+    with, if there is one. `folder` is the run's folder, if the caller has pulled it."""
     if job.kind not in RESUMED_KINDS:
         return job
     folder = folder or pull_run_folder(job)
-    with suppress(ArtifactError):  # the run's own check names a corrupt file, if it needs that file
-        job = keep_chosen_values(job, read_stored_job(folder))
-    return keep_resolved_versions(job, folder)
+    return keep_resolved_versions(complete_job(job, folder), folder)
 
 
 def keep_resolved_versions(job: AnyJob, folder: Path | None = None) -> AnyJob:

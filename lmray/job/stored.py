@@ -47,13 +47,11 @@ class StoredJob:
     def from_job(cls, job: Config, earlier: StoredJob | None = None) -> StoredJob:
         """Describes `job`. A value that it has kept from the `earlier` record of its run still counts as chosen."""
         values = dump(job)
-        tree = dump_written(job)
-        places = [place for place, _, _ in walk_fields(job) if _has_key(tree, place)]
-        parents = {place[:end] for place in places for end in range(len(place))}
-
+        chosen = job.choices.keys if isinstance(job, Job) else ()
         written = []
-        for place in places:
-            if place not in parents and not (earlier and earlier.has_chosen(place, _get(values, place))):
+        for place in _list_written_places(job):
+            is_kept = earlier is not None and earlier.has_chosen(place, _get(values, place))
+            if not is_kept and join_place(place) not in chosen:
                 written.append(join_place(place))
         return cls(values, tuple(written))
 
@@ -68,6 +66,18 @@ class StoredJob:
     def to_yaml(self) -> str:
         record = with_format({**self.values, WRITTEN_KEY: list(self.written)})
         return yaml.safe_dump(record, sort_keys=False, allow_unicode=True)
+
+
+def _list_written_places(job: Config) -> list[Place]:
+    """The innermost fields that are set in `job`."""
+    tree = dump_written(job)
+    places = [place for place, _, _ in walk_fields(job) if _has_key(tree, place)]
+    parents = {place[:end] for place in places for end in range(len(place))}
+    return [place for place in places if place not in parents]
+
+
+def list_written_keys(job: Config) -> list[str]:
+    return list(map(join_place, _list_written_places(job)))
 
 
 def _get(tree: object, place: Place) -> Any:
@@ -179,7 +189,8 @@ def _with_values(job: AnyConfig, values: Iterable[tuple[Place, Any]]) -> AnyConf
     for place, value in changes:
         open_sections(tree, job, place[:-1])
         _get(tree, place[:-1])[place[-1]] = value
-    return decode(type(job), Document("the stored job", tree))
+    kept = decode(type(job), Document("the stored job", tree))
+    return kept.with_choices(job.choices) if isinstance(job, Job) and isinstance(kept, Job) else kept
 
 
 def restore_job(kind: type[AnyJob], stored: StoredJob, document: Document) -> AnyJob:

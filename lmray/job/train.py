@@ -208,14 +208,20 @@ class TrainJob(Job):
     def fits_head(self) -> bool:
         """Whether it tunes an embedder on decisions, and gives it a linear head with which it decides.
 
-        With another `over_long`, or the task `retrieval`, a decision's label is a document that its input must find."""
+        With the task `retrieval`, a decision's label is a document that its input must find."""
         is_decision = self.method.pooling == "embed" and self.has_only_decisions
-        return is_decision and self.data.over_long == "truncate" and not self.evaluate.is_pooling
+        return is_decision and not self.evaluate.is_pooling
 
     @property
     def has_only_decisions(self) -> bool:
         """Whether every training source has the mapping `decision`, as an embedder needs to decide."""
         return all(isinstance(source.mapping, Decision) for source in self.data.train)
+
+    @property
+    def awaits_decisions(self) -> bool:
+        """Whether it has the task `decision`, and leaves the mappings of its training sources to the plan."""
+        has_task = any(task.needs == "decisions" for task in self.evaluate.tasks)
+        return has_task and all("mapping" not in source.model_fields_set for source in self.data.train)
 
     @property
     def quantize(self) -> str | None:
@@ -467,13 +473,10 @@ class TrainJob(Job):
         if self.method.pooling != "embed":
             return self
 
-        if has_task and not self.has_only_decisions:
+        if has_task and not (self.has_only_decisions or self.awaits_decisions):
             found = "the task `decision` needs the mapping `decision` in every source of `data.train`"
             hint = "`lmray new train FILE --model EMBEDDER` writes such a job; or `evaluate.tasks=[retrieval]`"
             raise ValueError(f"{found}; hint: {hint}")
-        if has_task and self.data.over_long != "truncate":
-            found = f"`data.over_long` is `{self.data.over_long}`, but an embedder that decides cuts every long input"
-            raise ValueError(f"{found}, in training as at an endpoint; hint: `data.over_long=truncate`")
         others = [task.name for task in self.evaluate.tasks if task.needs != "decisions"]
         if self.fits_head and others:
             found = f"the task `{others[0]}` does not apply to an embedder that decides"
@@ -493,7 +496,8 @@ class TrainJob(Job):
     def _check_evaluation(self):
         if self.evaluate.is_pooling and not self.method.pooling:
             raise ValueError(f"the task `retrieval` needs `method: embed` or `rerank`, not `{self.method.name}`")
-        if self.evaluate.tasks and self.method.pooling and not (self.evaluate.is_pooling or self.fits_head):
+        has_own_task = self.evaluate.is_pooling or self.fits_head or self.awaits_decisions
+        if self.evaluate.tasks and self.method.pooling and not has_own_task:
             raise ValueError(f"`{self.method.name}` has one task; hint: `evaluate: {{tasks: [retrieval]}}`")
         if self.evaluate.tasks and self.trains_new_head:
             raise ValueError(

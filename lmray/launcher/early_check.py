@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from filelock import FileLock
 
@@ -88,11 +88,38 @@ def _check_job(job: Job, is_pending: IsPending) -> None:
     if isinstance(job, FederateJob):
         _check_federation(job, is_pending)
     elif isinstance(job, SynthesizeJob):
-        _check_synthesis(job, is_pending)
+        _check_with_choices(job, partial(_check_synthesis, is_pending=is_pending))
     elif isinstance(job, SweepJob):
-        _check_model_and_data(job.job, is_pending)
+        _check_with_choices(job, lambda sweep: _check_model_and_data(sweep.job, is_pending))
     elif isinstance(job, TrainJob | EvaluateJob | GenerateJob):
-        _check_model_and_data(job, is_pending)
+        _check_with_choices(job, partial(_check_model_and_data, is_pending=is_pending))
+
+
+def _check_with_choices(job: Any, check: Callable[[Any], None]) -> None:
+    """Calls `check` with `job`. Rows in no known format may be read with the columns that a plan chooses."""
+    from lmray.job import EvaluateJob
+    from lmray.job.choices import choose_values
+
+    try:
+        check(job)
+    except DataError:
+        if not isinstance(job, EvaluateJob):
+            check(choose_values(job))
+        elif job.data is not None and not _has_open_columns(job.data):  # else they are those of a version yet to come
+            raise
+
+
+def _has_open_columns(data: DataSpec) -> bool:
+    """Whether a source without a mapping has rows, and those are in no known format."""
+    from lmray.data.guess import read_head, try_detect
+    from lmray.data.spec import READER_FIELDS
+
+    for source in data.train:
+        if "mapping" not in source.model_fields_set:
+            opened, head = read_head(source.source, **source.model_dump(include=READER_FIELDS))
+            if opened.mapping is None and try_detect(head) is None:
+                return True
+    return False
 
 
 def _check_model_and_data(job: TrainJob | EvaluateJob | GenerateJob, is_pending: IsPending) -> None:

@@ -10,6 +10,7 @@ from lmray.errors import OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation
 from lmray.evaluate.versions import make_version_job, replace_base
 from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, Target, TrainJob
+from lmray.job.choices import complete_job, spell_out
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.programs import JobRunner
@@ -61,7 +62,7 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
         return job
 
     assert candidate is not None
-    training = _get_training(job)
+    training = _get_training(complete_job(job))
     version = Artifacts(open_store(job.storage)).find(candidate)
     model = training.model.model_copy(update={"quantization": version.scored_quantization})
     if base := SavedBase.needed_by(version):
@@ -89,7 +90,7 @@ def make_evaluation(job: Job, candidate: str | None) -> EvaluateJob:
         name=job.name,
         storage=job.storage,
         model=model,
-        data=training.data if training.data.eval else None,
+        data=spell_out(training.data) if training.data.eval else None,
         targets=(Target(label="base"), target),
         evaluate=args,
         resources=training.resources.model_copy(update=one_worker),

@@ -47,12 +47,13 @@ def tiny_job(model: Path, data: Path, storage: Path | str, **changes: object) ->
         storage: The folder or URL of the store.
         **changes: Other values for the job, with `__` for each dot of a key, such as `train__max_steps=2`.
     """
+    split = {"split": 0.25, "by": "topic", "by_content": False}  # a few rows need exactly their fraction
     tree = {
         "kind": "train",
         "name": "tiny",
         "storage": str(storage),
         "model": {"source": str(model), "dtype": "float32"},
-        "data": {"train": [{"source": str(data)}], "eval": {"split": 0.25, "by": "topic"}, "max_length": 256},
+        "data": {"train": [{"source": str(data)}], "eval": split, "max_length": 256},
         "method": "sft",
         "adapter": {"name": "lora", "r": 4, "lora_alpha": 8},
         "sharding": "single",

@@ -133,7 +133,6 @@ def make_embedder_run(job: TrainJob, source: str, num_train: int, num_eval: int)
         "model.source": source,
         "method": "embed",
         "adapter": "full",
-        "data.over_long": "truncate",
         "evaluate.tasks": "[decision]",
     }
     for applies, key, value in (

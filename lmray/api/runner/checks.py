@@ -65,10 +65,11 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         sample_large_data(enabled=not full),
         name_owner_in_refusals(job),
     ):
-        report = CHECKS[job.kind](resume_job(job), cluster=cluster, examples=examples)
+        job = resume_job(job)
+        report = CHECKS[job.kind](job, cluster=cluster, examples=examples)
         if job.kind != "serve":  # an endpoint has no run
             check_same_kind(job, job.kind)
-    report.lines += check_engines(job, cluster=cluster)
+    report.lines += [*job.choices.lines, *check_engines(job, cluster=cluster)]
     return report
 
 

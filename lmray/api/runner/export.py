@@ -13,6 +13,7 @@ from lmray.common.logs import get_logger
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, load
 from lmray.job.base import GgufType
+from lmray.job.choices import complete_job
 from lmray.models.exporting.adapter_base import find_base_config
 from lmray.models.exporting.card import write_head_card
 from lmray.models.exporting.compressed_tensors import SCHEMES
@@ -234,6 +235,7 @@ def export_compressed(
     job = job_file and load(job_file)
     if job is not None and not isinstance(job, TrainJob):
         raise ConfigError("--job", f"{job_file} is of kind `{job.kind}`", allowed="a job of kind `train`")
+    job = job and complete_job(job)
     logger.info(f"writing {artifact.ref} as {scheme} to {destination or target}")
     with display_progress() as progress:
         facts = export_quantized(artifacts, artifact, target, scheme, job=job, compare=compare, progress=progress)

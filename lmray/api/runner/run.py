@@ -79,13 +79,23 @@ def run(
             result = launch(job, reload_job=reload_job)
         else:
             with _prepare_launch(job, report, restart=restart) as launch:
-                result = launch(resume_job(job), progress=progress)
+                completed = resume_job(job)
+                _log_choices(completed)
+                result = launch(completed, progress=progress)
 
         report(Returned(result.to_json()))
 
     if download and job.kind == "train":
         _download_weights(job, result)
     return result
+
+
+def _log_choices(job: Job) -> None:
+    for line in job.choices.lines:
+        if line.startswith("warning"):
+            logger.warning(line.removeprefix("warning").strip())
+        else:
+            logger.info(line)
 
 
 def _check_release() -> None:

@@ -292,7 +292,7 @@ def translate_split(c: Conversion, key: str) -> None:
         counts = [(count_rows(item["source"]), item.get("max_rows")) for item in c.fields.get("data.train", ())]
         total = sum(min(count or 0, limit or math.inf) for count, limit in counts)
         if all(count for count, _ in counts) and total > size:  # a split is rounded up to whole rows
-            c.put("data.eval.split", float(f"{(size - 0.5) / total:.6g}"), key, comment=f"{size} of {total} rows")
+            c.put("data.eval.split", float(f"{(size - 0.5) / total:.6g}"), key, comment=f"about {size} of {total} rows")
         else:
             c.put("data.eval.split", FALLBACK_SPLIT, key)
             c.note(f"{FALLBACK_SPLIT:.0%} of the rows are held out instead of {size}, since no more were found here")

@@ -33,7 +33,7 @@ class Decision(Mapping):
     instructions: Annotated[str, Field(min_length=1)] = "Is this true?"
     """The question, which requests to the trained model repeat."""
     choices: Annotated[tuple[str | bool, ...], Field(min_length=2, max_length=MAX_CHOICES)] = (True, False)
-    """All labels, 2 to 255. A row with another one is a bad row."""
+    """All labels, 2 to 255. A row with another one is a bad row. Default: the labels in the column."""
     list_choices: bool = True
     """Whether the prompt lists the choices. False: a shorter prompt, and the model learns them from the rows alone."""
     rename: Renames | None = None

@@ -12,7 +12,7 @@ from lmray.federate.flower import allowlist
 from lmray.federate.flower.allowlist import Consent, Implementations, OnlyIfListed, Replaced, Rule, Simple
 from lmray.federate.flower.error_codes import PolicyError
 from lmray.federate.messages import PLANNED_KEYS
-from lmray.store.upgrade.jobs import rename_fields
+from lmray.store.upgrade.jobs import fill_in_split, rename_fields
 
 WORD = re.compile(r"[\w-]{0,32}")
 MAX_QUOTED_CHARS = 80
@@ -60,6 +60,7 @@ class InboundFilter:
 
         # A server belongs to another organization, which upgrades at its own pace.
         job: dict[str, Any] = rename_fields(tree)
+        fill_in_split(get_value(job, ("job", "data", "eval")))
         evaluate = get_value(job, ("job", "evaluate"))
         if isinstance(evaluate, dict) and _is_evaluated_centrally(job):
             job["job"]["evaluate"] = {key: value for key, value in evaluate.items() if key not in ("tasks", "engine")}

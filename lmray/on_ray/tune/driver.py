@@ -21,8 +21,8 @@ from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.errors import CapacityError
 from lmray.job import EvaluateJob, Resources, SweepJob
+from lmray.job.choices import complete_job
 from lmray.job.space import with_values
-from lmray.job.stored import keep_chosen_values, read_stored_job
 from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
 from lmray.on_ray.driver_log import relay_to_driver, relay_worker_logs, skip_repeated_messages
@@ -91,7 +91,7 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
     """
     storage = open_run_storage(job)
     storage.pull()
-    job = keep_chosen_values(job, read_stored_job(storage.folder))
+    job = complete_job(job, storage.folder)
     check_sweep(job, storage.folder)
     if job.is_learning_curve:
         check_curve(job, storage.folder)

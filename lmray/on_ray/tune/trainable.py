@@ -23,6 +23,7 @@ from ray.util.placement_group import get_current_placement_group, placement_grou
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, UnsharedStoreError
 from lmray.job import Resources, SweepJob, TrainJob
+from lmray.job.choices import choose_values
 from lmray.job.space import with_values
 from lmray.on_ray.auto_gpus import resolve_auto_gpus
 from lmray.on_ray.compatibility import check_installed_ray
@@ -237,7 +238,7 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
     if report_steps is not None and report_steps < 1:
         raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
     check_installed_ray()
-    job = resolve_auto_gpus(job, on_cluster=joins_existing_cluster())
+    job = resolve_auto_gpus(choose_values(job), on_cluster=joins_existing_cluster())
     resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
     fields = {"job": resolved, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}
     # Nothing tells lmray when the user's Tuner has ended, so each machine has one marker, which stays.

@@ -118,6 +118,12 @@ def fill_in_defaults(part: str, value: object) -> None:
             fields.setdefault(name, section.copy_default(name))
 
 
+def fill_in_split(split: object) -> None:
+    """Writes out that a dumped `data.eval` without `by_content` goes by position."""
+    if isinstance(split, dict):
+        split.setdefault("by_content", False)
+
+
 def list_closed_fields(section: Section) -> list[str]:
     """The fields of `section` that have their default if a record lacks them."""
     return [name for name in section.defaults if name not in _OPEN.get(section.name, ())]

@@ -12,6 +12,7 @@ from lmray.components.tasks.base import Task
 from lmray.config import Document, decode, dump_written
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.job import Job, SweepJob, TrainJob
+from lmray.job.choices import choose_values
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
 from lmray.store.metrics.names import get_metric, is_metric
 from lmray.store.storage.store import run_folder
@@ -46,6 +47,8 @@ def make_curve_sweep(
     if not isinstance(job, TrainJob):
         hint = "give the file of a training job, like one from `lmray new train`"
         raise ConfigError(where, f"is of kind `{job.kind}`", allowed="kind: train", hint=hint)
+    if job.data.eval is None:
+        job = choose_values(job)  # the data may mark its own validation rows
     if job.data.eval is None:
         hint = "add `data.eval.split=0.2` to the command"
         raise ConfigError(where, "has no validation set to compare the sizes on", hint=hint)

@@ -58,7 +58,8 @@ def prepare_pooling(job: TrainJob, model: ResolvedModel) -> dict[str, Any]:
     check_tasks(job.evaluate.tasks, examples.eval)
     check_group_columns(job, examples.eval)
     max_length = min(job.data.max_length, encoder.spec.max_length)
-    tokenize = partial(tokenize_rows, max_length=max_length, over_long=job.data.over_long, by_label=job.fits_head)
+    over_long = "truncate" if job.fits_head else job.data.over_long  # as an endpoint does
+    tokenize = partial(tokenize_rows, max_length=max_length, over_long=over_long, by_label=job.fits_head)
     train, rows = tokenize(encoder, examples.train)
     validation, held_out = tokenize(encoder, examples.eval)
     held_out.positives = rows
@@ -134,7 +135,7 @@ def find_head_warnings(job: TrainJob, encoder: TextEncoder, num_truncated: int) 
         return
     if not job.fits_head:
         found = "the embedder learns to find the text of each label, and gets no head with which it would decide"
-        yield f"{found}: for that, set `data.over_long=truncate evaluate.tasks=[decision]`"
+        yield f"{found}: for that, set `evaluate.tasks=[decision]`"
     elif num_truncated:
         length = get_head_length(job, encoder)
         hint = "raise `data.max_length`" if length == job.data.max_length else "another embedder may read more"

@@ -62,7 +62,6 @@ def make_plain_job(job: TrainJob) -> Tree:
     data: Tree = {"train": [source], "eval": {"split": 0.25}, "max_length": min(job.data.max_length, 512)}
     if job.fits_head:
         source["mapping"] = {"name": "decision"}
-        data["over_long"] = "truncate"
     elif job.method.pooling:
         source["mapping"] = {"name": "retrieval", "negatives": ["negative"]}
     return {

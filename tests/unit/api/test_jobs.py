@@ -75,8 +75,8 @@ def test_a_dict_extends_a_file_whose_data_lies_beside_it(tmp_path):
     (tmp_path / "rows.jsonl").touch()
     assert read_job({"extends": parent, "name": "b"}) == lmray.load(parent, "name=b")
 
-    with pytest.raises(ConfigError, match=r"data\.train: .*DataFrame"):
-        read_job({"extends": parent, "data": {"train": pd.DataFrame(tiny_rows())}})
+    with pytest.raises(ConfigError, match=r"data\.max_length: .*DataFrame"):
+        read_job({"extends": parent, "data": {"max_length": pd.DataFrame(tiny_rows())}})
 
 
 def test_new_job_is_what_the_command_writes(tiny_model, tmp_path, capsys):

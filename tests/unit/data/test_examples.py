@@ -25,7 +25,10 @@ def test_split_by_column_shares_no_value_and_loses_no_row(tiny_data):
 
 def test_split_is_deterministic_and_depends_on_the_seed(tiny_data):
     def held_out(seed):
-        return [one.where for one in read_examples(spec(tiny_data, eval={"split": 0.5, "seed": seed})).eval]
+        return [
+            one.where
+            for one in read_examples(spec(tiny_data, eval={"split": 0.5, "seed": seed, "by_content": False})).eval
+        ]
 
     assert held_out(0) == held_out(0) != held_out(1)
     assert len(held_out(0)) == 12
@@ -100,13 +103,17 @@ def test_empty_data_and_empty_training_split_are_rejected(tmp_path, tiny_data):
         read_examples(spec(empty))
     with pytest.raises(DataError, match="no example is left"):
         read_examples(
-            spec(tiny_data, train=[{"source": str(tiny_data), "mapping": {"prompt": "topic"}}], eval={"split": 0.999})
+            spec(
+                tiny_data,
+                train=[{"source": str(tiny_data), "mapping": {"prompt": "topic"}}],
+                eval={"split": 0.999, "by_content": False},
+            )
         )
 
 
 def test_unknown_split_column_is_rejected(tiny_data):
     with pytest.raises(ConfigError, match="no column `nope`") as caught:
-        read_examples(spec(tiny_data, eval={"split": 0.2, "by": "nope"}))
+        read_examples(spec(tiny_data, eval={"split": 0.2, "by": "nope", "by_content": False}))
     assert "topic" in str(caught.value)
 
 
@@ -125,7 +132,7 @@ def mixture(first, second, **more) -> DataSpec:
 def test_mixture_splits_before_weighting(tmp_path):
     big = write_jsonl(tmp_path / "big.jsonl", tiny_rows(40))
     small = write_jsonl(tmp_path / "small.jsonl", tiny_rows(10))
-    examples = read_examples(mixture((big, 0.25), (small, 2.5), eval={"split": 0.2}))
+    examples = read_examples(mixture((big, 0.25), (small, 2.5), eval={"split": 0.2, "by_content": False}))
     held = {path: sum(str(path) in one.where for one in examples.eval) for path in (big, small)}
     assert sum(held.values()) == 10
     counts = [sum(str(path) in one.where for one in examples.train) for path in (big, small)]

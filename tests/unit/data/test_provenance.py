@@ -41,7 +41,7 @@ def generated(real):
 @pytest.mark.parametrize("grouping", [{}, {"by": "topic"}, {"by_prompt": True}])
 @pytest.mark.parametrize("layout", ["after", "before", "one file"])
 def test_the_split_is_that_of_the_real_rows_and_their_children_follow(tmp_path, real, generated, grouping, layout):
-    split, new = {"split": 0.4, **grouping}, source(tmp_path / "new.jsonl", generated)
+    split, new = {"split": 0.4, "by_content": False, **grouping}, source(tmp_path / "new.jsonl", generated)
     mixed = source(tmp_path / "mixed.jsonl", [*generated[:7], *REAL, *generated[7:]])
     train = {"after": [real, new], "before": [new, real], "one file": [mixed]}[layout]
     alone, both = (read_examples(DataSpec(train=sources, eval=split)) for sources in ([real], train))
@@ -64,7 +64,7 @@ def test_validation_sources_lose_their_generated_rows_and_exclude_their_children
 def test_a_generated_row_of_a_held_out_group_is_dropped(tmp_path, real):
     rows = [row | {"prompt": "new", "provenance": {"model_generated": True}} for row in REAL]
     train = [real, source(tmp_path / "new.jsonl", rows)]
-    splits = read_examples(DataSpec(train=train, eval={"split": 0.4, "by": "topic"}))
+    splits = read_examples(DataSpec(train=train, eval={"split": 0.4, "by": "topic", "by_content": False}))
     assert len(splits.train) == 12 and set(completions(splits.eval)).isdisjoint(completions(splits.train))
 
 

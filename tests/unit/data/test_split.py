@@ -34,6 +34,6 @@ def test_whole_groups_are_held_out_in_the_order_of_their_digests(split, by):
             f"file:{number}" for number in range(10)
         ]  # with duplicates
         examples = [Example((), place, {"topic": chance.choice(("赤", "b", 3, None))}) for place in places]
-        spec = EvalData(split=split, by=by, seed=seed)
+        spec = EvalData(split=split, by=by, seed=seed, by_content=False)
         numbers = np.array([get_group_id(one, spec) for one in examples], dtype=np.uint64)
         assert select_validation(numbers, spec).tolist() == slow_held_out(examples, spec)

@@ -62,8 +62,10 @@ def test_a_local_folder_is_read_by_the_tools_split(convert, options, counts):
 
 
 @pytest.mark.parametrize("config", [FACTORY + "val_size: 2", ALPACA + "val_set_size: 2"])
-def test_a_validation_size_in_rows_holds_out_as_many(convert, config):
-    assert len(read_examples(convert(config)[0].data).eval) == 2
+def test_a_validation_size_in_rows_is_their_fraction(convert, config):
+    job = convert(config)[0]
+    assert job.data.eval.by_content
+    assert len(read_examples(job.changed({"data.eval.by_content": False}).data).eval) == 2
 
 
 def test_usual_keys_convert(convert):
