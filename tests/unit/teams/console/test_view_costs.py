@@ -191,11 +191,11 @@ def test_a_new_run_in_a_large_store_shows_after_its_interval(buckets, monkeypatc
     client = TestClient(make_views_app(store, None), base_url="http://127.0.0.1")
     assert client.get(f"{API}/runs?search=ann").json()["data"][0]["label"] == "ann / tickets"
 
-    store.put("runs/new/job.yaml", b"kind: train")
-    assert client.get(f"{API}/runs/new").json()["state"] == "unfinished"
-    assert client.get(f"{API}/runs?search=new").json()["total"] == 0
+    store.put("runs/fresh/job.yaml", b"kind: train")
+    assert client.get(f"{API}/runs/fresh").json()["state"] == "unfinished"
+    assert client.get(f"{API}/runs?search=fresh").json()["total"] == 0
     buckets.now += 2 * listings.PAGE_INTERVAL_S
-    assert client.get(f"{API}/runs?search=new").json()["total"] == 1
+    assert client.get(f"{API}/runs?search=fresh").json()["total"] == 1
 
 
 def test_newest_keys_are_complete_after_any_change(buckets, monkeypatch):
