@@ -49,7 +49,7 @@ def prepare(data: str, model: str) -> None:
     """The driver: prints its figures as JSON."""
     tree = {"kind": "train", "name": "bench", "model": {"source": model}}
     tree |= {"method": "sft", "adapter": "lora", "sharding": "auto"}
-    tree["data"] = {"train": [{"source": data}], "eval": {"split": 0.01}}
+    tree["data"] = {"train": [{"source": data}], "eval": {"split": 0.01, "by_content": False}}
     job = decode(TrainJob, Document("bench", tree))
     started = time.perf_counter()
     with use_pool(partial(open_data_pool, job) if "RAY_ADDRESS" in os.environ else None):

@@ -42,7 +42,7 @@ def make_job(task: str) -> dict[str, Any]:
         "kind": "train",
         "name": task,
         "model": {"source": "HuggingFaceTB/SmolLM2-135M-Instruct", "chat_template": "chatml"},
-        "data": {"train": [source], "eval": validation, "max_length": 256},
+        "data": {"train": [source], "eval": validation | {"by_content": False}, "max_length": 256},
         "method": "sft",
         "adapter": {"name": "lora", "r": 16, "lora_alpha": 32},
         "sharding": "single",
