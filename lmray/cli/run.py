@@ -151,8 +151,10 @@ def _read_job_tree(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
 
     if Path(config).exists() and not Path(config).is_file():
         return {}
+    # Nobody reads `data` from this tree, and an override of its short form would need the job's type.
+    outer = [override for override in overrides if not override.startswith(("data.", "job.data."))]
     try:
-        return with_overrides(read_document(config), overrides).tree
+        return with_overrides(read_document(config), outer).tree
     except ConfigError:
         return {}
 

@@ -75,7 +75,14 @@ class OneOrMore:
 
 
 def _to_list(value: object) -> object:
-    return [value] if isinstance(value, str | Mapping | Config) else value
+    return [value] if _is_item(value) else value
+
+
+def _is_item(value: object) -> bool:
+    """An override with an index makes a mapping if there is no list yet. That is an error, and no item."""
+    if isinstance(value, Mapping):
+        return not any(str(key).isdigit() for key in value)
+    return isinstance(value, str | Config)
 
 
 def expand_short_forms(cls: type[Config], document: Document) -> Document:
@@ -97,7 +104,7 @@ def _expand(annotation: Any, marks: Sequence[object], value: Any, place: Path_, 
             value = _expand(option, marks, value, place, lines)
         return value
 
-    if origin is tuple and OneOrMore() in marks and isinstance(value, str | dict):
+    if origin is tuple and OneOrMore() in marks and _is_item(value):
         _move_lines(lines, place, 0)
         value = [value]
     if origin is tuple and isinstance(value, list):

@@ -17,7 +17,7 @@ _REPLACED_IN_EVAL = {
     "sources": ("split", "by", "by_prompt", "by_content", "stratify"),
     "split": ("sources",),
     "by": ("by_prompt",),
-    "by_prompt": ("by",),
+    "by_prompt": ("by", "by_content"),
     "by_content": ("by_prompt",),
 }
 """A way to validate in `data.eval` -> the keys of the ways that it cannot be combined with."""
@@ -113,7 +113,7 @@ def remove_value(tree: object, path: Path_) -> None:
 
 def _replace_item(items: list, key: str, value: object, origin: str) -> list:
     if not key.isdigit() or int(key) >= len(items):
-        raise ConfigError(
-            origin, f"`{key}` is not an index of a list of {len(items)}", allowed=f"0 to {len(items) - 1}"
-        )
+        hint = None if key.isdigit() else f"name the item first, like `0.{key}`"
+        found = f"`{key}` is not an index of a list of {len(items)}"
+        raise ConfigError(origin, found, allowed=f"0 to {len(items) - 1}", hint=hint)
     return [value if index == int(key) else item for index, item in enumerate(items)]

@@ -61,7 +61,7 @@ def expand_overrides(cls: type[Config], overrides: Sequence[str]) -> list[str]:
         empty = Document("command line", {})
         written = get_value(with_overrides(empty, [override]).tree, key.split("."))
         value = get_value(with_overrides(empty, [override], cls).tree, key.split("."))
-        if value is None or value == written:  # None: the key has an index, and no list is there
+        if value == written:
             expanded.append(override)
         elif isinstance(value, dict):
             expanded += [f"{key}.{name}={to_inline_yaml(inner)}" for name, inner in value.items()]

@@ -7,6 +7,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
 from typing import Literal
 
 from lmray.data.base import DataRow, Mapping
@@ -28,6 +30,7 @@ from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
 from lmray.data.new_labels import find_new_labels
 from lmray.data.own_split import describe_part, find_group, find_own_split, inspect_held_out
+from lmray.data.provenance import read_parents
 from lmray.data.retrieval import find_retrieval_group, map_source
 from lmray.data.roles.marks import is_named_split
 from lmray.data.row_filter import read_value
@@ -82,27 +85,52 @@ class _DataChooser:
         self.data = data
         self.use = use
         self.key = key
+        self.written = [source.source for source in data.train]
+        """The locations that the user wrote."""
+        self.known = [*(one.mapping for one in data.train if isinstance(one.mapping, Decision)), *use.earlier]
+        """The mappings that a source takes before a guess. All sources of a job ask one question."""
         self.lines = list[str]()
         self.has_guessed = False
 
     def follow_own_split(self) -> list[DataSource]:
-        """Keeps the rows out of training that a column or the name of their file marks as validation or test data.
-        Returns the sources to validate on, if the job leaves that open."""
+        """Keeps the rows out of training that a column or the name of their file marks as validation or test data, and
+        the job's own validation files. Returns the sources to validate on, if the job leaves that open."""
         selected = [source for source in self.data.train if _selects_split(source)]
         others = [source for source in self.data.train if not _selects_split(source)]
         if not others:
             return []
 
-        own = find_own_split(others)
+        named = self.data.eval.sources if self.data.eval is not None else ()
+        own = find_own_split(others, [source.source for source in named])
         if own.train != others:
             self.data = self.data.model_copy(update={"train": (*selected, *own.train)})
-            self._note("train", "; ".join(map(describe_part, own.train)), "the other rows are marked as held out")
+            left_out = "; ".join(map(describe_part, (*own.validation, *own.test)))
+            self._note("train", "; ".join(map(describe_part, own.train)), f"held out, and not trained: {left_out}")
             self.lines += [line for line in own.notes if line.startswith("warning")]
+            self._narrow_validation(own.held_out)
         if "eval" in self.data.model_fields_set:
             return []
 
-        folders = [source.model_copy(update={"filter": None}) for source in own.train if has_split_files(source)]
+        # A folder's filter on its marks would leave none of its validation rows, but the user's own filter applies.
+        filters = {source.source: source.filter for source in others}
+        folders = list(filter(has_split_files, own.train))
+        folders = [folder.model_copy(update={"filter": filters.get(folder.source)}) for folder in folders]
         return [source.model_copy(update={"weight": 1.0}) for source in (*folders, *own.held_out)]
+
+    def _narrow_validation(self, held_out: Sequence[DataSource]) -> None:
+        """A file with marks may be named for both purposes. As validation data, it gives its held-out rows."""
+        if self.data.eval is None or not self.data.eval.sources:
+            return
+
+        filters = {source.source: source.filter for source in held_out if source.filter}
+        sources = []
+        for source in self.data.eval.sources:
+            if source.source in filters and "filter" not in source.model_fields_set:
+                sources.append(source.model_copy(update={"filter": filters[source.source]}))
+                self._note("eval", describe_part(sources[-1]), "the other rows are not marked as validation data")
+            else:
+                sources.append(source)
+        self.data = self.data.model_copy(update={"eval": self.data.eval.model_copy(update={"sources": tuple(sources)})})
 
     def choose_for_retrieval(self, marked: Sequence[DataSource]) -> None:
         """The reader of an embedder's rows guesses their columns itself."""
@@ -119,33 +147,51 @@ class _DataChooser:
 
     def choose_for_examples(self, marked: Sequence[DataSource]) -> None:
         given = self.data.train
-        train = [self._inspect(source, index) for index, source in enumerate(given)]
+        train = [self._inspect(source) for source in given]
         named = self.data.eval.sources if self.data.eval is not None else ()
         held_out = [inspect_held_out(source, train, is_named=False) for source in (*marked, *named)]
 
+        # Only real rows are split, so a synthesis and the training on its rows must choose alike.
+        real = [index for index, one in enumerate(train) if read_parents(one.rows[0].value) is None]
+
         # A known format says what its columns are, and so does a written mapping, unless it lacks its labels.
         has_labels = False
-        if all(one.source != source or _lacks_labels(one) for one, source in zip(train, given, strict=True)):
-            train, _, labels = apply_split_labels(train, held_out, decides=self.use.decides)
-            self.lines += labels.notes
-            has_labels = bool(labels.choices)
-        if not has_labels and all(map(_lacks_labels, train)):
-            train = _take_rare_labels(train)
+        if real and all(train[index].source != given[index] or _lacks_labels(train[index]) for index in real):
+            decides = self.use.decides and len(real) == len(train)  # a teacher's labels are trained as text
+            labeled, has_labels = self._add_labels([train[index] for index in real], held_out, decides=decides)
+            for index, one in zip(real, labeled, strict=True):
+                train[index] = one
         self.data = self.data.model_copy(update={"train": tuple(one.source for one in train)})
         self._describe_mappings(given, train)
 
         # A validation source without a mapping inherits the one that was chosen for training.
-        inheriting = [source.model_copy(update={"mapping": None}) for source in marked]
+        trained = [source.mapping for source in given]
+        inheriting = [one.model_copy(update={"mapping": None}) if one.mapping in trained else one for one in marked]
         self._validate_on([source for source in inheriting if self._has_answers(source, train)])
 
-        if self._is_open("by"):
+        if real and self._is_open("by"):
             read = [column for one in train for column in find_roles(one.mapping, one.rows)]
-            self._group_by(*find_group(self.data.train, read))
+            self._group_by(*find_group([train[index].source for index in real], read))
         if self._is_open("stratify") and (has_labels or self.data.question is not None):
             self._change_split("stratify", True, "each label gets its share of the validation rows")
 
-    def _inspect(self, source: DataSource, index: int) -> GuessedSource:
-        """`source` with its written mapping, its known format, the mapping of the last version, or a guess."""
+    def _add_labels(
+        self, train: Sequence[GuessedSource], held_out: Sequence[GuessedSource], *, decides: bool
+    ) -> tuple[list[GuessedSource], bool]:
+        """`train` with the labels of its answers, and whether those are labels."""
+        labeled, _, labels = apply_split_labels(train, held_out, decides=decides)
+        self.lines += labels.notes
+        if labels.choices or not all(map(_lacks_labels, labeled)):
+            return labeled, bool(labels.choices)
+
+        # The mapping `decision` says that a column has labels, even if they are too rare to be guessed as such.
+        choices = tuple(sorted(find_new_labels(DataSpec(train=tuple(one.source for one in labeled))).counts))
+        if len(choices) < 2:
+            return labeled, False
+        return [one.with_mapping(one.mapping.model_copy(update={"choices": choices})) for one in labeled], True
+
+    def _inspect(self, source: DataSource) -> GuessedSource:
+        """`source` with its written mapping, its known format, one of `self.known`, or a guess."""
         opened = open_rows(source, "train")
         rows = take_sample(opened.rows)
         if not rows:
@@ -164,16 +210,19 @@ class _DataChooser:
             if not may_guess or self.use.kind != "answers" or isinstance(known, Preference):
                 return GuessedSource(source, known, rows)
 
-        mapping = next((one for one in self.use.earlier if _can_read(one, rows)), None)
+        mapping = next((one for one in self.known if _can_read(one, rows)), None)
         if mapping is None:
-            guessed = self._guess(source, index)
+            guessed = self._guess(source)
             if guessed.source.mapping is None and not self.use.needs_decisions:
                 return GuessedSource(source, guessed.mapping, rows)
             mapping = guessed.mapping
         self.has_guessed = True
         return GuessedSource(source.model_copy(update={"mapping": mapping}), mapping, rows)
 
-    def _guess(self, source: DataSource, index: int) -> GuessedSource:
+    def _guess(self, source: DataSource) -> GuessedSource:
+        # An override counts the user's sources, among which a pattern or a folder stands for its files.
+        patterns = [index for index, one in enumerate(self.written) if not Path(one).is_file()]
+        index = self.written.index(source.source) if source.source in self.written else next(iter(patterns), 0)
         options = source.model_dump(include=READER_FIELDS)
         takes_images = has_images(source.source, **options) and self.use.takes_images()
         override = f"'{self.key}.train.{index}.mapping="
@@ -198,8 +247,8 @@ class _DataChooser:
                 choice += f", {len(mapping.choices)} labels"
             if given[index].mapping is not None:
                 reason = "the labels are those of the column"
-            elif any(_can_read(one, train[index].rows) for one in self.use.earlier):
-                reason = "as the last version was trained"
+            elif known := [one for one in self.known if _can_read(one, train[index].rows)]:
+                reason = "as the last version was trained" if known[0] in self.use.earlier else "like another source"
             else:
                 reason = "guessed from the columns"
             self._note(f"train.{index}.mapping", choice, reason)
@@ -207,7 +256,7 @@ class _DataChooser:
     def _has_answers(self, source: DataSource, train: Sequence[GuessedSource]) -> bool:
         """A test file may hide its answers."""
         guessed = inspect_held_out(source, train, is_named=False)
-        if self.use.kind == "prompts" or find_example(guessed.mapping, guessed.rows):
+        if self.use.kind == "prompts" or find_example(source.mapping or guessed.mapping, guessed.rows):
             return True
         self.lines.append(f"warning    {describe_part(source)}: has no answers, and is not used")
         return False
@@ -237,6 +286,17 @@ class _DataChooser:
         self.lines.append(f"chosen     {self.key}.{field}: {choice}; {reason}")
 
 
+def fits_rows(data: DataSpec) -> bool:
+    """Whether the mappings of `data` still find their columns and all their labels. True if it cannot be read."""
+    with suppress(DataError):
+        for source in data.train:
+            rows = list(islice(open_rows(source.model_copy(update={"mapping": None}), "train").rows, HEAD_ROWS))
+            if rows and source.mapping is not None and not _can_read(source.mapping, rows):
+                return False
+        return not find_new_labels(data).counts
+    return True
+
+
 def _selects_split(source: DataSource) -> bool:
     """Whether the user has said which splits of `source` are trained: by a filter on their column, or by none."""
     if source.filter:
@@ -249,16 +309,9 @@ def _lacks_labels(source: GuessedSource) -> bool:
     mapping = source.mapping
     if not isinstance(mapping, Decision) or "choices" in mapping.model_fields_set:
         return False
-    cells = {read_value(row, mapping.label) for row in source.rows} - {""}
-    return not mapping.rename and any(parse_bool(cell) is None for cell in cells)
-
-
-def _take_rare_labels(train: list[GuessedSource]) -> list[GuessedSource]:
-    """The mapping `decision` says that a column has labels, even if they are too rare to be guessed as such."""
-    choices = tuple(sorted(find_new_labels(DataSpec(train=tuple(one.source for one in train))).counts))
-    if len(choices) < 2:
-        return train
-    return [one.with_mapping(one.mapping.model_copy(update={"choices": choices})) for one in train]
+    cells = {read_value(row, mapping.label) for row in source.rows}
+    labels = {(mapping.rename or {}).get(cell, cell) for cell in cells}
+    return any(label and parse_bool(label) is None for label in labels)
 
 
 def _can_read(mapping: Mapping, rows: Sequence[DataRow]) -> bool:

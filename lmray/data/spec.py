@@ -97,7 +97,7 @@ class EvalData(ShortSection):
     """Column to group the split by: rows with the same value stay in the same set. Default: a column that is
     named like the id of a conversation or a document, if there is one; for a reranker, the query."""
     by_prompt: bool = False
-    """Groups a split by position by its prompts: rows with the same prompt stay in the same set."""
+    """Splits by position, in groups: rows with the same prompt stay in the same set."""
     stratify: bool = False
     """Holds out the fraction `split` of each label's rows, but at least one, and never all. The labels are the
     completions. Default: true for decisions, and for a table whose guessed answers are labels."""
@@ -117,8 +117,8 @@ class EvalData(ShortSection):
             raise ValueError("needs either `split` or `sources`; hint: `eval: 0.1` holds out a tenth")
         if self.by_prompt and (self.by is not None or self.split is None):
             raise ValueError("`by_prompt` needs `split` and no `by`; hint: `eval: {split: 0.1, by_prompt: true}`")
-        if self.split is None and "by_content" not in self.model_fields_set:
-            object.__setattr__(self, "by_content", False)  # without a split, it has no other value
+        if (self.split is None or self.by_prompt) and "by_content" not in self.model_fields_set:
+            object.__setattr__(self, "by_content", False)  # `by_prompt` asks for a split by position
         if self.by_content and self.split is None:
             raise ValueError("`by_content` needs `split`; hint: remove it")
         if self.stratify and self.split is None:

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from lmray.common.redaction import redact_urls
 from lmray.config import Document, decode, dump, dump_written
-from lmray.data.spec import DataSource, DataSpec
+from lmray.data.mappings.decision import Decision
+from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job.base import Choices, Job
 from lmray.job.changes import SOURCES, list_changes
@@ -47,10 +48,11 @@ def complete_job(job: AnyJob, folder: Path | None = None) -> AnyJob:
         stored = read_stored_job(folder or pull_run_folder(job))
 
     kept = keep_chosen_values(job, stored)
-    if stored is not None and _reads_stored_rows(kept, stored):
+    if stored is not None and _reads_stored_rows(kept, stored) and _fits_kept_mappings(job, kept):
         return kept
 
     # A choice may have narrowed what the user wrote, as it does `*.csv`. Such a job has its run's sources only now.
+    # If the data has new columns or labels instead, the run's own check then says that the data has changed.
     return keep_chosen_values(choose_values(job), stored)
 
 
@@ -63,6 +65,17 @@ def _reads_stored_rows(job: Job, stored: StoredJob) -> bool:
     has_several = any(glob.has_magic(one.source) or Path(one.source).expanduser().is_dir() for one in data.train)
     changed = list_changes(stored.values, job, ignore=() if has_several else SOURCES)
     return not any(name.startswith((f"{key}.train", f"{key}.eval")) for name in changed)
+
+
+def _fits_kept_mappings(job: Job, kept: Job) -> bool:
+    """Whether the columns and the labels that `kept` has from its run, and `job` leaves open, still suit the data."""
+    given = _find_data(job)[1]
+    data = _find_data(kept)[1]
+    if given is None or data is None or [one.mapping for one in given.train] == [one.mapping for one in data.train]:
+        return True
+    from lmray.data.choose import fits_rows
+
+    return fits_rows(data)
 
 
 def _find_data(job: Job) -> tuple[str, DataSpec | None]:
@@ -102,6 +115,7 @@ def _describe_training(job: TrainJob, storage: str | None) -> RowUse:
     method = job.method
     kind = method.pooling or ROW_KINDS.get(method.data_kind) or ("text" if method.concat_mode else "answers")
     earlier = _read_mappings(job.output.artifact, storage) if job.output else []
+    earlier = [one for one in earlier if one.name != "text" or kind == "text"]  # pre-training reads no answers
     if job.awaits_decisions:
         earlier = [_without_labels(one) for one in earlier if one.name == "decision"]
         return RowUse("answers", decides=True, needs_decisions=True, earlier=earlier)
@@ -116,8 +130,12 @@ def _describe_training(job: TrainJob, storage: str | None) -> RowUse:
 def _read_mappings(target: str, storage: str | None) -> list[Mapping]:
     from lmray.job.origins import list_mappings
 
+    recorded = []
+    with suppress(OSError):  # the plan's own check says what is wrong with the store
+        recorded = list_mappings(target, storage)
+
     mappings = []
-    for fields in list_mappings(target, storage):
+    for fields in recorded:
         with suppress(ConfigError):  # a plug-in's
             mappings.append(decode(DataSource, Document(target, {"source": "rows", "mapping": fields})).mapping)
     return mappings
@@ -125,9 +143,15 @@ def _read_mappings(target: str, storage: str | None) -> list[Mapping]:
 
 def _without_labels(mapping: Mapping) -> Mapping:
     """The next version reads the same columns and is asked the same question, but may have other labels."""
-    if mapping.name != "decision":
+    if not isinstance(mapping, Decision):
         return mapping
-    return type(mapping)(**{name: getattr(mapping, name) for name in ("input", "label", "instructions")})
+
+    fields: dict[str, Any] = {"input": mapping.input, "label": mapping.label, "instructions": mapping.instructions}
+    if mapping.rename:
+        fields["rename"] = mapping.rename
+    if not mapping.list_choices:  # else that depends on the number of labels
+        fields["list_choices"] = False
+    return Decision.model_validate(fields)
 
 
 def _takes_images(job: TrainJob | EvaluateJob, storage: str | None) -> bool:
@@ -150,13 +174,16 @@ def choose_scored_rows(job: EvaluateJob) -> EvaluateJob:
     data = job.data
     names = [target.adapter or (target.model or job.model.source) for target in job.local_targets]
     trained = _find_last_trained([name.removeprefix("artifact:") for name in names], job.storage)
+    follows_marks = not job.data.eval.sources
     if trained is not None:
-        data = _read_as_trained(data, *trained, job.storage)
+        target, origin = trained
+        data = _read_as_trained(data, target, origin, job.storage)
+        follows_marks &= bool(origin.get("skips_marked_rows"))
 
     kind = "embed" if job.evaluate.is_pooling else ROW_KINDS.get(job.data_kind, "answers")
     decides = any(task.needs == "decisions" for task in job.evaluate.tasks)
     takes_images = partial(_takes_images, job, job.storage)
-    use = RowUse(kind, decides=decides, takes_images=takes_images, follows_marks=not job.data.eval.sources)
+    use = RowUse(kind, decides=decides, takes_images=takes_images, follows_marks=follows_marks)
     chosen, _ = choose_data(data, use, "data")
 
     assert chosen.eval is not None
@@ -170,6 +197,9 @@ def _find_last_trained(targets: list[str], storage: str | None) -> tuple[str, di
     from lmray.job.origins import list_origins
 
     for target in reversed(targets):
+        folder = Path(target).expanduser()
+        if folder.is_dir() and not folder.resolve().with_name("result.json").is_file():  # it lies in no run's folder
+            continue
         with suppress(ConfigError):  # a model on the Hub has no artifact's name
             if origins := list_origins(target, storage):
                 return target, {name: value for origin in reversed(origins) for name, value in origin.items()}
@@ -190,7 +220,8 @@ def _read_as_trained(data: DataSpec, target: str, origin: dict[str, Any], storag
     sources = []
     for source in data.train:
         is_open = "mapping" not in source.model_fields_set
-        mapping = find_trained_mapping(source.source, target, storage) if is_open else None
+        options = source.model_dump(include=READER_FIELDS)
+        mapping = find_trained_mapping(source.source, target, storage, **options) if is_open else None
         sources.append(source if mapping is None else source.model_copy(update={"mapping": mapping}))
     return data.model_copy(update={"train": tuple(sources), "eval": split})
 

@@ -10,7 +10,8 @@ from pydantic import Field, field_validator, model_validator
 
 from lmray.component_types import AGGREGATORS
 from lmray.components.aggregators.base import Aggregator
-from lmray.config import Component, Config, HoldsPath, Name
+from lmray.config import Component, Config, Document, HoldsPath, Name
+from lmray.config.short_forms import expand_short_forms
 from lmray.data.spec import Sources
 from lmray.job.base import Job
 from lmray.job.train import TrainJob
@@ -161,6 +162,7 @@ class FederateJob(Job):
         """If the sites have their own data, `job.data.train` is optional."""
         if not isinstance(value, Mapping) or not isinstance(value.get("job"), Mapping):
             return value
+        value = expand_short_forms(cls, Document("federation", dict(value))).tree
         job = value["job"]
         sites = value.get("sites") or ()
         data = job.get("data") or {}

@@ -23,12 +23,13 @@ from lmray.store.storage.files import read_json
 from lmray.store.storage.store import open_store
 
 
-def find_trained_mapping(source: str, target: str, storage: str | None = None) -> Mapping | None:
-    """The first mapping of the target's training data that reads the first row of `source`."""
+def find_trained_mapping(source: str, target: str, storage: str | None = None, **options: Any) -> Mapping | None:
+    """The first mapping of the target's training data that reads the first row of `source`. `options` are its
+    reader's."""
     for fields in list_mappings(target, storage):
         with suppress(ConfigError, DataError):  # a plug-in's, or one of other columns
             mapping = decode(DataSource, Document(target, {"source": source, "mapping": fields})).mapping
-            opened, head = read_head(source, split="validation")
+            opened, head = read_head(source, **options, split="validation")
             if mapping and not opened.mapping and _can_read(mapping, head[0]):
                 return mapping
     return None

@@ -17,8 +17,9 @@ from pydantic import (
 )
 from pydantic_core import CoreSchema, ErrorDetails, InitErrorDetails, PydanticCustomError, core_schema
 
-from lmray.config import Config, HoldsPath, dump
+from lmray.config import Config, Document, HoldsPath, dump
 from lmray.config.base import ClassSelector, annotate_schema, dump_member
+from lmray.config.short_forms import expand_short_forms
 from lmray.errors import did_you_mean
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
@@ -169,6 +170,8 @@ class PipelineJob(Job):
         """Reports problems of the graph together with those within steps."""
         if isinstance(value, cls):
             return handler(value)
+        if isinstance(value, dict):  # the graph is read from plain trees
+            value = expand_short_forms(cls, Document("pipeline", value)).tree
         value = _name_jobs(value)
         steps = _to_tree(value.get("steps")) if isinstance(value, Mapping) else None
         steps = (

@@ -408,6 +408,7 @@ def _collect_details(
         "stratify": job.data.eval is not None and job.data.eval.stratify,
         "by": job.data.eval and job.data.eval.by,
         "by_content": job.data.eval is not None and job.data.eval.by_content,
+        "skips_marked_rows": not trainer.prepared.examples.findings.get("marked"),
         # A detected format has no mapping, and whoever prompts the model must know these two facts about it.
         "plain_text": not trainer.prepared.examples.has_chats,
         "has_system_messages": SYSTEM in trainer.prepared.examples.features,

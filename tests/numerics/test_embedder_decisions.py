@@ -208,11 +208,16 @@ def test_the_plan_has_room_for_the_frozen_embedder(encoder, tmp_path):
     assert with_base["store"] - without["store"] == with_base["result"]
 
 
-@pytest.mark.parametrize(
-    "changes", [{"data__over_long": "drop", "evaluate": {"tasks": []}}, {"evaluate": {"tasks": ["retrieval"]}}]
-)
-def test_labels_are_documents_in_a_job_that_fits_no_head(encoder, tmp_path, changes):
-    job = make_decision_job(encoder, tmp_path, **changes)
+def test_long_inputs_are_cut_whatever_over_long_says(encoder, tmp_path):
+    job = make_decision_job(encoder, tmp_path, data__max_length=8, data__over_long="drop", evaluate={"tasks": []})
+
+    plan = make_plan(job)
+
+    assert "head" in plan.reasons and (plan.data.truncated, plan.data.dropped) == (30, 0)
+
+
+def test_labels_are_documents_in_a_job_that_fits_no_head(encoder, tmp_path):
+    job = make_decision_job(encoder, tmp_path, evaluate={"tasks": ["retrieval"]})
     prepared = prepare_training(job)
     query, positive = (prepared.tokenizer.decode(one.input_ids[1:-1]) for one in prepared.sequences[0])
     assert (query, positive) == tuple(turn["content"] for turn in prepared.examples.train[0].messages)
@@ -227,9 +232,8 @@ def test_labels_are_documents_in_a_job_that_fits_no_head(encoder, tmp_path, chan
     ("changes", "message"),
     [
         ({"method": "rerank"}, "method=embed"),
-        ({"data__over_long": "drop"}, "data.over_long=truncate"),
         ({"evaluate": {"tasks": ["decision", "loss"]}}, "`loss` does not apply"),
-        ({"data__train": [{"source": "rows.jsonl"}]}, "needs the mapping `decision`"),
+        ({"data__train": [{"source": "rows.jsonl", "mapping": "columns"}]}, "needs the mapping `decision`"),
     ],
 )
 def test_a_job_that_cannot_decide_is_refused(encoder, tmp_path, changes, message):

@@ -298,8 +298,10 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.evaluate.program import find_length_warning, prepare_evaluation
     from lmray.evaluate.seen_rows import describe_seen
     from lmray.evaluate.servers import list_server_targets
+    from lmray.job.choices import choose_scored_rows
     from lmray.models.pooling.spec import require_pooling_task
 
+    job = choose_scored_rows(job)
     prepared = prepare_evaluation(job)
     takes_images = prepared.model.find_image_processor(trust_remote_code=job.model.trust_remote_code)
     read = partial(read_examples, takes_images=takes_images)
@@ -486,6 +488,7 @@ def _check_later_groups(job: Job) -> None:
     from lmray.data.examples import read_examples
     from lmray.errors import DataError
     from lmray.job import EvaluateJob
+    from lmray.job.choices import choose_scored_rows
     from lmray.job.graph import find_references
 
     if not isinstance(job, EvaluateJob) or not job.evaluate.group_by or job.data is None:
@@ -496,7 +499,8 @@ def _check_later_groups(job: Job) -> None:
     from lmray.evaluate.groups import check_group_columns  # it loads torch
 
     try:
-        rows = read_examples(job.data, preferences=job.reads_preferences, require_completion=False)
+        data = choose_scored_rows(job).data or job.data
+        rows = read_examples(data, preferences=job.reads_preferences, require_completion=False)
     except DataError:  # some rows, such as those with images, can be read only with the model; the step checks those
         return
     check_group_columns(job, rows.eval)

@@ -9,6 +9,7 @@ from lmray.evaluate.hosted.session import describe_requests
 from lmray.generate.plan import read_server_prompts
 from lmray.generate.server_worker import make_teacher_requests
 from lmray.job import EvaluateJob, Job, SynthesizeJob
+from lmray.job.choices import choose_scored_rows
 from lmray.job.graph import find_references
 
 
@@ -49,6 +50,7 @@ def _count_scored_rows(job: EvaluateJob) -> int | None:
             data = data.model_copy(update={"train": data.eval.sources})
     if any(find_references(dump(data))):
         return job.evaluate.max_examples
+    data = choose_scored_rows(job.model_copy(update={"data": data})).data or data
     require_completion = job.data_kind != "prompts"
     rows = read_examples(
         data, preferences=job.reads_preferences, require_completion=require_completion, takes_images=True

@@ -41,7 +41,7 @@ name: 実験
 model: {{source: {tiny_model}, dtype: float32}}
 data:
   train: [{{source: {tiny_data}}}]
-  eval: {{split: 0.25}}
+  eval: {{split: 0.25, by_content: false}}
   max_length: 256
 method: sft
 adapter: lora

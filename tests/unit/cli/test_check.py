@@ -151,7 +151,7 @@ def test_check_of_an_evaluation(cli, tmp_path, tiny_model, tiny_data):
     path = tmp_path / "evaluate.yaml"
     path.write_text(
         f"kind: evaluate\nname: e\nmodel: {{source: {tiny_model}, dtype: float32}}\n"
-        f"data: {{train: [{{source: {tiny_data}}}], eval: {{split: 0.25}}, max_length: 256}}\n"
+        f"data: {{train: [{{source: {tiny_data}}}], eval: {{split: 0.25, by_content: false}}, max_length: 256}}\n"
         "targets: [{label: plain}]\nevaluate: {tasks: [json_match], max_examples: 3, max_new_tokens: 8}\n",
         encoding="utf-8",
     )

@@ -97,6 +97,19 @@ def test_a_change_keeps_the_rest_of_its_section(tmp_path, job, key, value, secti
     assert [dump_written(one)[section] for one in changed] == [expected] * len(changed)
 
 
+def test_a_pipelines_graph_and_a_federation_see_short_forms(tmp_path):
+    steps = {
+        "train": {"job": TRAIN | {"output": "faq"}},
+        "promote": {"promote": {"artifact": "${steps.train.artifact}"}},
+    }
+    pipeline = load(tmp_path / "a.yaml", {"kind": "pipeline", "name": "p", "steps": steps})
+    assert pipeline.steps["train"].job.output.artifact == "faq"
+
+    federation = {"kind": "federate", "name": "f", "job": TRAIN | {"data": {"eval": 0.1}}}
+    federation |= {"sites": [{"name": "a"}, {"name": "b"}], "superlink": {"address": "localhost:9093"}}
+    assert load(tmp_path / "b.yaml", federation).job.data.eval.split == 0.1
+
+
 def test_an_override_reaches_into_a_short_source(tmp_path):
     job = load(tmp_path / "job.yaml", TRAIN, "data.train.0.mapping={prompt: q, completion: a}")
 

@@ -99,7 +99,7 @@ def test_shards_give_the_cache_and_the_errors_of_one_process(tmp_path):
         "no good row": ({"train": [{"source": faulty}, {"source": str(unusable)}], **SPLIT}, str),
         "too long": ({"train": others[:1], "over_long": "error"}, str),
         "cut file": ({"train": [*others, {"source": str(tmp_path / "cut.jsonl.gz")}], **SPLIT}, str),
-        "no group": ({"train": [{"source": str(ungrouped)}], "eval": {"split": 0.1, "by": "topic"}}, str),
+        "no group": ({"train": str(ungrouped), "eval": {"split": 0.1, "by": "topic", "by_content": False}}, str),
     }
     for name, (data, kind) in cases.items():
         pool, expected = Pool(), prepare(tmp_path / f"{name} 1", data)

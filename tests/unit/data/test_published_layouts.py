@@ -187,11 +187,12 @@ def test_prompt_overlap_is_counted_and_by_prompt_removes_it(tmp_path):
     path = write_jsonl(
         tmp_path / "rows.jsonl", [{"prompt": f"q{at % 10}", "completion": f"a{at}"} for at in range(100)]
     )
-    assert read(path, eval={"split": 0.1}).findings["overlap"] == 10
+    assert read(path, eval={"split": 0.1, "by_content": False}).findings["overlap"] == 10
     apart = read(path, eval={"split": 0.1, "by_prompt": True})
     assert apart.findings["overlap"] == 0 and len(apart.eval) == 10
     write_jsonl(path, ROWS)
-    assert read(path, eval={"split": 0.3}).digest == read(path, eval={"split": 0.3, "by_prompt": True}).digest
+    by_position = read(path, eval={"split": 0.3, "by_content": False})
+    assert by_position.digest == read(path, eval={"split": 0.3, "by_prompt": True}).digest
 
 
 def test_empty_completion_does_not_shift_the_split(tmp_path):

@@ -24,7 +24,7 @@ def completions(examples) -> set[str]:
     ("grouping", "column", "size"), [({"by_prompt": True}, "prompt", 2), ({"by": "topic"}, "topic", 4)]
 )
 def test_fractions_are_nested_whole_groups_with_one_validation_set(tmp_path, grouping, column, size):
-    split = {"split": 0.2, **grouping}
+    split = {"split": 0.2, "by_content": False, **grouping}
     whole = larger = read(tmp_path, eval=split)
     for fraction, count in ((0.5, 32), (0.25, 16), (0.125, 8), (0.001, size)):
         part = read(tmp_path, eval=split, train_fraction=fraction)

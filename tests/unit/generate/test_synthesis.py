@@ -75,7 +75,7 @@ def synthesis(tiny_model, tmp_path, teacher, data):
 
 
 def test_rows_have_provenance_and_the_teacher_never_sees_the_validation_set(synthesis, teacher, data):
-    data["eval"] = {"split": 0.4, "by": "team"}
+    data["eval"] = {"split": 0.4, "by": "team", "by_content": False}
     real = read_examples(DataSpec(**data))
     result = run_in_process(synthesis())
     seeds = [example.prompt[0]["content"] for example in real.train]
@@ -88,7 +88,7 @@ def test_rows_have_provenance_and_the_teacher_never_sees_the_validation_set(synt
     assert result.metrics["generate.completion_tokens"] == sum(len(row[0].encode()) for row in list_pairs(result))
     train = [*data["train"], {"source": result.details["data"]}]
     for seed in range(4):  # whatever the training job holds out
-        both = read_examples(DataSpec(train=train, eval={"split": 0.4, "seed": seed}))
+        both = read_examples(DataSpec(train=train, eval={"split": 0.4, "seed": seed, "by_content": False}))
         held_out = {example.completion for example in both.eval}
         assert len(both.eval) == 2 and held_out.isdisjoint(example.completion for example in both.train)
 

@@ -10,14 +10,15 @@ import pytest
 import lmray
 from lmray.config import Document, dump, with_overrides
 from lmray.data.examples import read_examples
+from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.spec import DataSpec, EvalData
-from lmray.errors import ConfigError, DataError
+from lmray.errors import ConfigError, DataError, RunConflictError
 from lmray.job import EvaluateJob, SweepJob, TrainJob, decode_job
 from lmray.job.choices import choose_scored_rows, choose_values, complete_job
 from lmray.job.stored import read_stored_job, write_stored_job
 from lmray.launcher.early_check import check_inputs
 from lmray.store.storage.store import run_folder
-from lmray.testing.jobs import run_here
+from lmray.testing.jobs import run_here, write_jsonl
 from tests.support.defaults import changed_default
 
 THINGS = {"billing": "invoice", "hardware": "monitor", "network": "wifi"}
@@ -252,3 +253,79 @@ def test_later_jobs_read_and_split_as_the_last_version(make_job, tiny_model, tmp
     grown = write_csv(tmp_path / "b.csv", make_tickets(range(60), floor=lambda number: f"floor {number % 4}"))
     question = choose_values(make_job(grown, name="next", output="router")).data.question
     assert (question.instructions, len(question.labels)) == ("Where?", 4)
+
+
+def test_a_validation_file_is_not_trained_on(make_job, tmp_path):
+    write_csv(tmp_path / "g" / "week.csv", make_tickets(range(30)))
+    checked = write_csv(tmp_path / "g" / "checked.csv", make_tickets(range(30, 45)))
+    marked = write_marked(tmp_path)
+
+    for data in ({"train": str(tmp_path / "g" / "*.csv"), "eval": checked}, {"train": marked, "eval": marked}):
+        assert read_inputs(choose_values(make_job(data))) == [list_tickets(range(30)), list_tickets(range(30, 45))]
+
+
+def test_a_folders_validation_rows_keep_the_written_filter(make_job, tmp_path):
+    source = {"source": write_folder(tmp_path), "filter": {"team": ["billing", "hardware"]}}
+
+    job = choose_values(make_job([source | {"mapping": {"prompt": "ticket", "completion": "team"}}]))
+
+    assert read_inputs(job)[1] == list_tickets(number for number in range(30, 45) if number % 3 < 2)
+
+
+def test_a_source_without_a_mapping_asks_the_question_of_the_other(make_job, tmp_path):
+    first, second = (write_csv(tmp_path / name, make_tickets(range(30))) for name in ("a.csv", "b.csv"))
+    mapping = {"name": "decision", "input": "ticket", "label": "team"}
+
+    one, other = choose_values(make_job([{"source": first, "mapping": mapping}, second])).data.train
+
+    assert one.mapping == other.mapping and one.mapping.choices == tuple(THINGS)
+
+
+def test_generated_rows_do_not_change_the_split_of_the_real_rows(make_job, tmp_path):
+    real = write_csv(tmp_path / "a.csv", make_tickets(range(60), conversation_id=lambda number: f"c{number // 3}"))
+    row = {"prompt": "Where is the lift?", "completion": "network", PROVENANCE: {"model_generated": True}}
+    generated = str(write_jsonl(tmp_path / "new.jsonl", [row]))
+
+    alone, mixed = (choose_values(make_job({"train": train, "eval": 0.3})) for train in (real, [real, generated]))
+
+    assert read_inputs(alone)[1] == read_inputs(mixed)[1]
+
+
+def test_a_new_label_is_a_change_of_the_runs_data(make_job, tiny_model, tmp_path):
+    rows = make_tickets(range(30))
+    job = make_job(write_csv(tmp_path / "a.csv", rows), model=str(tiny_model), train={"max_steps": 1})
+    run_here(job, tmp_path)
+    write_csv(tmp_path / "a.csv", rows + [{"ticket": f"Sue {number}.", "team": "legal"} for number in range(9)])
+
+    with pytest.raises(RunConflictError, match="different data"):
+        run_here(job, tmp_path)
+
+
+def test_the_next_version_keeps_the_names_of_its_labels(make_job, tiny_model, tmp_path):
+    source = write_csv(tmp_path / "a.csv", make_tickets(range(30), team=lambda number: number % 3))
+    names = dict(zip("012", THINGS, strict=True))
+    mapping = {"name": "decision", "input": "ticket", "label": "team", "choices": [*THINGS], "rename": names}
+    fields = {"model": str(tiny_model), "output": "router", "train": {"max_steps": 1}}
+    run_here(make_job([{"source": source, "mapping": mapping}], **fields), tmp_path)
+
+    assert choose_values(make_job(source, name="next", **fields)).data.question.labels == tuple(THINGS)
+
+
+@pytest.mark.parametrize("filter", [{}, {"filter": None}])
+def test_an_evaluation_scores_the_validation_rows_of_its_target(make_job, tiny_model, tmp_path, filter):
+    source = write_marked(tmp_path)
+    data = {"train": {"source": source, **filter}, "eval": 0.3}
+    training = make_job(data, model=str(tiny_model), output="router", train={"max_steps": 1})
+    run_here(training, tmp_path)
+
+    evaluation = EvaluateJob(
+        name="scores",
+        storage=training.storage,
+        model=str(tiny_model),
+        data={"train": source, "eval": 0.3},
+        targets=[{"label": "tuned", "adapter": "router"}, {"label": "base"}],
+        evaluate={"tasks": ["decision"]},
+    )
+
+    assert read_inputs(choose_scored_rows(evaluation)) == read_inputs(complete_job(training))
+    assert lmray.check(evaluation).details

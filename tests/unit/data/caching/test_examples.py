@@ -212,7 +212,7 @@ def peak_bytes(count: int, monkeypatch) -> int:
     monkeypatch.setattr(examples, "open_source", lambda source, mapping, **options: generated(count, 250))
     tracemalloc.start()
     try:
-        found = read_examples(spec("made", weight=1.5, eval={"split": 0.1}))
+        found = read_examples(spec("made", weight=1.5, eval={"split": 0.1, "by_content": False}))
         train, held = (
             tokenize_cached(tiny_tokenizer(), part, TokenizeOptions(2000)) for part in (found.train, found.eval)
         )

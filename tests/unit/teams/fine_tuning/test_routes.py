@@ -145,7 +145,7 @@ def test_wrong_section_is_refused_before_the_endpoint_starts(tiny_model, tmp_pat
         "did you mean `learning_rate`": {"job": {"train": {"learning_rat": 1}}},
         "allowed: lora": {"job": {"adapter": "full"}},
         "model.trust_remote_code": {"job": {"model": {"trust_remote_code": True}}},
-        "allowed: a mapping": {"job": {"model": "other"}},
+        "allowed: a mapping": {"job": {"model": ["other"]}},
         "allowed: dpo": {"by_method": {"dpo": {"method": "orpo"}}},
         "relative path": {"job": {"data": {"replay": {"source": "general.jsonl"}}}},
         "is a training job": {"job": {"kind": "sweep"}},
