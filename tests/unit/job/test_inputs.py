@@ -263,7 +263,8 @@ def forget_inputs(job: Job) -> None:
         path.unlink()
     for path in run_folder(job).glob("steps/*.json"):
         fields = json.loads(path.read_bytes())
-        del fields["settings"], fields["inputs"]
+        for name in ("format", "written", "needs", "inputs"):
+            del fields[name]
         path.write_text(json.dumps(fields | {"key": "made of the times of files"}), encoding="utf-8")
 
 

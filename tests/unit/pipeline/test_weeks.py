@@ -140,7 +140,8 @@ def test_no_comparison_with_production_scores_a_seen_row(tiny_model, tmp_path, m
 
 @pytest.mark.parametrize("has_evaluate_step", [False, True])
 def test_split_by_position_is_refused_with_overrides_that_work(tiny_model, tmp_path, make, has_evaluate_step):
-    weeks = Weeks(tmp_path, tiny_model, make, {"split": 0.1}, has_evaluate_step=has_evaluate_step)
+    split = {"split": 0.1, "by_content": False}
+    weeks = Weeks(tmp_path, tiny_model, make, split, has_evaluate_step=has_evaluate_step)
     weeks.add(200, at=0)
     weeks.release()
     first = weeks.production.ref
