@@ -114,7 +114,7 @@ def test_arms_count_all_their_steps_and_are_measured_once(tmp_path, splits, monk
     assert all(item.parameters < tuned.parameters for item in pruned)
     assert all(len(item.scores) == settings.test_rows for item in measurements)
 
-    monkeypatch.setattr(bench, "run_in_process", lambda job: pytest.fail("measured again"))
+    monkeypatch.setattr(bench, "run_on_one_rank", lambda job: pytest.fail("measured again"))
     resumed = bench.Comparison(tmp_path, settings, splits)
     assert [resumed.measure(*run) for run in runs] == measurements
 

@@ -54,7 +54,7 @@ def test_runs_are_searched_sorted_followed_and_compared(browser, tiny_model, tin
     ]
     for job in jobs:
         run_here(job, tmp_path / "scratch", stop_at=20 if job is jobs[2] else None)
-    store.put("runs/odd/job.yaml", f"kind: train\nnote: {HOSTILE!r}".encode())
+    store.put("runs/odd/job.yaml", f"format: 1\nkind: train\nnote: {HOSTILE!r}".encode())
     with (
         listening(make_views_app(store, None)) as url,
         visiting(browser, url, **LAPTOP) as page,
