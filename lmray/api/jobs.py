@@ -297,8 +297,7 @@ def _to_tree(value: Any, store: StrPath | None, tables: Tables, path: tuple[str,
     """
     if isinstance(value, os.PathLike):
         return os.fspath(value)
-    is_source = "data" in path and path[-1] == "source" and not isinstance(value, str | None)
-    if is_source or ("data" in path and _is_whole_source(value, path)):
+    if _is_source_of_rows(value, path):
         source = dataset(value, store=store)
         tables[source] = ".".join(map(str, path)), value
         return source
@@ -313,9 +312,13 @@ def _to_tree(value: Any, store: StrPath | None, tables: Tables, path: tuple[str,
     return value
 
 
-def _is_whole_source(value: object, path: tuple[str, ...]) -> bool:
-    """Whether `value` is a table in the short form of a source."""
+def _is_source_of_rows(value: object, path: tuple[str, ...]) -> bool:
+    """Whether `value` is rows as the `source` of data, or a table in the short form of a source."""
+    if "data" not in path:
+        return False
     key = next(key for key in reversed(path) if not str(key).isdigit())
+    if key == "source":
+        return not isinstance(value, str | None)
     return key in ("data", "train", "eval", "sources", "replay") and is_table(value)
 
 

@@ -103,6 +103,7 @@ def _find_inner_key(owner: type[BaseModel], document: Document, path: Path_) -> 
 
 def _find_other_component(cls: type[BaseModel], document: Document, path: Path_) -> str | None:
     """A hint for a field of another implementation, such as a pruning ratio beside `method: sft`."""
+    key = path[-1]
     holder = _find_class_at(cls, document.tree, path[:-2])
     field = holder.model_fields.get(str(path[-2])) if holder and len(path) > 1 else None
     component = next((mark for mark in field.metadata if isinstance(mark, Component)), None) if field else None
@@ -110,7 +111,7 @@ def _find_other_component(cls: type[BaseModel], document: Document, path: Path_)
         return None
 
     kind = component.component_type
-    names = [name for name in kind.names() if path[-1] in kind.load(name).model_fields]
+    names = [name for name in kind.names() if key in kind.load(name).model_fields]
     return f"it is a field of {' and '.join(f'`{name}`' for name in names)}; set `name` to that" if names else None
 
 
