@@ -325,7 +325,8 @@ def choose_max_new_tokens(job: EvaluateJob) -> int:
 
     trust_remote_code = job.model.trust_remote_code
     base = find_job_model(job, [target.adapter for target in job.targets if target.adapter and target.model is None])
-    splits = read_examples(job.data, takes_images=base.find_image_processor(trust_remote_code=trust_remote_code))
+    data = choose_scored_rows(job).data or job.data
+    splits = read_examples(data, takes_images=base.find_image_processor(trust_remote_code=trust_remote_code))
     base = apply_plain_template(base, splits, trust_remote_code=trust_remote_code)
     models = {}
     for target in job.local_targets:

@@ -236,7 +236,8 @@ def test_twenty_jobs_at_once_run_in_order_and_once(head, token, job, monkeypatch
     again = submit(job(name=names[-1]), address=head.url)
     assert again.id == runs[-1].id
     assert {run.wait() for run in runs} == {"succeeded"}
-    order = [one.metadata["lmray.name"] for one in list_jobs(head.url) if one.metadata["lmray.name"] in names]
+    submitted = [one.metadata.get("lmray.name") for one in list_jobs(head.url)]  # other tests submit without lmray
+    order = [name for name in submitted if name in names]
     assert (tmp_path / "store" / "begun").read_text().split() == order and sorted(order) == names
 
 

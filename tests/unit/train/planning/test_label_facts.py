@@ -8,6 +8,7 @@ from lmray.data.spec import EvalData
 from lmray.data.split import select_validation
 from lmray.evaluate import evaluator
 from lmray.evaluate.command import EvaluateCommand, make_job
+from lmray.job.choices import choose_scored_rows
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.train.planning.plan import make_plan
@@ -69,4 +70,5 @@ def test_scores_name_the_labels_that_they_never_met(job, tmp_path, monkeypatch):
 def test_a_later_evaluation_gets_the_validation_rows_of_the_training(job, tmp_path):
     run_here(job, tmp_path / "scratch")
     command = EvaluateCommand([str(run_folder(job) / "adapter")], "loss", [job.data.train[0].source], split=0.1)
-    assert list(read_examples(make_job(command).data).eval) == list(read_examples(job.data).eval)
+    evaluation = choose_scored_rows(make_job(command))
+    assert list(read_examples(evaluation.data).eval) == list(read_examples(job.data).eval)
