@@ -11,9 +11,11 @@ from functools import cache
 @cache
 def read_field_docs(cls: type) -> dict[str, str]:
     """Field name -> docstring, from `cls` or its nearest base that declares the field."""
+    from annotationlib import Format, get_annotations  # a remote command's Python may lack it, and reads no docs
+
     docs: dict[str, str] = {}
     for base in reversed(cls.__mro__):
-        declared = vars(base).get("__annotations__", {})
+        declared = get_annotations(base, format=Format.FORWARDREF)
         docs = {name: text for name, text in docs.items() if name not in declared}
         if declared and hasattr(base, "model_fields"):
             docs |= _parse_docstrings(base)
