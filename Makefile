@@ -53,7 +53,7 @@ VLLM_TORCH := torch==2.13.0+cpu
 
 # The generator of the manual's site needs no PyTorch. constraints.txt pins its other dependencies.
 DOCS := .venv/docs
-DOCS_PACKAGES := zensical==0.1.6 pymdown-extensions==14.0.1 tomli==2.5.0
+DOCS_PACKAGES := zensical==0.1.9 pymdown-extensions==14.1.1 tomli==2.5.0
 
 IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
 QUICK := -m pytest --quick -m "not integration and not slow and not gpu"
@@ -71,13 +71,16 @@ define STYLE
 @$(BIN)/lint-imports --no-logo --no-cache
 endef
 
+# Ray has no build for a later Python yet.
+PYTHON_VERSION := $(file < .python-version)
+
 # Sets the shell variable `python`.
 define FIND_PYTHON
-python=$$(for name in python3.11 python3.12 python3.13 python3; do \
-  if $$name -c 'import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2> /dev/null; then \
+python=$$(for name in python$(PYTHON_VERSION) python3; do \
+  if $$name -c 'import sys, venv, ensurepip; sys.exit(not sys.version.startswith("$(PYTHON_VERSION)."))' 2> /dev/null; then \
     echo $$name; break; fi; done); \
 if [ -z "$$python" ]; then \
-  echo "venv: no Python 3.11 to 3.13 with the module venv on the PATH; hint: install python3.11 and python3.11-venv" >&2; \
+  echo "venv: no Python $(PYTHON_VERSION) with the module venv on the PATH; hint: uv python install $(PYTHON_VERSION)" >&2; \
   exit 1; fi
 endef
 
@@ -290,10 +293,10 @@ $(READY): PACKAGES := .[dev]
 $(LEAN): PACKAGES := .
 # The demo imports a fraction of the installed modules, and Python compiles those as it imports them.
 $(LEAN): COMPILE := $(NO_COMPILE)
-$(READY) $(LEAN): pyproject.toml constraints.txt
+$(READY) $(LEAN): pyproject.toml constraints.txt .python-version
 	@$(FIND_PYTHON); \
 	echo "venv: $$($$python --version) in .venv"; \
-	[ -x $(BIN)/python ] || $$python -m venv .venv
+	[ -x $(BIN)/python$(PYTHON_VERSION) ] || $$python -m venv --clear .venv
 	@echo "venv: torch (the largest download)"
 	@$(INSTALL) torch
 	@echo "venv: the other packages"

@@ -188,7 +188,7 @@ class Bench:
         generated = []
         for scorer in scorers:
             scorer = scorer.for_examples(test)
-            generated.append((scorer, list(map(partial(score_baseline_answer, scorer), scored, answers))))
+            generated.append((scorer, list(map(partial(score_baseline_answer, scorer), scored, answers, strict=True))))
 
         outcome = compare_with_baselines(read_job_examples(job).train, scored, {GENERATED: generated})
         assert outcome is not None

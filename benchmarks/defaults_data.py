@@ -8,14 +8,12 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from lmray.data.base import Example
 from lmray.data.examples import read_examples
 from lmray.data.spec import DataSpec
 
 Row = dict[str, object]
-Item = TypeVar("Item")
 
 
 @dataclass(frozen=True)
@@ -87,7 +85,7 @@ def _divide(rows: list[Row], num_train: int, num_test: int) -> Splits:
     return Splits(rows[num_test : num_test + num_train], rows[:num_test])
 
 
-def _group(items: Iterable[Item], key: Callable[[Item], str]) -> list[list[Item]]:
+def _group[Item](items: Iterable[Item], key: Callable[[Item], str]) -> list[list[Item]]:
     """The items of each key. The groups and their items are in a random order that is always the same."""
     shuffled = list(items)
     random.Random(0).shuffle(shuffled)

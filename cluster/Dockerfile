@@ -8,7 +8,7 @@
 #   VLLM                 what to install into /opt/vllm for `engine: vllm`: a requirement or a wheel's URL; empty for
 #                        nothing. Default: with DEVICE=cuda, for which PyPI's wheel is built, the release named below,
 #                        with the packages of cluster/vllm-constraints.txt.
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-bookworm
 
 # KubeRay probes with wget, the preStop hook needs pgrep, Triton and torch.compile need compilers, NCCL loads
 # libibverbs for RDMA, and DeepSpeed builds its NVMe offload against libaio.

@@ -202,10 +202,3 @@ def get_group_timeout(group: torch.distributed.ProcessGroup, device_type: str) -
     """The timeout of the group's backend for `device_type`, if that backend has one."""
     options = getattr(group._get_backend(torch.device(device_type)), "options", None)
     return getattr(options, "_timeout", None)
-
-
-def list_fsdp_parameters(module: Any) -> list[Any]:
-    """FSDP2's records of the parameters that an `FSDPModule` shards. Each has `sharded_param` and
-    `init_dtype_attrs`."""
-    group = module._get_fsdp_state()._fsdp_param_group
-    return [] if group is None else group.fsdp_params

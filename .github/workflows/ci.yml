@@ -35,7 +35,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make docs
       - uses: actions/upload-artifact@v4
         with:
@@ -50,7 +50,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m venv "$RUNNER_TEMP/client" && echo "$RUNNER_TEMP/client/bin" >> "$GITHUB_PATH"
       - run: pip install ./client --constraint constraints.txt
       - run: lmray doctor && lmray show configs/train/demo.yaml

@@ -46,7 +46,7 @@ LIMITS = {"requests_per_minute": 10**6, "max_concurrent_requests": 1000, "tokens
 
 
 class InstantReplicas:
-    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent]:
         for number in range(1, NUM_TOKENS + 1):
             await asyncio.sleep(0)
             yield TokenEvent(request.id, 67, "length" if number == NUM_TOKENS else None)

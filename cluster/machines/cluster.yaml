@@ -1,5 +1,5 @@
 # A Ray cluster on machines that you reach by ssh:  ray up cluster/machines/cluster.yaml
-# They need Python 3.11 with venv, rsync, and a folder that all of them see (NFS). Run it where this repository is.
+# They need Python 3.14 with venv, rsync, and a folder that all of them see (NFS). Run it where this repository is.
 cluster_name: lmray
 provider:
   type: local
@@ -20,14 +20,14 @@ rsync_exclude: [.git, .venv, "**/__pycache__", "*.key", "*.token", "*.pem", keys
 
 # `ray up`, `exec` and `down` find `ray` by the PATH of ~/.bashrc.
 setup_commands:
-  - test -d ~/venv || python3.11 -m venv ~/venv
+  - test -d ~/venv || python3.14 -m venv ~/venv
   # The extras of the CUDA image, on every machine: the head checks a job for the packages that its workers need.
   - >-
     ~/venv/bin/pip install --quiet --constraint ~/lmray/constraints.txt
     "$HOME/lmray[embeddings,guided,gpu,quant,deepspeed,tracing]"
   # vLLM pins its own torch, so it gets its own environment. Remove this step if no machine has a GPU.
   - >-
-    python3.11 -m venv ~/vllm
+    python3.14 -m venv ~/vllm
     && ~/vllm/bin/pip install --quiet --constraint ~/lmray/cluster/vllm-constraints.txt vllm==0.32.0
     && ~/vllm/bin/python -m flashinfer download-kernels && ln -sf ~/vllm/bin/vllm ~/venv/bin/vllm
   - grep -qs venv/bin ~/.bashrc || echo 'export PATH=~/venv/bin:$PATH' >> ~/.bashrc

@@ -37,7 +37,7 @@ def run_checks() -> Iterator[CheckOutcome]:
     from lmray.config.places import cache_root, store_place, store_root
     from lmray.scheduling.resources.hardware import count_usable_cores
 
-    yield "python", sys.version_info >= (3, 11), platform.python_version()
+    yield "python", sys.version_info >= (3, 14), platform.python_version()
     if is_client_only():
         yield "install", True, "the client without PyTorch: jobs run on a cluster"
         yield "ray", *_check_package("ray")

@@ -25,11 +25,13 @@ OLDEST_RAY_FOR_COMMANDS = "2.58"
 It is the lower bound in `pyproject.toml`, or pip would replace the Ray of a running cluster to install lmray there."""
 NEWEST_RAY = "2.61"
 """The newest that is tested. A later one gets a warning."""
+OLDEST_PYTHON = "3.14"
+"""The oldest Python of a cluster that runs a job. It need not be this machine's."""
+OLDEST_PYTHON_FOR_COMMANDS = "3.11"
+"""The oldest Python for the other commands. Ruff keeps the package's syntax within it."""
 COMMAND_KIND = "command"
 """The `lmray.kind` in the metadata of a remote command's submission."""
 VERSIONS_PATH = "/api/v0/cluster_metadata"
-MIN_VERSIONS = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", OLDEST_RAY)}
-"""Minimum versions on the cluster, where the job runs; they need not match this machine's."""
 INSTALL_HINT = f"run `pip install 'ray=={NEWEST_RAY}.*'`; on a cluster, do so on every node and restart Ray"
 logger = get_logger(__name__)
 
@@ -56,16 +58,17 @@ def check_installed_ray(*, is_command: bool = False, warn: bool = True) -> None:
 def check_versions(where: str, versions: Mapping[str, Any], kind: str | None = None) -> None:
     """Raises RemoteError if the `versions` that a cluster reports at VERSIONS_PATH are too old for a job, or for a
     command if `kind` is COMMAND_KIND. Warns of an untested Ray."""
-    key, oldest = MIN_VERSIONS["Python"]
-    if _parse_version(versions.get(key, oldest)) < _parse_version(oldest):
+    is_command = kind == COMMAND_KIND
+    oldest = OLDEST_PYTHON_FOR_COMMANDS if is_command else OLDEST_PYTHON
+    python = versions.get("pythonVersion", oldest)
+    if _parse_version(python) < _parse_version(oldest):
         hint = "the job runs there with the cluster's own Python: update it, or submit to another cluster"
-        raise RemoteError(where, f"runs Python {versions[key]}", allowed=f"Python {oldest} or later", hint=hint)
+        raise RemoteError(where, f"runs Python {python}", allowed=f"Python {oldest} or later", hint=hint)
 
-    key, _ = MIN_VERSIONS["Ray"]
-    if key in versions:
+    if ray := versions.get("rayVersion"):
         hint = f"run `pip install 'ray=={NEWEST_RAY}.*'` on every node and restart Ray, or use another cluster"
-        _refuse_old_ray(where, versions[key], is_command=kind == COMMAND_KIND, hint=hint)
-        _warn_of_new_ray(where, versions[key])
+        _refuse_old_ray(where, ray, is_command=is_command, hint=hint)
+        _warn_of_new_ray(where, ray)
 
 
 def _refuse_old_ray(where: str, version: str, *, is_command: bool, hint: str) -> None:

@@ -23,7 +23,7 @@ MISSING = object()
 def resolve(name: str) -> object:
     try:
         return pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return MISSING
 
 

@@ -45,7 +45,7 @@ class SeaweedFS:
     def accepts_writes(self) -> bool:
         try:
             self._client.put_object(Bucket=self.new_bucket().removeprefix("s3://"), Key="probe", Body=b"1" * 4096)
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             return False
         return True
 

@@ -59,7 +59,7 @@ def head(tmp_path_factory, bucket_server):
         assert process.poll() is None, (root / "head.log").read_text()
         try:
             return requests.get(f"{url}/api/version", headers={"Authorization": f"Bearer {TOKEN}"}, timeout=5).ok
-        except (requests.ConnectionError, requests.Timeout):
+        except requests.ConnectionError, requests.Timeout:
             return False
 
     try:

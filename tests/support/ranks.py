@@ -59,7 +59,7 @@ class _Rank:
     def receive_outcome(self) -> Any:
         try:
             return self._pipe.recv()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             self._process.join()
             return RankDiedError(f"exit code {self._process.exitcode}")
 

@@ -10,8 +10,6 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 
 from lmray import torch_internals as internals
 
@@ -131,7 +129,6 @@ def test_the_cpu_is_asked_for_its_instructions():
     assert internals.detect_cpu_bfloat16() in ("AMX", "AVX512-BF16", None)
 
 
-@pytest.mark.skipif(torch.__version__ < "2.13", reason="the allocator's settings may not be readable")
 def test_the_allocator_keeps_its_settings():
     before = internals.get_allocator_settings()
     try:
@@ -155,17 +152,6 @@ def test_a_group_tells_its_timeout(world):
     group = dist.new_group(backend="gloo", timeout=timedelta(seconds=77))
     assert internals.get_group_timeout(group, "cpu") == timedelta(seconds=77)
     dist.destroy_process_group(group)
-
-
-def test_fsdp2_lists_the_parameters_that_a_module_shards(world):
-    mesh = init_device_mesh("cpu", (1,))
-    layer = fully_shard(torch.nn.Linear(2, 2, bias=False), mesh=mesh)
-    model = fully_shard(torch.nn.Sequential(layer), mesh=mesh)
-
-    (parameter,) = internals.list_fsdp_parameters(layer)
-    assert parameter.sharded_param is layer.weight
-    assert callable(parameter.init_dtype_attrs)
-    assert internals.list_fsdp_parameters(model) == []
 
 
 @pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="this PyTorch has no oneDNN")

@@ -6,7 +6,7 @@ runs:
   steps:
     - uses: actions/setup-python@v6
       with:
-        python-version: "3.11"
+        python-version-file: .python-version
     - uses: mamba-org/setup-micromamba@v2
     - run: python -m pip install uv
       shell: bash

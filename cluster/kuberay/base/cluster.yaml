@@ -5,7 +5,7 @@ kind: RayCluster
 metadata:
   name: lmray
 spec:
-  rayVersion: 2.60.1
+  rayVersion: 2.61.0
   # KubeRay makes a token, keeps it in the Secret `lmray` as `auth_token`, and gives it to every pod. To bring your own,
   # name its Secret: {mode: token, secretName: NAME}.
   authOptions: {mode: token}

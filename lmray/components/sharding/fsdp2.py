@@ -8,9 +8,8 @@ they are reduced after every micro-batch, so that no worker ever holds the full 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, get_args
 
 from pydantic import Field
@@ -97,8 +96,6 @@ class Fsdp2(Sharding):
                 _reduce_unused_weights(module)
         if fill is not None:  # after sharding, so that each rank reads only its own rows
             fill(model, "cpu" if self.cpu_offload else device)
-        if torch.__version__ < "2.13":
-            _keep_packed_weights_uncast(model)
         if dist.get_world_size() > 1:
             _check_all_gather(model, blocks, mesh)
 
@@ -158,22 +155,6 @@ def _check_all_gather(model: torch.nn.Module, blocks: list[torch.nn.Module], mes
         check_gathered(name, gathered, shard, own=get_local_rows(sharded), group=mesh.get_group("group"))
     finally:
         owners[name].reshard()
-
-
-def _keep_packed_weights_uncast(model: torch.nn.Module) -> None:
-    """Exempts integer parameters from mixed precision, as FSDP2 itself does in torch 2.13."""
-    from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy
-
-    from lmray.torch_internals import list_fsdp_parameters
-
-    def init_without_policy(init: Callable[[MixedPrecisionPolicy], None], _policy: MixedPrecisionPolicy) -> None:
-        init(MixedPrecisionPolicy())
-
-    modules = [module for module in model.modules() if isinstance(module, FSDPModule)]
-    for module in modules:
-        for parameter in list_fsdp_parameters(module):
-            if not parameter.sharded_param.is_floating_point():
-                parameter.init_dtype_attrs = partial(init_without_policy, parameter.init_dtype_attrs)
 
 
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:

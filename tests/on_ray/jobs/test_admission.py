@@ -10,7 +10,7 @@ import pytest
 
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray.cluster_state import FIXED_FILE
-from lmray.on_ray.compatibility import MIN_VERSIONS, NEWEST_RAY, OLDEST_RAY, check_versions
+from lmray.on_ray.compatibility import COMMAND_KIND, NEWEST_RAY, OLDEST_PYTHON, OLDEST_RAY, check_versions
 from lmray.on_ray.jobs import client as job_client
 from lmray.on_ray.jobs import submission
 from lmray.on_ray.jobs.client import connect
@@ -65,18 +65,24 @@ def test_a_cluster_without_a_report_is_fixed_once_its_head_says_so(responses):
 
 
 @pytest.mark.parametrize(
-    ("key", "version", "found"), [("pythonVersion", "3.9.18", "Python"), ("rayVersion", "2.9.3", "Ray")]
+    ("key", "version", "found"), [("pythonVersion", "3.13.1", "Python"), ("rayVersion", "2.9.3", "Ray")]
 )
 def test_outdated_cluster_is_refused(responses, key, version, found):
-    responses[submission.VERSIONS_PATH] = {"data": {"pythonVersion": "3.13.1", "rayVersion": "2.61.0", key: version}}
+    responses[submission.VERSIONS_PATH] = {"data": {"pythonVersion": "3.14.1", "rayVersion": "2.61.0", key: version}}
     with pytest.raises(RemoteError, match=f"{WHERE}: runs {found} {version}") as caught:
         check_cluster(Client(), ResourceRequest())
-    assert f"{found} {MIN_VERSIONS[found][1]} or later" in str(caught.value)
+    assert f"{found} {OLDEST_PYTHON if found == 'Python' else OLDEST_RAY} or later" in str(caught.value)
 
 
 def test_versions_may_differ_from_the_clients(responses):
-    check_versions(WHERE, {"pythonVersion": "3.13.1", "rayVersion": "2.61.0"})
+    check_versions(WHERE, {"pythonVersion": "3.14.1", "rayVersion": "2.61.0"})
     check_versions(WHERE, {})
+
+
+def test_commands_run_on_the_python_of_a_cluster_that_is_not_upgraded_yet():
+    check_versions(WHERE, {"pythonVersion": "3.11.7"}, COMMAND_KIND)
+    with pytest.raises(RemoteError, match=r"Python 3\.11 or later"):
+        check_versions(WHERE, {"pythonVersion": "3.10.13"}, COMMAND_KIND)
 
 
 def test_untested_ray_version_warns(capfd):
@@ -88,7 +94,7 @@ def test_untested_ray_version_warns(capfd):
 
 def test_minimum_versions_match_pyproject():
     project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
-    assert project["requires-python"] == f">={MIN_VERSIONS['Python'][1]}"
+    assert project["requires-python"] == f">={OLDEST_PYTHON}"
 
 
 def test_unresponsive_address_times_out_quickly(monkeypatch):

@@ -49,7 +49,9 @@ def test_metrics_equal_their_twins():
     logits, expected = draw(200)
     probabilities = softmax(2 * logits, axis=1)
     task = Decision()
-    metrics = task.aggregate(list(map(task.score_logprobs, make_examples(expected), np.log(probabilities).tolist())))
+    metrics = task.aggregate(
+        list(map(task.score_logprobs, make_examples(expected), np.log(probabilities).tolist(), strict=True))
+    )
 
     is_right = logits.argmax(1) == expected
     confidences = probabilities.max(1)
@@ -68,7 +70,7 @@ def test_many_rows_undo_overconfidence_and_underconfidence(factor):
 @pytest.mark.parametrize("num_rows", [10, 24])
 def test_few_rows_leave_a_calibrated_model_alone(num_rows):
     logits, expected = draw(40 * num_rows)
-    temperatures = list(map(fit_temperature, np.split(logits, 40), np.split(expected, 40)))
+    temperatures = list(map(fit_temperature, np.split(logits, 40), np.split(expected, 40), strict=True))
     assert temperatures.count(1.0) >= 38
 
 

@@ -54,7 +54,7 @@ class FakeBackend:
         first = {"waiting": 1, "running": 2, "generated_tokens": 30, "adapters": ["helper@1", "other@1"]}
         return [first, {"waiting": 0, "running": 1, "generated_tokens": 4, "adapters": ["helper@1"], **BLOCKS}]
 
-    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent]:
         self.requests.append(request)
         try:
             for place, token_id in enumerate(self.ids):
@@ -95,7 +95,7 @@ class FakeEmbedder(FakeBackend):
 
     dimensions = 2
 
-    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent]:
         self.requests.append(request)
         row = struct.pack("f", 1.0) * self.dimensions
         yield TokenEvent(request.id, None, "length", outputs=row * len(request.pooling.lengths))

@@ -40,7 +40,7 @@ class RecordingReplicas:
         self.requests: list[Request] = []
         self.calls: list[tuple[Any, ...]] = []
 
-    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent]:
         self.requests.append(request)
         await self._fail_or_hang()
         yield TokenEvent(request.id, 67)

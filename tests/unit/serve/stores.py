@@ -70,7 +70,7 @@ class FakeEngine:
     async def remove_adapter(self, handle: str) -> None:
         self.handles.remove(handle)
 
-    async def submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+    async def submit(self, request: Request) -> AsyncGenerator[TokenEvent]:
         yield TokenEvent(request.id, 1, "length")
 
     def stats(self) -> dict:

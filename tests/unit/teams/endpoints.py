@@ -80,7 +80,7 @@ class LocalReplica:
     def __init__(self, job: Any, plan: ServePlan):
         self._job, self._plan, self.live = job, plan, None
 
-    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent]:
         if self.live is None:
             engine = start_engine(self._plan.for_engines, self._job.engine, dtype="float32", num_cpus=1, num_gpus=0)
             self.live = LiveEngine(engine, self._plan)

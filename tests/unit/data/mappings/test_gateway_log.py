@@ -110,7 +110,7 @@ def test_layouts_give_the_same_examples(tmp_path, layout, file):
     answers = [None, respond(calls("add", {"a": 2})), respond(calls("find", {"city": "Oslo"})), respond(says("Hi."))]
     requests = [{"messages": [user(f"q{number}")], "tools": TOOLS} for number in range(4)]
     path = tmp_path / file
-    save(path, list(map(LAYOUTS[layout], requests, answers)))
+    save(path, list(map(LAYOUTS[layout], requests, answers, strict=True)))
 
     splits = read(path)
     completions = ['{"name": "add", "arguments": {"a": 2}}', '{"name": "find", "arguments": {"city": "Oslo"}}', "Hi."]

@@ -42,7 +42,7 @@ def test_a_header_is_a_credential_by_the_words_of_its_name(server, tmp_path):
     plain = ["x-portkey-trace-id", "x-portkey-provider", "X-Author", "X-Auth-User", "Idempotency-Key", "X-Tokenizer"]
     secret = ["x-portkey-api-key", "X-Gateway-Credential", "apikey", "Helicone-Auth", "X-AuthToken", "Cookie"]
     values = [f"customer_support_{number:02}" for number in range(len(plain + secret))]
-    (tmp_path / "headers").write_text("\n".join(map("{}: {}".format, plain + secret, values)))
+    (tmp_path / "headers").write_text("\n".join(map("{}: {}".format, plain + secret, values, strict=True)))
     server.reply = str
     (outcome,) = ask(server, [" ".join(values)], headers_file=str(tmp_path / "headers"))
     assert outcome.reply.text.split() == values[: len(plain)] + ["***"] * len(secret)

@@ -28,7 +28,7 @@ class SmallBackend(FakeBackend):
         super().__init__(ids)
         self.capacity, self.full, self.max_running, self.running = capacity, error, 0, 0
 
-    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent]:
         if self.running >= self.capacity:
             raise self.full
         self.running += 1
@@ -76,7 +76,7 @@ def test_started_completion_is_not_retried(chat, ids):
 def test_concurrency_is_limited_and_every_stream_finishes():
     running, max_running = 0, 0
 
-    async def stream(length: int) -> AsyncGenerator[int, None]:
+    async def stream(length: int) -> AsyncGenerator[int]:
         nonlocal running, max_running
         running += 1
         max_running = max(max_running, running)

@@ -24,7 +24,7 @@ def deep(depth: int) -> str:
     [
         (deep(120), "more than 100 levels"),
         (deep(900), "more than 100 levels"),
-        (deep(50_000), "recursion limit"),
+        (deep(500_000), "recursion limit"),
         ('{"a": NaN}', "NaN is not a number"),
         ('{"a": 1e999}', "out of range"),
         ('{"a": 1, "a": 2}', "`a` is given twice"),
