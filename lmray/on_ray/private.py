@@ -355,7 +355,7 @@ def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:
 
 
 def make_job_client(
-    url: str, *, headers: dict[str, str] | None, verify: str | bool, send: Callable[..., Response]
+    url: str, *, headers: dict[str, Any] | None, verify: str | bool, send: Callable[..., Response]
 ) -> JobSubmissionClient:
     """A `JobSubmissionClient` that makes each request as `send(request, method, path, **options)`.
 

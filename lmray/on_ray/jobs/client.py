@@ -79,9 +79,9 @@ def connect(address: str | None = None) -> JobSubmissionClient:
         try:
             return _make_client(url, None, transport)
         except AuthenticationError:
-            if (token := read_user_token()) is None:
-                raise
-            return _make_client(url, {"Authorization": f"Bearer {token}"}, transport)
+            # From 2.61 on, Ray's client asks no cluster without this header. `requests` sends none that is None.
+            token = read_user_token()
+            return _make_client(url, {"Authorization": None if token is None else f"Bearer {token}"}, transport)
 
 
 def query_dashboard(client: JobSubmissionClient, path: str) -> Any | None:
@@ -120,7 +120,7 @@ def _check_reachable(url: str) -> None:
         raise ConnectionError(url) from error
 
 
-def _make_client(url: str, headers: dict[str, str] | None, transport: Transport) -> JobSubmissionClient:
+def _make_client(url: str, headers: dict[str, Any] | None, transport: Transport) -> JobSubmissionClient:
     with restore_variables("RAY_API_SERVER_ADDRESS"):
         os.environ["RAY_API_SERVER_ADDRESS"] = url  # in Ray, the environment overrides the argument
         return private.make_job_client(url, headers=headers, verify=transport.ca_bundle or True, send=transport.send)

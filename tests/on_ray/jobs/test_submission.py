@@ -345,7 +345,7 @@ def test_missing_token_hints_at_the_variables(head, monkeypatch, tmp_path):
     for name in ("RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
-    with pytest.raises(RemoteError, match="none was sent") as caught:
+    with pytest.raises(RemoteError, match="401") as caught:
         list_jobs(head.url)
     assert "RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH" in str(caught.value)
 
