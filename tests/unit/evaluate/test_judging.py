@@ -52,7 +52,11 @@ def job(tiny_model, tiny_data, tmp_path, judge, generated):
 
     def make(num_targets=2, **fields) -> EvaluateJob:
         tree = {"name": "judged", "storage": str(tmp_path / "store"), "model": {"source": str(tiny_model)}}
-        tree["data"] = {"train": [{"source": str(tiny_data)}], "eval": {"split": 0.25}, "max_length": 256}
+        tree["data"] = {
+            "train": [{"source": str(tiny_data)}],
+            "eval": {"split": 0.25, "by_content": False},
+            "max_length": 256,
+        }
         tree["targets"] = [{"label": "tuned", "adapter": str(adapter)}, {"label": "base"}][:num_targets]
         return decode(EvaluateJob, Document("job", tree | {"evaluate": {"tasks": [judge.settings(**fields)]}}))
 

@@ -111,7 +111,7 @@ def test_an_evaluation_reads_each_decision_once_and_its_question_once_a_batch(ti
     tree = {"kind": "evaluate", "name": "test", "storage": str(tmp_path / "store"), "targets": [{"label": "base"}]}
     tree["model"] = {"source": str(tiny_model)}
     tree["data"] = {"train": [{"source": str(data), "mapping": {"name": "decision", "choices": TEAMS}}]}
-    tree["data"]["eval"] = {"split": 0.5}
+    tree["data"]["eval"] = {"split": 0.5, "by_content": False}
     tree["evaluate"] = {"tasks": ["loss", "decision"]}
     job = decode(EvaluateJob, Document("test", tree))
 

@@ -36,7 +36,11 @@ def job(tiny_model, tiny_data, tmp_path):
             "name": "比較",
             "storage": str(tmp_path / "store"),
             "model": {"source": str(tiny_model), "dtype": "float32"},
-            "data": {"train": [{"source": str(tiny_data)}], "eval": {"split": 0.25}, "max_length": 256},
+            "data": {
+                "train": [{"source": str(tiny_data)}],
+                "eval": {"split": 0.25, "by_content": False},
+                "max_length": 256,
+            },
             "targets": [{"label": "base"}, {"label": "v1.0", "adapter": str(adapter)}],
             "evaluate": {"tasks": ["loss", "f1", "chrf"], "max_examples": 3, "max_new_tokens": 4},
         }
