@@ -93,7 +93,7 @@ def predict_frozen(embedder: str, train_sets: Sequence[Mapping[str, str]], texts
 
     predictions = []
     for labels in train_sets:
-        search = GridSearchCV(LogisticRegression(max_iter=1000), {"C": C_VALUES}, cv=5)
+        search = GridSearchCV(LogisticRegression(max_iter=1000), {"alpha": [1 / c for c in C_VALUES]}, cv=5)
         search.fit(np.array([vectors[text] for text in labels]), list(labels.values()))
         predictions.append(search.predict(np.array([vectors[text] for text in texts])).tolist())
     return predictions

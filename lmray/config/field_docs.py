@@ -8,14 +8,19 @@ import textwrap
 from functools import cache
 
 
+def list_own_fields(cls: type) -> set[str]:
+    """The names that `cls` itself annotates. An annotation may name a type that is imported only for checking."""
+    from annotationlib import Format, get_annotations  # the Python of a remote command may lack it
+
+    return set(get_annotations(cls, format=Format.FORWARDREF))
+
+
 @cache
 def read_field_docs(cls: type) -> dict[str, str]:
     """Field name -> docstring, from `cls` or its nearest base that declares the field."""
-    from annotationlib import Format, get_annotations  # a remote command's Python may lack it, and reads no docs
-
     docs: dict[str, str] = {}
     for base in reversed(cls.__mro__):
-        declared = get_annotations(base, format=Format.FORWARDREF)
+        declared = list_own_fields(base)
         docs = {name: text for name, text in docs.items() if name not in declared}
         if declared and hasattr(base, "model_fields"):
             docs |= _parse_docstrings(base)

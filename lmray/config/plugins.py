@@ -22,6 +22,7 @@ from typing import Any, Literal
 
 from lmray.common.logs import get_logger
 from lmray.component_types import PLUGIN_TYPES, ComponentType
+from lmray.config.field_docs import list_own_fields
 from lmray.config.installation import describe_full_install, is_client_only
 from lmray.config.places import list_job_folders
 from lmray.config.plugin_source import find_source, follow_imports, get_root, hash_sources, imports_plugin_api
@@ -216,7 +217,7 @@ def _find_problem(kind: ComponentType, cls: Any) -> tuple[str, str] | None:
         return f"does not implement `{'`, `'.join(sorted(cls.__abstractmethods__))}`", "add it to the class"
     own = [base for base in cls.__mro__ if not base.__module__.startswith(("lmray.", "pydantic."))]
     for field in RESERVED_FIELDS:
-        if any(field in vars(base).get("__annotations__", ()) for base in own):
+        if any(field in list_own_fields(base) for base in own):
             return f"has the field `{field}`, which lmray uses itself", "rename the field"
     return None
 

@@ -75,7 +75,7 @@ def fit_head(
 
     weight_CD = np.zeros((num_choices, features_ND.shape[1]), np.float32)
     bias_C = np.full(num_choices, ABSENT_BIAS, np.float32)
-    known = regression.classes_
+    known = np.asarray(regression.classes_)
     if len(known) == 2:  # scikit-learn then has only the log-odds of the second class
         bias_C[known[0]] = 0
         known = known[1:]
@@ -112,4 +112,4 @@ def _fit(features_ND: np.ndarray, targets_N: np.ndarray, c: float, weights_N: np
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ConvergenceWarning)  # the last iterations change few answers
         warnings.filterwarnings("ignore", "The number of unique classes")  # one row a label is still no regression
-        return LogisticRegression(C=c, max_iter=MAX_ITERATIONS).fit(features_ND, targets_N, weights_N)
+        return LogisticRegression(alpha=1 / c, max_iter=MAX_ITERATIONS).fit(features_ND, targets_N, weights_N)

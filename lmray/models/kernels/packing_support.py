@@ -219,7 +219,8 @@ def _run_probe(model: Any) -> _AttentionProbe:
             if kind not in _ATTENTION_LAYER_TYPES:
                 layer.forward = lambda hidden_states, *_, **__: hidden_states
     # Some code cannot run on fake tensors.
-    with use_attention(model.config, _PROBE), FakeTensorMode(allow_non_fake_inputs=True), suppress(Exception):
+    fake_mode = FakeTensorMode(allow_non_fake_inputs=True)  # pyright: ignore[reportCallIssue]
+    with use_attention(model.config, _PROBE), fake_mode, suppress(Exception):
         zeros_1T = torch.zeros(1, 8, dtype=torch.int64, device="meta")
         varlen_kwargs = make_varlen_kwargs(zeros_1T[0, :3].int(), 4)
         model(input_ids=zeros_1T, position_ids=zeros_1T, **varlen_kwargs, use_cache=False)

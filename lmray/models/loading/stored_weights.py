@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cached_property
+from io import BufferedReader, FileIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -127,7 +128,7 @@ class StoredWeights:
         header = self._headers[key]
         first, end, _ = rows.indices(header.shape[0])
         values = torch.empty((end - first, *header.shape[1:]), dtype=DTYPES[header.dtype])
-        with path.open("rb") as file:
+        with BufferedReader(FileIO(path), 4096) as file:  # the default buffer would read far beyond a few rows
             file.seek(offset + first * values[0].nbytes)
             if file.readinto(values.view(-1).view(torch.uint8).numpy().data) != values.nbytes:
                 raise OSError(f"{path} ends within `{key}`")

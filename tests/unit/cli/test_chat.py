@@ -300,6 +300,7 @@ def test_local_model(cli, tiny_model):
 
 def test_unusable_gpu_is_reported_and_cpu_is_used(cli, tiny_model, monkeypatch, tmp_path):
     monkeypatch.setattr("lmray.scheduling.resources.cuda.DEVICES", tmp_path)
+    monkeypatch.setattr("torch.version.cuda", None)
     (tmp_path / "nvidia0").touch()
     result = cli("chat", tiny_model, "hello", "--max-tokens", "4")
     assert result.code == 0 and result.out and "pip install torch==" in result.err

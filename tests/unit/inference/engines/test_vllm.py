@@ -9,14 +9,14 @@ import asyncio
 import itertools
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
 import time
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 from fastapi import FastAPI
@@ -34,6 +34,7 @@ from lmray.inference.engines.base import Request, SamplingParams
 from lmray.inference.engines.vllm import Vllm
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder
+from lmray.testing.waiting import wait_until
 from tests.unit.inference.engines import vllm_command
 from tests.unit.inference.engines.conftest import STOP
 from tests.unit.inference.engines.remote import Scripted, events, request
@@ -387,20 +388,15 @@ def test_no_process_outlives_its_parent(end):
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
     watcher, *pids = [int(word) for word in done.stdout.split()]
     assert len(pids) == 2, done.stderr
-    assert ended(watcher), "the watcher is still there"
-    assert all(map(ended, pids)), "what was killed takes a moment to be gone, and ends by itself only much later"
+    for pid in (watcher, *pids):  # what was killed takes a moment to be gone, and ends by itself only much later
+        await_end(pid)
 
 
-def ended(pid: int) -> bool:
+def await_end(pid: int) -> None:
     """Wait for a process that is not a child of this one."""
-    try:
-        handle = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([handle], [], [], 120)[0])
-    finally:
-        os.close(handle)
+    with suppress(psutil.NoSuchProcess):
+        process = psutil.Process(pid)
+        wait_until(lambda: process.status() == psutil.STATUS_ZOMBIE, f"the end of process {pid}", timeout_s=120)
 
 
 def test_process_that_ignores_sigterm_is_killed():
