@@ -41,7 +41,7 @@ import os, sys
 words = sys.argv[1:]
 options, command = words[: words.index("own-image")], words[words.index("own-image") + 1 :]
 for option, value in zip(options, options[1:]):
-    if option == "--env":
+    if option == "--env" and "=" in value:  # a name alone passes on this process's value
         os.environ.update([value.split("=", 1)])
     if value.endswith(":/shared:Z"):
         command = [word.replace("/shared", value.split(":")[0]) for word in command[1:]]
