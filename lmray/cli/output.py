@@ -68,7 +68,9 @@ def configure_process() -> None:
 def _skip_final_gc() -> None:
     """Skips the final garbage collection, which takes a second. Triton needs it: without it, its bindings print thirty
     lines about leaked types."""
-    if "triton" not in sys.modules:
+    if "triton" in sys.modules:
+        gc.unfreeze()  # a job's imports were frozen
+    else:
         gc.freeze()
 
 
