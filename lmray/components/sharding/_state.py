@@ -8,7 +8,9 @@ even if they are frozen at this step.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +18,7 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.default_planner import create_default_local_load_plan
-from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
+from torch.distributed.checkpoint.filesystem import FileSystem, FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex, TensorStorageMetadata
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 from torch.distributed.checkpoint.state_dict_loader import load as load_distributed
@@ -147,12 +149,23 @@ def list_shards(weights: Weights, optimizer: torch.optim.Optimizer, folder: Path
     return {_file_of(item.storage_index, metadata) for item in plan.items}
 
 
+class _SmallReads(FileSystem):
+    """Python's default buffer of 128 KiB would read far beyond each of an adapter's many small tensors."""
+
+    @contextmanager
+    def create_stream(self, path: str | os.PathLike, mode: str) -> Generator[Any, None, None]:
+        with open(path, mode, buffering=4096) as stream:
+            yield stream
+
+
 def _load_sharded(weights: Weights, optimizer: torch.optim.Optimizer, path: Path) -> None:
-    metadata = FileSystemReader(path).read_metadata()
+    reader = FileSystemReader(path)
+    reader.fs = _SmallReads()
+    metadata = reader.read_metadata()
     entries, layouts, relayed = _plan_reads(weights, optimizer, path.parent, metadata)
     stored = _stored_tensors(metadata)
     state = {name: _allocate(stored[name], like) for name, like in layouts.items()}
-    load_distributed({**entries, **state}, checkpoint_id=path)
+    load_distributed({**entries, **state}, storage_reader=reader)
     if relayed:
         by_rank: list[Any] = [None] * dist.get_world_size()
         dist.all_gather_object(by_rank, {name: state[name] for name in relayed & state.keys()})
