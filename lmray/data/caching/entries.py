@@ -3,7 +3,7 @@
 An entry appears atomically: it is filled under a temporary name, its manifest is written last, and then it is renamed.
 An entry that does not match its manifest is rebuilt. All processes of a node share it: the first builds, others wait.
 
-This module imports no torch, so that a job's data can be checked while the job waits on a small head node.
+Importing this module imports no torch, so that a job's data can be checked while the job waits on a small head node.
 """
 
 from __future__ import annotations
@@ -116,7 +116,19 @@ def map_arrays(path: Path) -> dict[str, np.ndarray]:
 
     The arrays keep a file descriptor open. `map_shard_arrays` is for an entry that has many files.
     """
-    content = np.asarray(np.memmap(path, dtype=np.uint8, mode="c"))
+    return _view_arrays(path, np.asarray(np.memmap(path, dtype=np.uint8, mode="c")))
+
+
+def map_shard_arrays(path: Path) -> dict[str, np.ndarray]:
+    """Like `map_arrays`, but through torch, which closes the file: a large dataset has thousands of shards."""
+    import torch
+
+    content = torch.from_file(str(path), shared=False, size=path.stat().st_size, dtype=torch.uint8)
+    return _view_arrays(path, content.numpy())
+
+
+def _view_arrays(path: Path, content: np.ndarray) -> dict[str, np.ndarray]:
+    """The arrays in `path`, as views of its mapped `content`."""
     arrays = {}
     with safe_open(path, framework="numpy") as file:  # which validates the header
         for name, offset in read_offsets(path).items():
@@ -124,12 +136,6 @@ def map_arrays(path: Path) -> dict[str, np.ndarray]:
             dtype = _DTYPES[stored.get_dtype()]
             arrays[name] = np.ndarray(stored.get_shape(), dtype, buffer=content, offset=offset)
     return arrays
-
-
-def map_shard_arrays(path: Path) -> dict[str, np.ndarray]:
-    """Like `map_arrays`, but through torch, which closes the file: a large dataset has thousands of shards."""
-    with safe_open(path, framework="pt") as file:  # the tensors are views of the mapped file
-        return {name: file.get_tensor(name).numpy() for name in file.keys()}  # noqa: SIM118
 
 
 def read_offsets(path: Path) -> dict[str, int]:

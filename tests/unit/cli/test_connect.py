@@ -23,7 +23,7 @@ def sent(cluster, monkeypatch, tmp_path):  # noqa: F811
     urls = []
 
     def make_client(url, headers, transport):
-        if headers:
+        if headers and headers["Authorization"]:
             urls.append(url)
         if headers != {"Authorization": "Bearer hunter2"}:
             raise AuthenticationError("refused")
