@@ -38,6 +38,9 @@ def _limited(rank: int, job, scratch: Path) -> dict:
 
     def step(self, batches, **given):
         if not hasattr(self, "limit"):  # each attempt has a new policy
+            # The first backward pass starts a thread for each device, and each reserves 72 MiB of address space.
+            # Without a GPU, PyTorch's CUDA build counts eight devices once a model was traced with fake tensors.
+            torch.ones((), requires_grad=True).backward()
             self.limit = psutil.Process().memory_info().vms + ROOM_BYTES
         resource.setrlimit(resource.RLIMIT_AS, (self.limit, hard))
         try:
