@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import numpy as np
+import psutil
 import pytest
 from transformers import ByT5Tokenizer
 
@@ -187,6 +188,15 @@ def test_shards_form_one_memory_mapped_table(monkeypatch):
         tokenize_all(tiny_tokenizer(), EXAMPLES, max_length=100, over_long="drop").examples
     )
     assert not any(part.ids_N.flags.owndata for part in found.examples.shards)
+
+
+def test_mapped_shards_keep_no_file_open():
+    """A large dataset has more shards than a process may have open files."""
+    found = tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    open_paths = {file.path for file in psutil.Process().open_files()}
+    shard_paths = {str(path.resolve()) for path in entry().glob("part-*.safetensors")}
+    assert len(shard_paths) == len(found.examples.shards) > 0
+    assert not open_paths & shard_paths
 
 
 def test_concurrent_callers_tokenize_once(calls):
