@@ -42,8 +42,8 @@ def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
 
 def run_on_one_rank(job: Job) -> Result:
     """Runs or resumes `job`, with the cores and the GPU that it asks for."""
-    from lmray.job.inputs import resume_job
     from lmray.scheduling.resources.hardware import get_local_machine
+    from lmray.train.choices import resume_job
 
     job = resume_job(job)
     if job.has_auto_gpus:

@@ -193,7 +193,7 @@ def sweep(
 
         if not isinstance(job := load(file), TrainJob):
             raise ConfigError(str(file), f"is of kind `{job.kind}`", allowed="a job of kind `train`")
-        from lmray.job.choices import choose_values
+        from lmray.train.choices import choose_values
 
         job = choose_values(job)
         path = os.environ[JOB_PATH_VARIABLE] if on_cluster else find_path_from_stdout(file)

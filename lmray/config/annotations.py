@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from pydantic import Field
+
 from lmray.config.base import Config
 from lmray.config.decode import dump
 from lmray.config.tree import remove_value
@@ -33,6 +35,9 @@ class HoldsPath:
 class HoldsCode:
     """Marks a field, in `Annotated`, that names the user's code as `MODULE:NAME`, or holds a tuple of such names."""
 
+
+CHOSEN = Field(json_schema_extra={"$comment": "chosen by the plan"})
+"""Marks a field, in `Annotated`, that the plan chooses if a job leaves it out. Its default stands in until then."""
 
 Mark = TypeVar("Mark", OmitFromRunKey, HoldsPath, HoldsCode)
 Place = tuple[str | int, ...]

@@ -1,5 +1,5 @@
-"""Chooses what a `data` section leaves out, by the rules of `lmray new train`: the rows that are held out, the columns,
-the labels, and the groups of a split. A written value is never replaced, and `null` counts as written.
+"""Chooses what a `data` section leaves out: the rows that are held out, the columns, the labels, and the groups of a
+split. A written value is never replaced, and `null` counts as written.
 """
 
 from __future__ import annotations
@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Literal
@@ -14,6 +15,7 @@ from typing import Literal
 from lmray.data.base import DataRow, Mapping
 from lmray.data.column_kinds import Column
 from lmray.data.detect import HEAD_ROWS, find_format
+from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.fields import has_field
 from lmray.data.guess import (
     GuessedSource,
@@ -28,12 +30,20 @@ from lmray.data.guess import (
 from lmray.data.guess_decisions import apply_split_labels
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
+from lmray.data.mappings.retrieval import Retrieval
 from lmray.data.new_labels import find_new_labels
 from lmray.data.own_split import describe_part, find_group, find_own_split, inspect_held_out
 from lmray.data.provenance import read_parents
-from lmray.data.retrieval import find_retrieval_group, map_source
+from lmray.data.retrieval import (
+    MIN_RELEVANCE,
+    find_retrieval_group,
+    keep_positives,
+    map_source,
+    read_retrieval_examples,
+)
 from lmray.data.roles.marks import is_named_split
 from lmray.data.row_filter import read_value
+from lmray.data.sampling import call_or_sample
 from lmray.data.source_rows import has_split_files, open_rows
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, EvalData
 from lmray.data.values import parse_bool
@@ -55,6 +65,8 @@ class RowUse:
     """Whether it does so even if its columns have the names of a known format."""
     follows_marks: bool = True
     """Whether the rows of `data.train` are trained on or split, so that marked rows must be left out."""
+    splits: bool = False
+    """Whether a fraction of the rows is held out if the job names no validation set, and the data marks none."""
     takes_images: Callable[[], bool] = lambda: False
     earlier: Sequence[Mapping] = ()
     """The mappings with which the last version of the job's artifact was trained."""
@@ -73,6 +85,7 @@ def choose_data(data: DataSpec, use: RowUse, key: str) -> tuple[DataSpec, list[s
             chooser.choose_for_retrieval(marked)
         else:
             chooser.choose_for_examples(marked)
+        chooser.check_split()
     except DataError as error:
         # Reading the data reports a missing or broken source, beside the job's other problems.
         if isinstance(error, UnsureGuessError) or chooser.has_guessed:
@@ -90,6 +103,8 @@ class _DataChooser:
         self.known = [*(one.mapping for one in data.train if isinstance(one.mapping, Decision)), *use.earlier]
         """The mappings that a source takes before a guess. All sources of a job ask one question."""
         self.lines = list[str]()
+        self.lines_before_split: list[str] | None = None
+        """None unless the fraction to hold out was chosen here."""
         self.has_guessed = False
 
     def follow_own_split(self) -> list[DataSource]:
@@ -134,16 +149,32 @@ class _DataChooser:
 
     def choose_for_retrieval(self, marked: Sequence[DataSource]) -> None:
         """The reader of an embedder's rows guesses their columns itself."""
+        if self.use.kind == "embed":
+            self._keep_positives()
+
         usable = []
         for source in marked:
             with suppress(DataError):  # a test file may have no documents
                 map_source(source)
                 usable.append(source)
         self._validate_on(usable)
+        self._hold_out()
 
         if self._is_open("by"):
             mapped = [map_source(source) for source in self.data.train]
             self._group_by(*find_retrieval_group(mapped, is_reranker=self.use.kind == "rerank"))
+
+    def _keep_positives(self) -> None:
+        """Of documents that are judged for a query, an embedder takes only the relevant ones as positives."""
+        sources = list(self.data.train)
+        for index, source in enumerate(sources):
+            if "mapping" in source.model_fields_set or not self.use.follows_marks:
+                continue
+            mapped = map_source(source)
+            sources[index] = source if keep_positives(mapped) == mapped else keep_positives(mapped)
+            if sources[index] != source:
+                self._note(f"train.{index}.mapping.min_relevance", f"{MIN_RELEVANCE:g}", "the others are no positives")
+        self.data = self.data.model_copy(update={"train": tuple(sources)})
 
     def choose_for_examples(self, marked: Sequence[DataSource]) -> None:
         given = self.data.train
@@ -155,10 +186,10 @@ class _DataChooser:
         real = [index for index, one in enumerate(train) if read_parents(one.rows[0].value) is None]
 
         # A known format says what its columns are, and so does a written mapping, unless it lacks its labels.
-        has_labels = False
+        is_labeled = False
         if real and all(train[index].source != given[index] or _lacks_labels(train[index]) for index in real):
             decides = self.use.decides and len(real) == len(train)  # a teacher's labels are trained as text
-            labeled, has_labels = self._add_labels([train[index] for index in real], held_out, decides=decides)
+            labeled, is_labeled = self._add_labels([train[index] for index in real], held_out, decides=decides)
             for index, one in zip(real, labeled, strict=True):
                 train[index] = one
         self.data = self.data.model_copy(update={"train": tuple(one.source for one in train)})
@@ -168,11 +199,12 @@ class _DataChooser:
         trained = [source.mapping for source in given]
         inheriting = [one.model_copy(update={"mapping": None}) if one.mapping in trained else one for one in marked]
         self._validate_on([source for source in inheriting if self._has_answers(source, train)])
+        self._hold_out()
 
         if real and self._is_open("by"):
             read = [column for one in train for column in find_roles(one.mapping, one.rows)]
             self._group_by(*find_group([train[index].source for index in real], read))
-        if self._is_open("stratify") and (has_labels or self.data.question is not None):
+        if self._is_open("stratify") and (is_labeled or self.data.question is not None):
             self._change_split("stratify", True, "each label gets its share of the validation rows")
 
     def _add_labels(
@@ -266,6 +298,50 @@ class _DataChooser:
             self.data = self.data.model_copy(update={"eval": EvalData(sources=tuple(sources))})
             self._note("eval", "; ".join(map(describe_part, sources)), "these rows are marked as held out")
 
+    def _hold_out(self) -> None:
+        """Holds out a fraction of the real rows, if the job has no validation set yet and leaves that open."""
+        if not self.use.splits or "eval" in self.data.model_fields_set:
+            return
+
+        examples = self._read()
+        num_unsampled = sum(sample["rows"] - sample["sampled"] for sample in examples.samples)
+        count = len(examples.train) + num_unsampled - examples.findings.get("generated", 0)
+        split = choose_eval_split(count)
+        if split is None:
+            self.data = self.data.model_copy(update={"eval": None})
+            self._note("eval", "null", f"{count} real row(s) are too few to hold any out")
+            return
+
+        self.data = self.data.model_copy(update={"eval": EvalData(split=split)})
+        self.lines_before_split = list(self.lines)
+        self._note("eval.split", f"{split:g}", f"of {count} rows; a row keeps its side when the data grows")
+
+    def check_split(self) -> None:
+        """Takes back a chosen split that the rows do not allow, as when one row is repeated by its weight."""
+        if self.lines_before_split is None:
+            return
+        try:
+            self._read()
+        except DataError as error:
+            self.data = self.data.model_copy(update={"eval": None})
+            self.lines = self.lines_before_split
+            self._note("eval", "null", f"no split is possible: {error.found}")
+
+    def _read(self) -> DatasetSplits:
+        kind = self.use.kind
+        if kind in ("embed", "rerank"):
+            return call_or_sample(partial(read_retrieval_examples, self.data, is_reranker=kind == "rerank"))
+
+        has_any = any(has_images(one.source, **one.model_dump(include=READER_FIELDS)) for one in self.data.train)
+        read = partial(
+            read_examples,
+            self.data,
+            preferences=kind == "preferences",
+            require_completion=kind != "prompts",
+            takes_images=has_any and self.use.takes_images(),
+        )
+        return call_or_sample(read)
+
     def _is_open(self, field: str) -> bool:
         """Whether the job has a split by content that leaves `field` open. A split by position stays as it is asked."""
         split = self.data.eval
@@ -284,6 +360,33 @@ class _DataChooser:
 
     def _note(self, field: str, choice: str, reason: str) -> None:
         self.lines.append(f"chosen     {self.key}.{field}: {choice}; {reason}")
+
+
+def choose_eval_split(num_examples: int) -> float | None:
+    """The validation fraction: 20% of a small dataset, 10% of a medium one, about 500 examples of a large one."""
+    if num_examples < 2:
+        return None
+    if num_examples < 200:
+        return 0.2
+    if num_examples <= 5000:
+        return 0.1
+    return float(f"{500 / num_examples:.1g}")
+
+
+def has_labels(data: DataSpec) -> bool:
+    """Whether all sources leave their columns open, and have texts with a label instead of queries with documents."""
+    if any("mapping" in source.model_fields_set for source in data.train):
+        return False
+    for source in data.train:
+        with suppress(DataError):  # no column is known to hold a query
+            mapping = map_source(source).mapping
+            if mapping is not None and not (isinstance(mapping, Retrieval) and mapping.document is None):
+                return False
+
+    with suppress(DataError):  # the reader of queries and documents then names the columns that it needs
+        chosen, _ = choose_data(data, RowUse("answers", decides=True, needs_decisions=True), "data")
+        return all(isinstance(source.mapping, Decision) for source in chosen.train)
+    return False
 
 
 def fits_rows(data: DataSpec) -> bool:

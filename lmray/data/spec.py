@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, model_validator
 
 from lmray.component_types import MAPPINGS
-from lmray.config import Component, HoldsPath, OneOrMore, ShortForm, ShortSection
+from lmray.config import CHOSEN, Component, HoldsPath, OneOrMore, ShortForm, ShortSection
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
 from lmray.data.mappings.decision import Decision
@@ -165,10 +165,10 @@ class DataSpec(ShortSection):
     train: Annotated[tuple[DataSource, ...], Field(min_length=1), OneOrMore()]
     """The sources of the training data. Several are mixed, each by its `weight`."""
     eval: EvalData | None = None
-    """Validation set. Default: the rows or files that the data marks as such, if there are any. Null: none."""
-    max_length: Annotated[int, Field(ge=8)] = 1024
+    """Validation set. Default: the rows or files that the data marks as such, else a fraction. Null: none."""
+    max_length: Annotated[int, Field(ge=8), CHOSEN] = 1024
     """Maximum length of an example, and of a packed sequence, in tokens."""
-    over_long: Literal["drop", "truncate", "error"] = "drop"
+    over_long: Annotated[Literal["drop", "truncate", "error"], CHOSEN] = "drop"
     """Handling of an example longer than `max_length`: drop it, truncate its end, or fail. The plan counts them.
     An embedder that decides always truncates, as it does at an endpoint."""
     mask_history: bool = False
@@ -176,7 +176,7 @@ class DataSpec(ShortSection):
     mask_after_eos: bool = True
     """Masks the whitespace that a chat template writes after a completion's end-of-turn token, such as ChatML's line
     break. False: it is supervised, as in TRL and LLaMA-Factory."""
-    packing: bool = False
+    packing: Annotated[bool, CHOSEN] = False
     """Sequence packing: several examples share a sequence, without cross-example attention."""
     bad_rows: BadRows = "error"
     """Handling of unreadable rows. `error` lists them and does not start the run. `skip` drops them, and lists them in

@@ -23,7 +23,7 @@ from pydantic import (
 
 from lmray.component_types import ENGINES, TASKS
 from lmray.components.tasks.base import Task
-from lmray.config import Component, Config, Document, HoldsPath, Name, ShortForm, ShortSection, decode, dump
+from lmray.config import CHOSEN, Component, Config, Document, HoldsPath, Name, ShortForm, ShortSection, decode, dump
 from lmray.config.annotations import OmitFromRunKey
 from lmray.config.decode import dump_written, open_sections
 from lmray.config.plugins import Plugin, allow_plugins, find_plugins, get_plugin
@@ -41,12 +41,12 @@ Section = TypeVar("Section")
 # The `evaluate:` section of a job.
 class EvaluateArgs(Config):
     tasks: tuple[Annotated[Task, Component(TASKS)], ...] = ()
-    """Evaluation tasks; see `lmray show tasks`."""
+    """Evaluation tasks; see `lmray show tasks`. Default in a training job: by the kind of its answers."""
     base: bool = True
     """Also evaluate the base model, as `base.*`."""
-    max_examples: Annotated[int, Field(ge=1)] | None = None
-    """Validation examples to generate completions for, spread evenly. Empty: all. The loss always uses all."""
-    max_new_tokens: Annotated[int, Field(ge=1)] = 128
+    max_examples: Annotated[Annotated[int, Field(ge=1)] | None, CHOSEN] = None
+    """Validation examples to generate completions for, spread evenly. Null: all. The loss always uses all."""
+    max_new_tokens: Annotated[int, Field(ge=1), CHOSEN] = 128
     """Maximum tokens of each completion that is generated for a validation example."""
     batch_size: Annotated[int, Field(ge=1)] = 16
     """Sequences that are generated concurrently; fewer if they do not fit the GPU. `lmray evaluate` computes the loss
@@ -156,7 +156,7 @@ class Job(Config):
     priority: Annotated[int, OmitFromRunKey()] = 0
     """Among the jobs that wait on a cluster, a higher priority starts first, but stops no running job. Only the
     submitted job's priority counts, not the priority of a sweep's `job` or of a pipeline's step."""
-    preemptible: Annotated[bool, OmitFromRunKey()] = False
+    preemptible: Annotated[bool, OmitFromRunKey()] = True
     """When an endpoint needs the resources of this job, the job saves, waits in the cluster's queue, and resumes. Only
     the submitted job's setting counts. It has no effect with NVMe offload or `superlink`; an endpoint refuses it."""
     _choices: Choices = PrivateAttr(default=Choices())
@@ -178,9 +178,22 @@ class Job(Config):
             )
         return self
 
+    @model_validator(mode="after")
+    def _leave_gpus_to_others(self):
+        """A job whose models all run on a server needs no GPU."""
+        resources = getattr(self, "resources", None)
+        if resources is None or "gpus_per_worker" in resources.model_fields_set or resources.accelerator_type:
+            return self
+
+        engine = getattr(self, "engine", None)
+        has_server = getattr(self, "server", None) is not None or (engine is not None and not engine.loads_job_model)
+        if has_server or getattr(self, "local_targets", None) == ():
+            values = dict(resources) | {"gpus_per_worker": 0}
+            object.__setattr__(self, "resources", Resources.model_construct(set(resources.model_fields_set), **values))
+        return self
+
     def find_preemption_obstacle(self) -> str | None:
-        """Returns why this job cannot give way, if it cannot. Such a job runs as if it were not `preemptible`:
-        generated files have that setting, and it must not make a change to them invalid."""
+        """Returns why this job cannot give way, if it cannot. Such a job runs as if it were not `preemptible`."""
         if getattr(self, "superlink", None) is not None:
             return "sites behind `superlink` hold nothing of the cluster to give back"
         if not self._can_resume():

@@ -1,4 +1,4 @@
-"""The values that a plan chooses for a job, before it reads the job's data. Start at `complete_job`.
+"""The columns, the labels and the validation rows that a plan chooses for a job. Start at `choose_rows`.
 
 Imports of readers and model code are local, because a job that resumes its run needs neither.
 """
@@ -6,7 +6,9 @@ Imports of readers and model code are local, because a job that resumes its run 
 from __future__ import annotations
 
 import glob
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -15,15 +17,14 @@ from lmray.common.redaction import redact_urls
 from lmray.config import Document, decode, dump, dump_written
 from lmray.data.mappings.decision import Decision
 from lmray.data.spec import READER_FIELDS, DataSource, DataSpec
-from lmray.errors import ArtifactError, ConfigError
+from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.job.base import Choices, Job
 from lmray.job.changes import SOURCES, list_changes
 from lmray.job.evaluate import EvaluateJob
-from lmray.job.stored import StoredJob, keep_chosen_values, list_written_keys, read_stored_job
+from lmray.job.stored import StoredJob, list_written_keys
 from lmray.job.sweep import SweepJob
 from lmray.job.synthesize import SynthesizeJob
 from lmray.job.train import TrainJob
-from lmray.store.runs.storage import pull_run_folder
 
 if TYPE_CHECKING:
     from lmray.data.base import Mapping
@@ -34,26 +35,9 @@ ROW_KINDS: dict[str, RowKind] = {"pairs": "preferences", "unpaired": "preference
 """A method's `data_kind`, where its rows are no answers."""
 
 
-def complete_job(job: AnyJob, folder: Path | None = None) -> AnyJob:
-    """Returns `job` with the values that it leaves to lmray: those of its stored run, or else chosen now.
-
-    Args:
-        folder: The run's folder, if the caller has pulled it.
-
-    Raises:
-        DataError: The columns or the labels of a source have several readings.
-    """
-    stored = None
-    with suppress(ArtifactError):  # the run's own check names a corrupt file, if it needs that file
-        stored = read_stored_job(folder or pull_run_folder(job))
-
-    kept = keep_chosen_values(job, stored)
-    if stored is not None and _reads_stored_rows(kept, stored) and _fits_kept_mappings(job, kept):
-        return kept
-
-    # A choice may have narrowed what the user wrote, as it does `*.csv`. Such a job has its run's sources only now.
-    # If the data has new columns or labels instead, the run's own check then says that the data has changed.
-    return keep_chosen_values(choose_values(job), stored)
+def has_stored_rows(job: Job, kept: Job, stored: StoredJob) -> bool:
+    """Whether `kept`, which is `job` with the values of its `stored` run, reads that run's rows and can go on so."""
+    return _reads_stored_rows(kept, stored) and _fits_kept_mappings(job, kept)
 
 
 def _reads_stored_rows(job: Job, stored: StoredJob) -> bool:
@@ -87,36 +71,71 @@ def _find_data(job: Job) -> tuple[str, DataSpec | None]:
     return "data", job.data if isinstance(job, TrainJob) else None
 
 
-def choose_values(job: AnyJob) -> AnyJob:
-    """Returns `job` with the values that a new run gets. Its `choices` name them. Raises like `complete_job`."""
+def choose_rows(job: AnyJob, *, splits: bool = True) -> AnyJob:
+    """Returns `job` with the columns, the labels and the validation rows that it leaves open, and with the method that
+    an embedder or a reranker needs. Without `splits`, no fraction is held out, for which all rows would be counted.
+
+    Raises:
+        DataError: The columns or the labels of a source have several readings.
+    """
     key, data = _find_data(job)
     if data is None or job.choices.are_made:
         return job
     from lmray.data.choose import RowUse, choose_data
 
+    given = job
+    job, lines = _choose_pooling(job)
     training = job.job if isinstance(job, SweepJob) else job
     use = _describe_training(training, job.storage) if isinstance(training, TrainJob) else RowUse("answers")
-    chosen, lines = choose_data(data, use, key)
+    chosen, data_lines = choose_data(data, replace(use, splits=splits), key)
     if use.needs_decisions:  # a mapping that is still open is now final, so that the job's own checks see it
         sources = tuple(source.model_copy(update={"mapping": source.mapping}) for source in chosen.train)
         chosen = chosen.model_copy(update={"train": sources})
-    return _with_data(job, key, data, chosen, lines)
+
+    if dump_written(chosen) != dump_written(data):
+        job = job.changed({key: dump_written(chosen)})
+    return record_choices(given, job, [*lines, *data_lines])
 
 
-def _with_data(job: AnyJob, key: str, given: DataSpec, chosen: DataSpec, lines: list[str]) -> AnyJob:
-    changed = job if dump_written(chosen) == dump_written(given) else job.changed({key: dump_written(chosen)})
-    keys = frozenset(list_written_keys(changed)).difference(list_written_keys(job))
-    return changed.with_choices(Choices(keys, tuple(map(redact_urls, lines)), are_made=True))
+def record_choices(given: Job, chosen: AnyJob, lines: Sequence[str]) -> AnyJob:
+    """Returns `chosen`, whose `choices` name what it has set beyond `given`, and have these `lines` of the plan too."""
+    keys = frozenset(list_written_keys(chosen)).difference(list_written_keys(given))
+    earlier = given.choices
+    return chosen.with_choices(Choices(earlier.keys | keys, (*earlier.lines, *map(redact_urls, lines))))
+
+
+def _choose_pooling(job: AnyJob) -> tuple[AnyJob, list[str]]:
+    """Returns `job` with the method of its model, if that is an embedder or a reranker, and the plan's line."""
+    from lmray.models.loading.source import find_model
+    from lmray.models.pooling.spec import find_pooling_task
+
+    training = job.job if isinstance(job, SweepJob) else job
+    if not isinstance(training, TrainJob) or "method" in training.model_fields_set:
+        return job, []
+
+    spec = training.model
+    try:
+        folder = find_model(spec.source, spec.revision, storage=job.storage or training.storage, weights=False).folder
+        task = find_pooling_task(folder)
+    except (ArtifactError, RemoteError):  # whatever needs the model reports this
+        return job, []
+    if task is None:
+        return job, []
+
+    key = "job.method" if isinstance(job, SweepJob) else "method"
+    kind = "an embedder" if task == "embed" else "a reranker"
+    return job.changed({key: task}), [f"chosen     {key}: {task}; the model is {kind}"]
 
 
 def _describe_training(job: TrainJob, storage: str | None) -> RowUse:
-    from lmray.data.choose import RowUse
+    from lmray.data.choose import RowUse, has_labels
 
     method = job.method
     kind = method.pooling or ROW_KINDS.get(method.data_kind) or ("text" if method.concat_mode else "answers")
     earlier = _read_mappings(job.output.artifact, storage) if job.output else []
     earlier = [one for one in earlier if one.name != "text" or kind == "text"]  # pre-training reads no answers
-    if job.awaits_decisions:
+    has_tasks = "tasks" in job.evaluate.model_fields_set
+    if job.awaits_decisions or (kind == "embed" and not has_tasks and has_labels(job.data)):
         earlier = [_without_labels(one) for one in earlier if one.name == "decision"]
         return RowUse("answers", decides=True, needs_decisions=True, earlier=earlier)
 

@@ -145,8 +145,9 @@ def artifact_of(steps: Mapping[str, Tree], name: str) -> str | None:
 
 
 def _get_output(job: Tree) -> str | None:
-    output = (job["job"] if isinstance(job.get("job"), Mapping) else job).get("output")
-    return output.get("artifact") if isinstance(output, Mapping) else None
+    training = job["job"] if isinstance(job.get("job"), Mapping) else job
+    output = training.get("output", {})
+    return output.get("artifact", training.get("name")) if isinstance(output, Mapping) else None
 
 
 def list_metrics(job: Tree) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""The one rule for the hyperparameters of a generated job: from its method, its adapter, its model's size and its data.
+"""The one rule for the hyperparameters of a job: from its method, its adapter, its model's size and its data.
 
 Start at `choose_settings`. The rule does not see the hardware, so that a job takes the same steps on any number of
 workers. `docs/defaults.md` has the source of each figure, and `lmray bench defaults-grids` checks the learning rate.
@@ -188,17 +188,6 @@ def choose_hyperparameters(num_sequences: int, num_eval: int, *, batch_size: int
     return choose_settings(Workload(num_sequences, num_sequences, num_eval), batch_size=batch_size)
 
 
-def choose_eval_split(num_examples: int) -> float | None:
-    """The validation fraction: 20% of a small dataset, 10% of a medium one, about 500 examples of a large one."""
-    if num_examples < 2:
-        return None
-    if num_examples < 200:
-        return 0.2
-    if num_examples <= 5000:
-        return 0.1
-    return float(f"{500 / num_examples:.1g}")
-
-
 def choose_batch_size(workload: Workload) -> int:
     """Sequences per optimizer step. Small data needs its steps more than a GPU needs its tokens."""
     if workload.family == "pooling":
@@ -342,9 +331,7 @@ def _add_validation(chosen: Hyperparameters, workload: Workload, epochs: float) 
     if _can_select(workload) and epochs >= EPOCHS:
         reasons["eval_steps"] = f"twice an epoch, but at least {MIN_EVAL_STEPS} steps apart"
         reasons["early_stopping_patience"] = "stops after this many evaluations without a lower validation loss"
-        reasons["load_best_model_at_end"] = (
-            "to memorize facts that only one row states, remove this line and the one above"
-        )
+        reasons["load_best_model_at_end"] = "keeps the step with the best validation"
         eval_steps = max(MIN_EVAL_STEPS, math.ceil(epoch_steps / 2))
         return replace(
             chosen,

@@ -25,7 +25,6 @@ from lmray.config.plugin_source import hash_code
 from lmray.data.spec import DataSource, PromptSource
 from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.job.base import Job
-from lmray.job.choices import complete_job
 from lmray.job.federate import FederateJob
 from lmray.job.generate import BatchRequests, GenerateJob
 from lmray.job.pipeline import Export, Promotion
@@ -377,15 +376,6 @@ def _read_planned_versions(folder: Path) -> dict[str, Identity]:
     if adapter in plan.get("adapters", {}):
         versions["adapter"] = Identity(adapter, plan["adapters"][adapter]["name"].rpartition("@")[2])
     return versions
-
-
-def resume_job(job: AnyJob, folder: Path | None = None) -> AnyJob:
-    """Returns `job` as it runs: with the values of `complete_job`, and with the versions that its stored run began
-    with, if there is one. `folder` is the run's folder, if the caller has pulled it."""
-    if job.kind not in RESUMED_KINDS:
-        return job
-    folder = folder or pull_run_folder(job)
-    return keep_resolved_versions(complete_job(job, folder), folder)
 
 
 def keep_resolved_versions(job: AnyJob, folder: Path | None = None) -> AnyJob:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from pydantic import Field, field_validator, model_validator
 
 from lmray.component_types import ENGINES, FILTERS
-from lmray.config import Component, Config, OneOrMore
+from lmray.config import Component, Config, OmitFromRunKey, OneOrMore
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
 from lmray.data.filters.base import TextFilter
@@ -91,6 +91,8 @@ class ServedModel(Config):
 
 class ServeJob(Job):
     kind: Literal["serve"] = "serve"
+    preemptible: Annotated[bool, OmitFromRunKey()] = False
+    """An endpoint is never preempted, since jobs give way to it."""
     model: ModelSpec | None = None
     """The base model of an endpoint that has one."""
     models: tuple[ServedModel, ...] = ()

@@ -56,12 +56,11 @@ class StoredJob:
         return cls(values, tuple(written))
 
     def is_written(self, place: Place) -> bool:
-        prefix = f"{join_place(place)}."
-        return any(f"{key}.".startswith(prefix) for key in self.written)
+        return has_key(self.written, join_place(place))
 
     def has_chosen(self, place: Place, value: object) -> bool:
         """Whether lmray chose `value` for the field at `place`."""
-        return _has_key(self.values, place) and _get(self.values, place) == value and not self.is_written(place)
+        return _holds(self.values, place) and _get(self.values, place) == value and not self.is_written(place)
 
     def to_yaml(self) -> str:
         record = with_format({**self.values, WRITTEN_KEY: list(self.written)})
@@ -71,7 +70,7 @@ class StoredJob:
 def _list_written_places(job: Config) -> list[Place]:
     """The innermost fields that are set in `job`."""
     tree = dump_written(job)
-    places = [place for place, _, _ in walk_fields(job) if _has_key(tree, place)]
+    places = [place for place, _, _ in walk_fields(job) if _holds(tree, place)]
     parents = {place[:end] for place in places for end in range(len(place))}
     return [place for place in places if place not in parents]
 
@@ -80,11 +79,16 @@ def list_written_keys(job: Config) -> list[str]:
     return list(map(join_place, _list_written_places(job)))
 
 
+def has_key(keys: Iterable[str], wanted: str) -> bool:
+    """Whether `wanted`, or a field within it, is among the dotted `keys`."""
+    return any(f"{key}.".startswith(f"{wanted}.") for key in keys)
+
+
 def _get(tree: object, place: Place) -> Any:
     return get_value(tree, [str(key) for key in place])
 
 
-def _has_key(tree: object, place: Place) -> bool:
+def _holds(tree: object, place: Place) -> bool:
     section = _get(tree, place[:-1])
     return isinstance(section, dict) and place[-1] in section
 

@@ -289,6 +289,8 @@ class SweepJob(Job):
             # `check_sweep` refuses this metric where no trial reports it. A finished sweep may have it, and must load.
             if name == EARLY_STOPPING_METRIC:
                 continue
+            if self.job.awaits_tasks and name.startswith("eval.") and is_metric(name):  # the plan checks it
+                continue
             if not is_metric(name) or not any(fnmatchcase(name, pattern) for pattern in reported):
                 yield f"no trial reports `{name}`, only {', '.join(reported)}; hint: {_suggest_task(name, reported)}"
         for name in self.extra_metrics:

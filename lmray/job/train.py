@@ -17,7 +17,7 @@ from lmray.components.schedules.base import Schedule
 from lmray.components.sharding.base import Sharding
 from lmray.components.tasks.base import Task
 from lmray.components.trackers.base import Tracker
-from lmray.config import Component, ComponentConfig, Config, OmitFromRunKey
+from lmray.config import CHOSEN, Component, ComponentConfig, Config, OmitFromRunKey
 from lmray.config.search import Seed
 from lmray.data.mappings.decision import Decision
 from lmray.data.spec import DataSpec
@@ -29,6 +29,7 @@ from lmray.scheduling.resources.spec import Resources
 
 Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
 DEFAULT_METHOD = "sft"
+DEFAULT_SAVE_STEPS = 50
 QUANTIZATION_FIELDS = {"quantize", "calibration_rows", "merge_base"}
 SHARED_EPISODE_FIELDS = {*EpisodeArgs.model_fields, "rewards", "max_completion_length"}
 
@@ -55,23 +56,21 @@ class WeightAveraging(Config):
 
 
 class TrainArgs(Config):
-    global_batch_size: Annotated[int, Field(ge=1)] | None = None
+    global_batch_size: Annotated[Annotated[int, Field(ge=1)] | None, CHOSEN] = None
     """Sequences per optimizer step, on all workers together. It keeps the steps and the loss curve at any number of
-    workers, which share out each step and accumulate gradients as needed. Empty: the product of
-    `per_device_train_batch_size`, `gradient_accumulation_steps` and the number of workers."""
-    per_device_train_batch_size: Annotated[int, Field(ge=1)] = 8
+    workers, which share out each step and accumulate gradients as needed. Null, or with a written
+    `gradient_accumulation_steps`: the product of that, `per_device_train_batch_size` and the number of workers."""
+    per_device_train_batch_size: Annotated[int, Field(ge=1), CHOSEN] = 8
     """Micro-batch size: sequences per forward pass on one worker. With `global_batch_size`, it is an upper limit,
-    which the plan halves to fit a GPU if `resources.on_oom` is `halve`."""
+    which the plan halves until it fits if `resources.on_oom` is `halve`."""
     gradient_accumulation_steps: Annotated[int, Field(ge=1)] = 1
-    """Micro-batches per optimizer step. The loss curve depends only on the product with the micro-batch size. Default
-    with `grpo`, if neither is set: as many as give at most four steps per round."""
+    """Micro-batches per optimizer step. The loss curve depends only on the product with the micro-batch size."""
     optim: Annotated[OptimizerConfig, Component(OPTIMIZERS)] = Field(
         default=cast(Any, "adamw_torch"), validate_default=True
     )
     """The optimizer, by its Hugging Face name; see `lmray show optim`."""
-    learning_rate: Annotated[float, Field(gt=0.0)] = 2e-4
-    """The peak learning rate, which is reached at the end of the warmup. Default with `grpo`: 1e-5, or 1e-6 for a
-    full model."""
+    learning_rate: Annotated[float, Field(gt=0.0), CHOSEN] = 2e-4
+    """The peak learning rate, which is reached at the end of the warmup."""
     lr_scheduler_type: Annotated[Schedule, Component(SCHEDULES)] = Field(
         default=cast(Any, "cosine"), validate_default=True
     )
@@ -102,26 +101,27 @@ class TrainArgs(Config):
     prefix_sharing: Annotated[Literal["auto", "on", "off"], BeforeValidator(_name_switch)] = "auto"
     """Compute a prefix that examples of a micro-batch share only once. `auto`: where that is exact and saves work.
     `on`: also where it saves little, and an error where it is not exact. Not part of the run key."""
-    num_train_epochs: Annotated[float, Field(gt=0.0)] = 1.0
+    num_train_epochs: Annotated[float, Field(gt=0.0), CHOSEN] = 1.0
     """Passes over the training data; a fraction is allowed."""
     max_steps: Annotated[int, Field(ge=0)] | None = None
     """Optimizer steps; overrides `num_train_epochs`. 0, with `method: prune`: the pruned model is not recovered."""
-    eval_steps: Annotated[int, Field(ge=1)] | None = None
-    """Compute the validation loss every this many steps, and at the end. Empty: at the end only."""
-    save_steps: Annotated[int, Field(ge=1)] = 50
-    """Save a checkpoint every this many steps, and at the end."""
+    eval_steps: Annotated[Annotated[int, Field(ge=1)] | None, CHOSEN] = None
+    """Compute the validation loss every this many steps, and at the end. Null: at the end only."""
+    save_steps: Annotated[int, Field(ge=1)] | None = None
+    """Save a checkpoint every this many steps, and at the end. Empty: by `save_interval_s`; every 50 steps without
+    that, and for a method that prunes or samples."""
     save_interval_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitFromRunKey()] = 600.0
     """Also save once this many seconds have passed since the last checkpoint. Empty: by steps only. Not part of the run
     key."""
-    metric_for_best_model: str | None = None
+    metric_for_best_model: Annotated[str | None, CHOSEN] = None
     """The metric that selects the best step and stops early, such as `accuracy`: one of the method, or of a task in
-    `evaluate.tasks`. That task then runs at each validation, on `evaluate.max_examples` rows or else on 256. Empty: the
+    `evaluate.tasks`. That task then runs at each validation, on `evaluate.max_examples` rows or else on 256. Null: the
     method's validation loss or reward."""
-    early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
-    """Early stopping after this many evaluations without improvement. Empty: off."""
+    early_stopping_patience: Annotated[Annotated[int, Field(ge=1)] | None, CHOSEN] = None
+    """Early stopping after this many evaluations without improvement. Null: off."""
     early_stopping_threshold: Annotated[float, Field(ge=0.0)] = 0.0
     """Minimum gain over the best `metric_for_best_model` that counts as an improvement, in that metric's unit."""
-    load_best_model_at_end: bool = False
+    load_best_model_at_end: Annotated[bool, CHOSEN] = False
     """Return the model with the best `metric_for_best_model` instead of the last."""
     weight_averaging: WeightAveraging | None = None
     """Evaluate and save an average of the weights (SWA or EMA) instead of the last step's, such as `{last_fraction:
@@ -152,8 +152,9 @@ class TrainArgs(Config):
 
     @model_validator(mode="after")
     def _check_eval_steps(self):
+        is_off = self.eval_steps is None and "eval_steps" in self.model_fields_set
         for name in ("early_stopping_patience", "load_best_model_at_end"):
-            if getattr(self, name) and not self.eval_steps:
+            if getattr(self, name) and is_off:
                 raise ValueError(f"`{name}` needs periodic evaluation; hint: set `eval_steps`, like `eval_steps: 50`")
         return self
 
@@ -183,7 +184,7 @@ class TrainJob(Job):
     resources: Resources = Resources()
     """The number of workers, the hardware of each, and fault tolerance."""
     output: Output | None = None
-    """Registers the result in the model registry. Empty: it stays in the run folder."""
+    """Registers the result in the model registry. Default: under the job's name. Null: it stays in the run folder."""
     report_to: tuple[Annotated[Tracker, Component(TRACKERS)], ...] = ()
     """Experiment trackers, in addition to the run's own report; see `lmray show trackers`."""
     callbacks: tuple[Annotated[ComponentConfig, Component(CALLBACKS)], ...] = ()
@@ -222,6 +223,16 @@ class TrainJob(Job):
         """Whether it has the task `decision`, and leaves the mappings of its training sources to the plan."""
         has_task = any(task.needs == "decisions" for task in self.evaluate.tasks)
         return has_task and all("mapping" not in source.model_fields_set for source in self.data.train)
+
+    @property
+    def awaits_tasks(self) -> bool:
+        """Whether it leaves `evaluate.tasks` to the plan."""
+        return "tasks" not in self.evaluate.model_fields_set and not self.lacks_validation
+
+    @property
+    def lacks_validation(self) -> bool:
+        """Whether it has no validation set, and does not leave that to the plan."""
+        return self.data.eval is None and "eval" in self.data.model_fields_set
 
     @property
     def quantize(self) -> str | None:
@@ -272,6 +283,20 @@ class TrainJob(Job):
     def has_episodes(self) -> bool:
         """Whether its method or its evaluation runs episodes with tools."""
         return any(isinstance(part, EpisodeArgs) and part.has_episodes for part in (self.method, *self.evaluate.tasks))
+
+    @property
+    def save_steps(self) -> int | None:
+        """The steps between checkpoints. None if only the time decides."""
+        if self.train.save_steps is not None:
+            return self.train.save_steps
+
+        # An online method stores its rollouts for this many steps, and a mask search saves by steps only.
+        needs_steps = self.method.rollout_config is not None or self.method.prunes
+        return DEFAULT_SAVE_STEPS if needs_steps or self.train.save_interval_s is None else None
+
+    def saves_at(self, step: int) -> bool:
+        """Whether `save_steps` asks for a checkpoint after `step`."""
+        return self.save_steps is not None and step % self.save_steps == 0
 
     @property
     def data_parallel_size(self) -> int:
@@ -340,6 +365,20 @@ class TrainJob(Job):
             tree.get("train", {}).pop("activation_offloading", None)
         if getattr(self.method, "counts_calibration_tokens", False):
             tree.get("method", {}).pop("calibration_rows", None)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _name_written_output(cls, value: Any):
+        output = value.get("output") if isinstance(value, Mapping) else None
+        if isinstance(output, Mapping) and "artifact" not in output and "name" in value:
+            return {**value, "output": {"artifact": value["name"], **output}}
+        return value
+
+    @model_validator(mode="after")
+    def _add_output(self):
+        if "output" not in self.model_fields_set:
+            object.__setattr__(self, "output", Output(artifact=self.name))
+        return self
 
     @model_validator(mode="after")
     def _apply_method_defaults(self):
@@ -494,7 +533,7 @@ class TrainJob(Job):
 
     @model_validator(mode="after")
     def _check_evaluation(self):
-        if self.evaluate.is_pooling and not self.method.pooling:
+        if self.evaluate.is_pooling and not self.method.pooling and "method" in self.model_fields_set:
             raise ValueError(f"the task `retrieval` needs `method: embed` or `rerank`, not `{self.method.name}`")
         has_own_task = self.evaluate.is_pooling or self.fits_head or self.awaits_decisions
         if self.evaluate.tasks and self.method.pooling and not has_own_task:
@@ -503,12 +542,12 @@ class TrainJob(Job):
             raise ValueError(
                 f"`{self.method.name}` trains a model that does not generate text; hint: `evaluate: {{tasks: []}}`"
             )
-        if self.data.eval is None and (self.evaluate.needs_data or self.train.eval_steps):
+        if self.lacks_validation and (self.evaluate.needs_data or self.train.eval_steps):
             raise ValueError("evaluates but has no validation set; hint: add `eval: {split: 0.1}` under `data`")
         engine = self.evaluate.engine
         if engine is not None:
             engine.check_outside_endpoint()
-        if engine is not None and not any(task.generates for task in self.evaluate.tasks):
+        if engine is not None and not self.awaits_tasks and not any(task.generates for task in self.evaluate.tasks):
             raise ValueError("has an `evaluate.engine`, but no task that generates completions; hint: remove it")
         if engine is not None and not engine.loads_job_model:
             raise ValueError(f"engine `{engine.name}` does not load the trained model; hint: `evaluate.engine: vllm`")
@@ -521,9 +560,9 @@ class TrainJob(Job):
             return self
 
         found = f"`{FIELD}` is `{metric}`"
-        if self.data.eval is None:
+        if self.lacks_validation:
             raise ValueError(f"{found}, but there is no validation set; hint: add `eval: {{split: 0.1}}` under `data`")
-        if obstacle := find_obstacle(self, metric):
+        if not self.awaits_tasks and (obstacle := find_obstacle(self, metric)):
             allowed = ", ".join(list_allowed_metrics(self))
             hint = f"name one of these, or set `{FIELD}=null`; `lmray show tasks` lists tasks with other metrics"
             raise ValueError(f"{found}, but {obstacle}; this job allows {allowed}; hint: {hint}")

@@ -10,7 +10,7 @@ from lmray.errors import OutOfMemoryError
 from lmray.evaluate.recheck import add_evaluation
 from lmray.evaluate.versions import make_version_job, replace_base
 from lmray.job import EvaluateJob, FederateJob, Job, SweepJob, Target, TrainJob
-from lmray.job.choices import complete_job, spell_out
+from lmray.job.choices import spell_out
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase
 from lmray.programs import JobRunner
@@ -20,6 +20,7 @@ from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.artifacts.evaluations import Scores
 from lmray.store.storage.files import sha256_json
 from lmray.store.storage.store import open_store
+from lmray.train.choices import complete_job
 
 MAX_PREFIX_CHARS = 53
 """What the 64 characters of a run's name leave before `.production`."""

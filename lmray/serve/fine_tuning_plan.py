@@ -18,8 +18,12 @@ from lmray.scheduling.queue import Placement
 from lmray.serve.models.compatibility import AdapterRequirements
 
 METHODS: dict[MethodType, str] = {"supervised": "sft", "dpo": "dpo", "reinforcement": "grpo"}
-DEFAULTS = {"adapter": {"name": "lora", "r": 16, "lora_alpha": 32, "target_modules": "all-linear"}, "sharding": "auto"}
-"""The defaults of a fine-tuning job, which are those in the job of `lmray new train`."""
+DEFAULTS = {
+    "adapter": {"name": "lora", "r": 16, "lora_alpha": 32, "target_modules": "all-linear"},
+    "sharding": "auto",
+    "preemptible": True,
+}
+"""The defaults that a job's record spells out: the queue reads them there, and the replicas must take the rank."""
 TRAINING_FIELDS = ("dtype", "quantization", "kernels", "attn_implementation", "vision")
 """The fields of a template's `model` that count. The others are the served model's, or the result would not fit it."""
 _PLACEHOLDERS = {"name": "template", "data": {"train": [{"source": "/upload.jsonl"}], "eval": {"split": 0.1}}}

@@ -13,7 +13,7 @@ from lmray.components.methods._pruning import PruningMethod
 from lmray.components.methods.base import list_validation_metrics
 from lmray.components.methods.prune import Prune
 from lmray.components.pruning.depth import count_retained_layers
-from lmray.config import dump
+from lmray.config import dump, dump_written
 from lmray.config.writer import Scaffold, to_inline_yaml
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import TrainJob
@@ -285,6 +285,7 @@ def scaffold_base_models(
     changes = _JobChanges(job)
     if job.data.eval is None:
         changes.add("data", {"eval": {"split": 0.1}}, "trials are compared on a validation set")
+    changes.add("model", _list_chosen_settings(job), "what the job's own model needs")
     changes.add("method", choose_search_settings(changes.job), FEW_SEARCH_TOKENS)
     sections = [choose_section(changes.job, base) for base in others]
     changes.add("data", choose_shared_data(changes.job, sections), "so that all models train on the same rows")
@@ -322,6 +323,12 @@ def scaffold_base_models(
     if seconds is not None:
         lines.append(("time_budget_s", seconds, "then running trials are saved, and the best is picked"))
     return Scaffold(_render(lines), tuple(findings))
+
+
+def _list_chosen_settings(job: TrainJob) -> dict[str, object]:
+    """The fields of `model` that the plan has chosen. The other models' sections are changes to these."""
+    names = {key.split(".")[1] for key in job.choices.keys if key.startswith("model.")}
+    return {name: value for name, value in dump_written(job.model).items() if name in names}
 
 
 class _JobChanges:

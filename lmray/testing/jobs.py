@@ -39,7 +39,7 @@ def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
 
 
 def tiny_job(model: Path, data: Path, storage: Path | str, **changes: object) -> TrainJob:
-    """Returns a LoRA training job of six steps.
+    """Returns a LoRA training job of six steps on a CPU, which has no task and registers nothing.
 
     Args:
         model: The model's folder.
@@ -48,16 +48,23 @@ def tiny_job(model: Path, data: Path, storage: Path | str, **changes: object) ->
         **changes: Other values for the job, with `__` for each dot of a key, such as `train__max_steps=2`.
     """
     split = {"split": 0.25, "by": "topic", "by_content": False}  # a few rows need exactly their fraction
+    own_format = {"chat_template": None, "add_tokens": [], "chat_template_kwargs": {}}
+    batch = {"per_device_train_batch_size": 4, "global_batch_size": None}
+    schedule = {"num_train_epochs": 1.0, "eval_steps": None}
     tree = {
         "kind": "train",
         "name": "tiny",
         "storage": str(storage),
-        "model": {"source": str(model), "dtype": "float32"},
+        "preemptible": False,
+        "model": {"source": str(model), "dtype": "float32", **own_format},
         "data": {"train": [{"source": str(data)}], "eval": split, "max_length": 256},
         "method": "sft",
         "adapter": {"name": "lora", "r": 4, "lora_alpha": 8},
         "sharding": "single",
-        "train": {"per_device_train_batch_size": 4, "learning_rate": 0.01, "max_steps": 6, "save_steps": 2},
+        "resources": {"gpus_per_worker": 0, "on_oom": "fail"},
+        "output": None,
+        "train": batch | {"learning_rate": 0.01, "max_steps": 6, "save_steps": 2} | schedule,
+        "evaluate": {"tasks": []},
     }
     return _decode_with_changes(TrainJob, tree, changes)
 
@@ -73,7 +80,7 @@ def tiny_generate_job(model: Path, data: Path, storage: Path, **changes: object)
         "engine": {"name": "native", "max_batch_size": 3, "max_adapters": 2, "max_length": 128},
         "sampling": {"max_tokens": 8},
         "output": {"shard_size": 4},
-        "resources": {"cpus_per_worker": 1},
+        "resources": {"cpus_per_worker": 1, "gpus_per_worker": 0},
     }
     return _decode_with_changes(GenerateJob, tree, changes)
 

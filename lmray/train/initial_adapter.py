@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from safetensors import safe_open
 
@@ -11,7 +11,7 @@ from lmray.components.adapters._peft import WEIGHTS
 from lmray.components.adapters.lora import Lora
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.models.saved import SavedModel
+from lmray.models.saved import SavedBase, SavedModel
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.storage.store import open_store
 
@@ -34,6 +34,23 @@ def find_initial_adapter(job: TrainJob) -> Artifact | None:
     if not (ref.at and artifact.id.startswith(ref.at)):
         raise ConfigError(FIELD, f"`{text}` may name another version later", hint=f"`{FIELD}={artifact.ref}`")
     return artifact
+
+
+def list_inherited_values(job: TrainJob) -> dict[str, Any]:
+    """The values, by dotted key, in which `job` differs from the rank, the scale and the chat format of its initial
+    adapter."""
+    if (artifact := find_initial_adapter(job)) is None or artifact.kind != "adapter":
+        return {}
+    folder = Artifacts(open_store(job.storage)).checkout(artifact)
+    stored = json.loads((folder / "adapter_config.json").read_text(encoding="utf-8"))
+
+    values = {}
+    for name in SCALE_FIELDS:
+        if stored.get(name) and stored[name] != getattr(job.adapter, name):
+            values[f"adapter.{name}"] = stored[name]
+    for name, value in SavedBase.from_artifact(artifact).chat.to_record().items():
+        values[f"model.{name}"] = value
+    return values
 
 
 def check_initial_adapter(job: TrainJob, model_digest: str) -> None:

@@ -35,7 +35,7 @@ from lmray.evaluate.groups import has_same_groups
 from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
 from lmray.job.ending import evaluates_on_shards
-from lmray.job.inputs import record_run_inputs, resume_job
+from lmray.job.inputs import record_run_inputs
 from lmray.job.stored import write_stored_job
 from lmray.models.loading.load import get_pad_token_id
 from lmray.models.precision import allow_tf32
@@ -53,6 +53,7 @@ from lmray.train.callbacks.profiler import ProfilerCallback
 from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback, reopen_trackers
 from lmray.train.callbacks.weight_averaging import WeightAveragingCallback
+from lmray.train.choices import resume_job
 from lmray.train.ending import (
     end_after_handover,
     end_alone,

@@ -170,7 +170,7 @@ def _search_on_frozen_weights(
         if masking.masks_frozen or is_log_due(masking, step):
             log_masks(masking, ctx, step - masking.search_steps)  # so that they freeze before optimizer step 1
         signal = ctx.sync_stop_signal()
-        if signal != "continue" or masking.masks_frozen or step % job.train.save_steps == 0:
+        if signal != "continue" or masking.masks_frozen or job.saves_at(step):
             ctx.broadcast_from_rank0(partial(_save_search, masking.state_dict() | {"step": torch.tensor(step)}, ctx))
         if signal == "stop":
             return None

@@ -26,6 +26,7 @@ from lmray.config.writer import Scaffold, apply_overrides, fill_template, to_inl
 from lmray.data.base import Example
 from lmray.data.batching.preference_pairs import ChosenRejected
 from lmray.data.chat.template import add_template_shims
+from lmray.data.choose import choose_eval_split
 from lmray.data.column_kinds import Column, list_columns
 from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.fields import get_field
@@ -67,7 +68,6 @@ from lmray.job.hyperparameters import (
     RANK,
     Hyperparameters,
     Workload,
-    choose_eval_split,
     choose_hyperparameters,
     choose_settings,
     keep_saving_by_steps,

@@ -10,6 +10,7 @@ from lmray.config import Document, decode
 from lmray.config.reader import parse_value
 from lmray.config.writer import Scaffold, apply_overrides, fill_template, to_inline_yaml
 from lmray.data.base import Example
+from lmray.data.choose import choose_eval_split
 from lmray.data.examples import DatasetSplits
 from lmray.data.guess_retrieval import list_roles
 from lmray.data.mappings.retrieval import Retrieval as RetrievalMapping
@@ -30,7 +31,7 @@ from lmray.errors import DataError
 from lmray.evaluate.completions import sample_evenly
 from lmray.evaluate.retrieval import check_queries
 from lmray.job import TrainJob, decode_job
-from lmray.job.hyperparameters import POOLING_BATCH_SIZE, RANK, Workload, choose_eval_split
+from lmray.job.hyperparameters import POOLING_BATCH_SIZE, RANK, Workload
 from lmray.models.loading.source import find_model
 from lmray.models.pooling.spec import PoolingSpec, require_pooling_task
 from lmray.models.shape import read_shape

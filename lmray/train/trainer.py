@@ -487,7 +487,7 @@ class Trainer:
         """Whether to save `step`, because a regular save is due or it is the best so far. Notes a postponed save."""
         # A save by the clock skips its turn while a commit is in flight: a slow upload must not stall the steps.
         is_overdue = self._interrupts.is_save_overdue and not self._writer.is_busy
-        is_due = step % self.job.train.save_steps == 0 or is_overdue or self._is_save_postponed
+        is_due = self.job.saves_at(step) or is_overdue or self._is_save_postponed
 
         # A regular save waits out a loss spike, which may yet turn out to be a divergence.
         is_spiking = self.monitor.streak > 0

@@ -100,6 +100,8 @@ class FieldTable:
 def describe_default(field: dict[str, Any]) -> str:
     """Empty for a section with its own defaults."""
     default = field.get("default", {})
+    if "$comment" in field:
+        return f"[chosen](defaults.md), else `{to_inline_yaml(default)}`"
     if isinstance(default, dict):
         default = default.get("name", {})
     return "" if default == {} else f"`{to_inline_yaml(default)}`"

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lmray.common.units import human_bytes, human_seconds
-from lmray.errors import LmrayError
+from lmray.errors import ArtifactError, DataError, LmrayError
 from lmray.on_ray.preflight import find_cluster_machines, plan_cluster_endpoint
 from lmray.preflight import CheckReport, check_training, find_local_machines
 from lmray.store.runs.storage import pull_run_folder
@@ -53,10 +53,11 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
     from lmray.api.runner.kinds import open_data_pool
     from lmray.data.parallel import use_pool
     from lmray.data.sampling import sample_large_data
-    from lmray.job.inputs import resume_job
+    from lmray.job.choices import choose_rows
     from lmray.on_ray.auto_gpus import resolve_auto_gpus
     from lmray.store.runs.kind import check_same_kind
     from lmray.store.runs.owner import name_owner_in_refusals
+    from lmray.train.choices import resume_job
 
     cluster = wants_cluster(cluster)
     job = resolve_auto_gpus(job, on_cluster=cluster)
@@ -65,7 +66,11 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         sample_large_data(enabled=not full),
         name_owner_in_refusals(job),
     ):
-        job = resume_job(job)
+        try:
+            job = resume_job(job)
+        except (ArtifactError, DataError):
+            CHECKS[job.kind](choose_rows(job), cluster=cluster, examples=0)  # it names all problems at once
+            raise
         report = CHECKS[job.kind](job, cluster=cluster, examples=examples)
         if job.kind != "serve":  # an endpoint has no run
             check_same_kind(job, job.kind)
@@ -513,9 +518,9 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
     """
     from lmray.api.runner.server_checks import describe_teacher_requests
     from lmray.job import TrainJob
-    from lmray.job.inputs import resume_job
     from lmray.job.synthesize import has_server_teacher
     from lmray.store.runs.archive import is_run_conflict
+    from lmray.train.choices import resume_job
 
     try:
         return CHECKS[job.kind](resume_job(job), cluster=cluster, examples=0)

@@ -13,7 +13,6 @@ from lmray.common.logs import get_logger
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, load
 from lmray.job.base import GgufType
-from lmray.job.choices import complete_job
 from lmray.models.exporting.adapter_base import find_base_config
 from lmray.models.exporting.card import write_head_card
 from lmray.models.exporting.compressed_tensors import SCHEMES
@@ -25,6 +24,7 @@ from lmray.store.artifacts.artifact import Artifact, Artifacts
 from lmray.store.audit.log import record
 from lmray.store.metrics.display import display_progress
 from lmray.store.storage.cache_gc import discard_new_models
+from lmray.train.choices import complete_job
 from lmray.train.quantization import export_quantized, find_comparison_sequences
 
 BYTES_PER_WEIGHT = {"float32": 4, "f32": 4, "q8_0": 1, "fp8": 1, "w8a8": 1, "q4_k_m": 0.5, "w4a16": 0.5}

@@ -16,7 +16,6 @@ from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.data.parallel import use_pool
 from lmray.job import Job
-from lmray.job.inputs import resume_job
 from lmray.launcher.failures import unwrap_errors
 from lmray.launcher.preemption import find_inbox
 from lmray.launcher.signals import treat_sigterm_as_interrupt
@@ -30,6 +29,7 @@ from lmray.on_ray.environment import joins_existing_cluster
 from lmray.store.runs.kind import check_same_kind
 from lmray.store.runs.owner import name_owner_in_refusals
 from lmray.store.runs.storage import open_run_storage
+from lmray.train.choices import resume_job
 
 _IS_STEP = ContextVar("is_step", default=False)
 """Whether the running job is a pipeline's step, whose own `preemptible` does not count."""
@@ -148,22 +148,16 @@ def _run_step(job: Job, *, progress: bool = True, restart: bool = False) -> Resu
 
 
 def _note_unused_preemptible(job: Job) -> None:
-    """Says why a job on a cluster will not give way, although its file says `preemptible`. Generated files have that
-    setting, so it needs no note on a machine that the job has to itself."""
-    if _IS_STEP.get() or find_inbox() is not None or not joins_existing_cluster():
+    """Says why a job on a cluster will not give way, although its file says `preemptible`."""
+    if _IS_STEP.get() or not joins_existing_cluster():
         return
 
-    obstacle = job.find_preemption_obstacle()
-    if job.preemptible and obstacle is not None:
-        logger.info(f"note: `preemptible` has no effect, because {obstacle}")
-    elif job.preemptible:
-        logger.info(
-            "note: `preemptible` has no effect here; it counts for a job that `lmray submit` queues on a cluster"
-        )
-    elif obstacle is None and any(inner.preemptible for inner in job.list_inner_jobs()):
-        logger.info(
-            "note: `job.preemptible` has no effect; to give way, set `preemptible: true` at the top of the file"
-        )
+    if "preemptible" not in job.model_fields_set:
+        if not all(inner.preemptible for inner in job.list_inner_jobs()):
+            logger.info("note: `job.preemptible` has no effect; set `preemptible: false` at the top of the file")
+    elif job.preemptible and find_inbox() is None:
+        reason = job.find_preemption_obstacle() or "only a job that `lmray submit` has queued can wait for its turn"
+        logger.info(f"note: `preemptible` has no effect, because {reason}")
 
 
 def _warn_of_idle_gpus(job: Job) -> None:

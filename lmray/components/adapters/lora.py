@@ -38,9 +38,9 @@ Rank = Annotated[int, Field(ge=1)]
 class Lora(PeftAdapter):
     """Low-rank adaptation (LoRA) and its variants."""
 
-    r: Rank = 8
-    """LoRA rank."""
-    lora_alpha: Positive = 16
+    r: Rank = 16
+    """LoRA rank. The plan takes 64 for very large data, and that of `init_from`."""
+    lora_alpha: Positive = 32
     """LoRA scaling factor: the update is multiplied by `lora_alpha / r`."""
     lora_dropout: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
     """Dropout probability on the adapter's input."""

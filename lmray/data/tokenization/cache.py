@@ -12,7 +12,7 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 
 VERSION = 3
 """Increment when the same input gives different tokens, or when the storage format changes."""
+ANY_LIMIT = -1
+"""Stands for `max_length` in the key of an entry that several limits share."""
 SHARD_TOKENS = 4_000_000
 """Tokens per shard; about 32 MB."""
 
@@ -53,20 +55,32 @@ def tokenize_cached(
     distinct, order = deduplicate(examples)
     digests = [hash_tokenizer(tokenizer), hash_examples(distinct), sorted(get_control_tokens(tokenizer).texts)]
     digests += [processor.digest] if (processor := get_image_processor(tokenizer)) else []
-    key = sha256_json([VERSION, *_get_versions(), *digests, vars(options)])
 
-    def make(folder: Path) -> dict[str, int]:
+    def make(key: str, folder: Path) -> dict[str, int]:
         bounds = _find_bounds(distinct, parallel.IMAGE_SHARD_ROWS if processor else parallel.SHARD_ROWS)
         if parallel.has_pool() and len(bounds) - 1 > parallel.MAX_SMALL_SHARDS:
             parts = _tokenize_in_pool(tokenizer, distinct, options, bounds, get_shard_folder("tokenised", key))
         else:
             parts = tokenize_shards(tokenizer, distinct, options, set(bounds))  # the same chunks give the same files
-        return {"parts": _write_shards(folder, parts)}
+        return {"parts": _write_shards(folder, parts), "max_length": options.max_length or 0}
 
-    shards = load_or_build("tokenised", key, make=make, read=_load_shards)
-    return TokenizedData.from_shards(
-        shards, get_locations(distinct), max_length=options.max_length, order=order, examples=distinct
-    )
+    def load(keyed: TokenizeOptions) -> tuple[TokenizedData, int]:
+        key = sha256_json([VERSION, *_get_versions(), *digests, vars(keyed)])
+        shards, limit = load_or_build("tokenised", key, make=partial(make, key), read=_load_with_limit)
+        locations = get_locations(distinct)
+        data = TokenizedData.from_shards(
+            shards, locations, max_length=options.max_length, order=order, examples=distinct
+        )
+        return data, limit
+
+    # Tokens that no limit has touched suit every limit that they fit. So a run reuses the tokens that its plan has
+    # measured to choose `max_length`.
+    if options.over_long == "error" and options.max_length is not None:
+        data, limit = load(replace(options, max_length=ANY_LIMIT))
+        longest = int(data.examples.lengths.max())
+        if limit == options.max_length or longest < min(limit, options.max_length + 1):
+            return data
+    return load(options)[0]
 
 
 def cache_shards(inputs: Sequence[object], tokenize: Callable[[], Iterator[TokenShard]]) -> list[TokenShard]:
@@ -164,6 +178,10 @@ def _write_shards(folder: Path, shards: Iterator[TokenShard]) -> int:
 
 def _load_shards(folder: Path, metadata: Mapping[str, int]) -> list[TokenShard]:
     return [_load_shard(_get_shard_path(folder, number)) for number in range(metadata["parts"])]
+
+
+def _load_with_limit(folder: Path, metadata: Mapping[str, int]) -> tuple[list[TokenShard], int]:
+    return _load_shards(folder, metadata), metadata.get("max_length", 0)
 
 
 def _load_shard(path: Path) -> TokenShard:

@@ -179,7 +179,7 @@ def _make_error(
         allowed = f"0 to {options.vocab_size - 1}, the model's vocabulary"
         return DataError(example.where, f"holds token id {ids.max()}", allowed=allowed, hint=hint)
 
-    hint = "raise `max_length`, or `over_long: drop`"
+    hint = "`data.over_long=drop` leaves out such rows; or raise `data.max_length`, if the model has room"
     return DataError(example.where, f"is {len(ids)} tokens long", allowed=f"at most {options.max_length}", hint=hint)
 
 

@@ -21,7 +21,6 @@ from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.errors import CapacityError
 from lmray.job import EvaluateJob, Resources, SweepJob
-from lmray.job.choices import complete_job
 from lmray.job.space import with_values
 from lmray.models.registration import Verification
 from lmray.on_ray.cluster import check_resources, connect_ray
@@ -57,6 +56,7 @@ from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.search import Propose, SearchState
 from lmray.sweep.trials import TrialStore
 from lmray.sweep.weights import verify_trial
+from lmray.train.choices import complete_job
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 

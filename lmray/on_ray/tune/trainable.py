@@ -23,7 +23,6 @@ from ray.util.placement_group import get_current_placement_group, placement_grou
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, UnsharedStoreError
 from lmray.job import Resources, SweepJob, TrainJob
-from lmray.job.choices import choose_values
 from lmray.job.space import with_values
 from lmray.on_ray.auto_gpus import resolve_auto_gpus
 from lmray.on_ray.compatibility import check_installed_ray
@@ -45,6 +44,7 @@ from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.files import read_json, write_json
 from lmray.store.storage.store import open_store
 from lmray.sweep.step import advance_trial
+from lmray.train.choices import choose_values
 from lmray.train.model import free_memory
 from lmray.train.planning.prepare import PreparedTraining, hash_preparation_inputs, prepare_training
 from lmray.train.shared import sharing

@@ -112,7 +112,7 @@ class Resources(Config):
 
     workers: Workers = ONE_WORKER
     """Number of workers, or a `{min, max}` range for elastic training."""
-    gpus_per_worker: Annotated[GpuCount, PlainValidator(_parse_gpu_count, json_schema_input_type=GpuCount)] = 0
+    gpus_per_worker: Annotated[GpuCount, PlainValidator(_parse_gpu_count, json_schema_input_type=GpuCount)] = "auto"
     """GPUs per worker. `auto`: one if the machine or the cluster that runs the job has a GPU or can add one, else none.
     A worker computes on one GPU; a `vllm` replica splits its model across all of its GPUs. A fraction such as 0.5 lets
     single-worker runs, such as sweep trials, and `vllm` replicas share a GPU."""
@@ -135,7 +135,7 @@ class Resources(Config):
     max_failures: Annotated[int, Field(ge=0)] = 3
     """Maximum restarts of a run, or of each trial of a sweep, from the last checkpoint after a failure. Preemptions and
     resizes neither count nor reset the count. A job that you start again counts from zero."""
-    on_oom: Literal["fail", "halve"] = "fail"
+    on_oom: Literal["fail", "halve"] = "halve"
     """Response to running out of memory in training. `fail`: stop and report what would fit. `halve`: resume from the
     last checkpoint with half the micro-batch size and the same global batch, so that the loss curve is unchanged."""
     async_checkpoints: bool = False

@@ -9,16 +9,19 @@ from pathlib import Path
 from lmray.component_types import TASKS
 from lmray.components.methods.base import list_validation_metrics
 from lmray.components.tasks.base import Task
-from lmray.config import Document, decode, dump_written
+from lmray.config import Document, decode, dump, dump_written
 from lmray.errors import ConfigError, DataError, did_you_mean
 from lmray.job import Job, SweepJob, TrainJob
-from lmray.job.choices import choose_values
+from lmray.job.choices import choose_rows
+from lmray.job.stored import read_stored_job
 from lmray.job.sweep import CURVE_FRACTIONS, FRACTION_KEY, SEED_KEY
 from lmray.store.metrics.names import get_metric, is_metric
+from lmray.store.runs.storage import pull_run_folder
 from lmray.store.storage.store import run_folder
 from lmray.sweep.record import read_trials
 from lmray.sweep.trial_jobs import make_trial_job
 from lmray.sweep.trials import TrialStore
+from lmray.train.choices import choose_values
 from lmray.train.example_values import read_example_values
 from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.prepare import prepare_training
@@ -47,8 +50,8 @@ def make_curve_sweep(
     if not isinstance(job, TrainJob):
         hint = "give the file of a training job, like one from `lmray new train`"
         raise ConfigError(where, f"is of kind `{job.kind}`", allowed="kind: train", hint=hint)
-    if job.data.eval is None:
-        job = choose_values(job)  # the data may mark its own validation rows
+    given = job
+    job = _choose_tasks(given, restart=restart)
     if job.data.eval is None:
         hint = "add `data.eval.split=0.2` to the command"
         raise ConfigError(where, "has no validation set to compare the sizes on", hint=hint)
@@ -58,8 +61,8 @@ def make_curve_sweep(
         FRACTION_KEY: {"choice": [job.data.train_fraction * fraction for fraction in CURVE_FRACTIONS], "grid": True},
         SEED_KEY: {"choice": [job.train.seed + offset for offset in range(num_seeds)], "grid": True},
     }
-    trained = job.changed({"output": None, "evaluate.tasks": [dump_written(task) for task in tasks]})
-    fields = {"name": f"{job.name[:58]}-curve", "storage": job.storage, "job": dump_written(trained), "space": space}
+    trained = given.changed({"output": None, "evaluate.tasks": [dump_written(task) for task in tasks]})
+    fields = {"name": _name_curve(job), "storage": job.storage, "job": dump_written(trained), "space": space}
     fields |= {"objectives": {name: get_metric(name).better or "max"}, "scheduler": "none"}
     fields |= {"priority": job.priority, "preemptible": job.preemptible}  # they count only at the top
     sweep = decode(SweepJob, Document(where, fields | {"max_concurrent_trials": max_concurrent_trials}))
@@ -68,6 +71,26 @@ def make_curve_sweep(
     if is_new_default and tasks and not restart and _lacks_example_values(sweep, name):
         return sweep.model_copy(update={"objectives": {"eval.loss": "min"}})
     return sweep
+
+
+def _name_curve(job: TrainJob) -> str:
+    return f"{job.name[:58]}-curve"
+
+
+def _choose_tasks(job: TrainJob, *, restart: bool) -> TrainJob:
+    """`job` with its validation set and its tasks. A stored curve keeps the tasks that it began with."""
+    if not job.awaits_tasks:
+        return choose_rows(job)
+
+    stored = None if restart else read_stored_job(pull_run_folder(job.model_copy(update={"name": _name_curve(job)})))
+    if stored is not None and stored.values["kind"] == "sweep":
+        tasks = stored.values["job"]["evaluate"]["tasks"]
+    else:
+        tasks = dump(choose_values(job).evaluate)["tasks"]
+
+    # Every curve has the loss, but plots the method's own metric unless the user asks for the loss.
+    scores = [task for task in tasks if task["name"] != "loss"]
+    return choose_rows(job.changed({"evaluate.tasks": scores}))
 
 
 def _lacks_example_values(sweep: SweepJob, metric: str) -> bool:

@@ -58,7 +58,7 @@ def estimate_disk(
     optimizer = job.train.optim.state_bytes(shape.trained_shapes) * weights // (4 * max(1, shape.trained))
     saved = shape.trained_bytes if job.adapter.artifact_kind == "adapter" else shape.total * DTYPE_BYTES[dtype]
     saves_best = job.train.load_best_model_at_end
-    every = job.train.save_steps
+    every = job.save_steps or NEVER_STEPS
     if every >= NEVER_STEPS and job.train.save_interval_s:  # it saves by time, so any step may have a checkpoint
         every = 1
     is_in_store = "weights" in sharding.sharded_state and job.adapter.artifact_kind == "model"

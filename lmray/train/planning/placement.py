@@ -90,7 +90,7 @@ class Planner:
         """Places `job` with the fastest settings that fit its GPUs, and rather unsharded than sharded. If no settings
         fit, it takes those that come closest. Raises like `place`."""
         if not job.resources.num_gpus:
-            return self.place(job)
+            return self._fit_host(job)
 
         # An evaluation can run a row at a time, so its batch size decides nothing about the training.
         placement = self._fit_training(job.with_planned({EVALUATION_BATCH_SIZE: 1}))
@@ -102,6 +102,19 @@ class Planner:
         if job.evaluate.batch_size == 1:
             return placement
         return replace(placement, settings=placement.settings | {EVALUATION_BATCH_SIZE: 1})
+
+    def _fit_host(self, job: TrainJob) -> Placement:
+        """`fit` for a job on CPUs, where only a smaller micro-batch saves memory at no cost."""
+        whole = self.place(job)
+        if whole.fits or not _may_halve_micro_batch(job):
+            return whole
+
+        for size in _list_halves(job.micro_batch_size)[1:]:
+            settings: dict[str, bool | int] = {MICRO_BATCH_SIZE: size}
+            placement = self.place(job.with_planned(settings))
+            if placement.fits:
+                return replace(placement, settings=settings)
+        return whole
 
     def _fit_training(self, job: TrainJob) -> Placement:
         """The part of `fit` that chooses the settings of `train`."""
@@ -357,7 +370,7 @@ def describe_settings(placement: Placement) -> dict[str, str]:
     """The plan's reason `settings`; empty if the job runs as it is written."""
     if not placement.settings:
         return {}
-    return {"settings": f"`{_format_overrides([placement.settings])}`, to need less GPU memory; the run key stays"}
+    return {"settings": f"`{_format_overrides([placement.settings])}`, to need less memory; the run key stays"}
 
 
 def _count_workers_per_node(job: TrainJob, machines: Sequence[Machine]) -> int | None:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from lmray.config.writer import to_inline_yaml
-from lmray.job import TrainArgs, TrainJob
+from lmray.job import TrainJob
 from lmray.job.hyperparameters import BATCH_SIZE, Workload, choose_settings, compute_rate_limit, knows_rate
-from lmray.train.planning.data_facts import count_sequences
+from lmray.train.planning.data_facts import count_sequences, summarize_data
 from lmray.train.planning.facts import DataFacts, ModelFacts
-from lmray.train.planning.prepare import prepare_training
+from lmray.train.planning.prepare import PreparedTraining, prepare_training
 
 FEW_STEPS = 10
 """A run of fewer optimizer steps learns little. The README's job scores 0 after 3 steps, and 1 after 23."""
@@ -103,6 +104,12 @@ def describe_workload(job: TrainJob, data: DataFacts, num_parameters: int) -> Wo
     return workload.with_method(job)
 
 
+def measure_workload(job: TrainJob, prepared: PreparedTraining, num_parameters: int) -> Workload:
+    """`describe_workload` for a job that has no plan yet."""
+    data = summarize_data(prepared, max_length=job.data.max_length)
+    return describe_workload(job, replace(data, joined=job.method.concat_mode), num_parameters)
+
+
 def count_base_parameters(job: TrainJob, model: ModelFacts) -> int:
     """The parameters of a plan's `model` without those of its adapter."""
     if job.adapter.artifact_kind == "model":
@@ -120,17 +127,14 @@ def recommend_rate(job: TrainJob, workload: Workload) -> float:
 
 
 def find_rate_warnings(job: TrainJob, workload: Workload) -> Iterator[str]:
-    """Warns of a learning rate far above the rule's, and of the field's default where that was not made for the job."""
+    """Warns of a learning rate far above the rule's."""
     if not knows_rate(job) or job.train.max_steps == 0:
         return
     rate = job.train.learning_rate
     recommended = recommend_rate(job, workload)
 
-    is_default = rate == TrainArgs.model_fields["learning_rate"].default
-    is_unset = is_default and "learning_rate" not in job.train.model_fields_set
-    is_default_unfit = (workload.is_full or workload.family == "preference") and rate >= 2 * recommended
-    if rate > compute_rate_limit(workload, recommended) or (is_unset and is_default_unfit):
-        found = f"`train.learning_rate` is {rate:g}{', the default for SFT with LoRA' if is_default else ''}"
+    if rate > compute_rate_limit(workload, recommended):
+        found = f"`train.learning_rate` is {rate:g}"
         setup = f"`{job.method.name}` with `{job.adapter.name}` on this model and data"
         hint = f"set `train.learning_rate={to_inline_yaml(recommended)}`"
         yield f"{found}, which is {rate / recommended:.0f} times the usual rate of {setup}: {hint}"

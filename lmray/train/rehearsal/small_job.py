@@ -70,7 +70,9 @@ def make_plain_job(job: TrainJob) -> Tree:
         "model": {"source": MODEL, "dtype": "float32", "trust_remote_code": job.model.trust_remote_code},
         "method": job.method.pooling or "sft",
         "data": data,
+        "resources": {"gpus_per_worker": 0, "on_oom": "fail"},
         "train": {
+            "global_batch_size": None,
             "max_steps": NUM_STEPS,
             "eval_steps": NUM_STEPS,
             "per_device_train_batch_size": 2,

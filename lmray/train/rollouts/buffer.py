@@ -83,7 +83,8 @@ class RolloutBuffer(TrainerCallback):
         self._collector = RolloutCollector(job, prepared.tokenizer, collator.policy, self.ctx, prepared.examples.train)
         self.dispatcher = self._collector.dispatcher
         self._steps_per_round = config.steps_per_round(plan.rows_per_step)
-        self._num_stored_rounds = 2 + (job.train.save_steps + MAX_SAVE_DELAY_STEPS) // self._steps_per_round
+        assert job.save_steps is not None
+        self._num_stored_rounds = 2 + (job.save_steps + MAX_SAVE_DELAY_STEPS) // self._steps_per_round
         self._sampler = ShuffleSampler(len(prepared.sequences), job.train.seed)
         self._sampling: dict[str, Any] = {"num_generations": config.num_generations, "temperature": config.temperature}
         self._round: RolloutRound | None = None

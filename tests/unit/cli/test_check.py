@@ -17,6 +17,7 @@ from lmray.store.storage.files import write_json
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
 
 
@@ -116,7 +117,7 @@ def test_oversized_weights_fail_and_other_memory_warns(cli, train_file, monkeypa
 
 
 def test_check_reports_conflicting_run_and_store_that_is_a_file(cli, train_file, tmp_path):
-    job = load(str(train_file))
+    job = choose_values(load(str(train_file)))
     write_json(run_folder(job) / "plan.json", make_plan(job).to_json())
     assert cli("check", train_file).code == 0, "the same job resumes"
     result = cli("check", train_file, "adapter.r=4")
@@ -253,7 +254,7 @@ def test_show_lists_component_type(cli):
     assert result.code == 0 and "\nlora: " in result.out and "lora_alpha" in result.out
     members = json.loads(cli("show", "adapters", "--json").out)["members"]
     rank = members["lora"]["fields"]["r"]
-    assert "rank" in rank.pop("help").lower() and rank == {"type": "int", "default": 8}
+    assert "rank" in rank.pop("help").lower() and rank == {"type": "int", "default": 16}
 
 
 def test_show_help_names_every_component_type(cli):

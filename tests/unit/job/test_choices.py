@@ -14,11 +14,12 @@ from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.spec import DataSpec, EvalData
 from lmray.errors import ConfigError, DataError, RunConflictError
 from lmray.job import EvaluateJob, SweepJob, TrainJob, decode_job
-from lmray.job.choices import choose_scored_rows, choose_values, complete_job
+from lmray.job.choices import choose_rows, choose_scored_rows
 from lmray.job.stored import read_stored_job, write_stored_job
 from lmray.launcher.early_check import check_inputs
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import run_here, write_jsonl
+from lmray.train.choices import complete_job
 from tests.support.defaults import changed_default
 
 THINGS = {"billing": "invoice", "hardware": "monitor", "network": "wifi"}
@@ -44,9 +45,9 @@ def write_csv(path, rows):
 
 
 @pytest.fixture
-def make_job(tmp_path):
+def make_job(tmp_path, tiny_model):
     def make(data, **fields):
-        usual = {"name": "router", "model": "org/base", "storage": str(tmp_path / "store")}
+        usual = {"name": "router", "model": str(tiny_model), "storage": str(tmp_path / "store")}
         return TrainJob(**usual | fields, data=data)
 
     return make
@@ -63,7 +64,7 @@ def list_tickets(numbers):
 
 
 def test_a_table_of_labels_gets_its_columns_and_its_labels(make_job, tmp_path):
-    job = choose_values(make_job({"train": write_csv(tmp_path / "a.csv", make_tickets(range(30))), "eval": 0.2}))
+    job = choose_rows(make_job({"train": write_csv(tmp_path / "a.csv", make_tickets(range(30))), "eval": 0.2}))
 
     mapping = job.data.train[0].mapping
     assert (mapping.name, mapping.input, mapping.label) == ("decision", "ticket", "team")
@@ -74,7 +75,7 @@ def test_a_table_of_labels_gets_its_columns_and_its_labels(make_job, tmp_path):
 def test_a_job_that_scores_written_answers_writes_its_labels(make_job, tmp_path):
     data = {"train": write_csv(tmp_path / "a.csv", make_tickets(range(30))), "eval": 0.2}
 
-    mapping = choose_values(make_job(data, evaluate={"tasks": ["accuracy"]})).data.train[0].mapping
+    mapping = choose_rows(make_job(data, evaluate={"tasks": ["accuracy"]})).data.train[0].mapping
 
     assert (mapping.name, mapping.prompt, mapping.completion) == ("columns", "ticket", "team")
 
@@ -83,9 +84,9 @@ def test_labels_beside_a_column_text_are_not_trained_as_plain_text(make_job, tmp
     rows = [{"text": row["ticket"], "label": row["team"]} for row in make_tickets(range(30))]
     source = write_csv(tmp_path / "a.csv", rows)
 
-    assert choose_values(make_job(source)).data.question.labels == tuple(THINGS)
-    assert choose_values(make_job(source, method="pretrain")).data.train[0].mapping is None
-    assert choose_values(make_job([{"source": source, "mapping": None}])).data.train[0].mapping is None
+    assert choose_rows(make_job(source)).data.question.labels == tuple(THINGS)
+    assert choose_rows(make_job(source, method="pretrain")).data.train[0].mapping is None
+    assert choose_rows(make_job([{"source": source, "mapping": None}])).data.train[0].mapping is None
 
 
 @pytest.mark.parametrize("num_rows", [30, 4])
@@ -93,7 +94,7 @@ def test_a_decision_without_choices_takes_them_from_its_column(make_job, tmp_pat
     source = write_csv(tmp_path / "a.csv", make_tickets(range(num_rows)))
     mapping = {"name": "decision", "input": "ticket", "label": "team", "instructions": "Who?"}
 
-    question = choose_values(make_job([{"source": source, "mapping": mapping}])).data.question
+    question = choose_rows(make_job([{"source": source, "mapping": mapping}])).data.question
 
     assert (question.labels, question.instructions) == (tuple(THINGS), "Who?")
 
@@ -102,18 +103,18 @@ def test_a_decision_on_true_and_false_keeps_its_question(make_job, tmp_path):
     source = write_csv(tmp_path / "a.csv", make_tickets(range(30), urgent=lambda number: number % 2 == 0))
     job = make_job([{"source": source, "mapping": {"name": "decision", "input": "ticket", "label": "urgent"}}])
 
-    assert choose_values(job) == job
+    assert choose_rows(job).data.train == job.data.train
 
 
 def test_an_embedder_on_labels_decides(make_job, tmp_path):
     data = {"train": write_csv(tmp_path / "a.csv", make_tickets(range(30))), "eval": 0.2}
     fields = {"method": "embed", "evaluate": {"tasks": ["decision"]}}
 
-    assert choose_values(make_job(data | {"over_long": "drop"}, **fields)).fits_head
+    assert choose_rows(make_job(data | {"over_long": "drop"}, **fields)).fits_head
 
     texts = [{"prompt": f"Say {number}", "completion": f"It is {number}."} for number in range(30)]
     with pytest.raises(ConfigError, match="needs the mapping `decision`"):
-        choose_values(make_job(data | {"train": write_csv(tmp_path / "b.csv", texts)}, **fields))
+        choose_rows(make_job(data | {"train": write_csv(tmp_path / "b.csv", texts)}, **fields))
 
 
 def test_an_unsure_guess_stops_with_an_override_that_works(make_job, tmp_path):
@@ -122,20 +123,20 @@ def test_an_unsure_guess_stops_with_an_override_that_works(make_job, tmp_path):
     job = make_job(write_csv(tmp_path / "a.csv", rows))
 
     with pytest.raises(DataError, match="not certain") as caught:
-        choose_values(job)
+        choose_rows(job)
 
     (override,) = shlex.split(caught.value.hint.split("`")[1].replace("COLUMN", "right"))
     mended = decode_job(with_overrides(Document("job", dump(job)), [override], TrainJob))
-    assert len(read_examples(choose_values(mended).data).train) == 30
+    assert len(read_examples(choose_rows(mended).data).train) == 30
 
 
 def test_twins_stay_on_one_side_unless_the_job_asks_for_positions(make_job, tmp_path):
     source = write_csv(tmp_path / "a.csv", make_tickets(range(30)) * 2)
 
-    trained, held_out = read_inputs(choose_values(make_job({"train": source, "eval": 0.2})))
+    trained, held_out = read_inputs(choose_rows(make_job({"train": source, "eval": 0.2})))
     assert held_out and trained.isdisjoint(held_out)
 
-    by_position = choose_values(make_job({"train": source, "eval": {"split": 0.2, "by_content": False}}))
+    by_position = choose_rows(make_job({"train": source, "eval": {"split": 0.2, "by_content": False}}))
     trained, held_out = read_inputs(by_position)
     assert trained & held_out and not by_position.data.eval.stratify
 
@@ -143,12 +144,12 @@ def test_twins_stay_on_one_side_unless_the_job_asks_for_positions(make_job, tmp_
 def test_a_split_keeps_conversations_together(make_job, tmp_path):
     source = write_csv(tmp_path / "a.csv", make_tickets(range(60), conversation_id=lambda number: f"c{number // 3}"))
 
-    job = choose_values(make_job({"train": source, "eval": 0.3}))
+    job = choose_rows(make_job({"train": source, "eval": 0.3}))
 
     splits = read_examples(job.data)
     trained, held_out = ({one.columns["conversation_id"] for one in part} for part in (splits.train, splits.eval))
     assert held_out and trained.isdisjoint(held_out)
-    assert choose_values(make_job({"train": source, "eval": {"split": 0.3, "by": None}})).data.eval.by is None
+    assert choose_rows(make_job({"train": source, "eval": {"split": 0.3, "by": None}})).data.eval.by is None
 
 
 def write_marked(folder):
@@ -186,7 +187,7 @@ def test_marked_rows_are_validated_on_and_the_run_resumes_with_them(make_job, tm
 
 
 def test_a_written_split_is_taken_from_the_rows_marked_for_training(make_job, tmp_path):
-    trained, held_out = read_inputs(choose_values(make_job({"train": write_marked(tmp_path), "eval": 0.2})))
+    trained, held_out = read_inputs(choose_rows(make_job({"train": write_marked(tmp_path), "eval": 0.2})))
 
     assert held_out and trained | held_out == list_tickets(range(30))
 
@@ -198,7 +199,9 @@ def test_a_written_split_is_taken_from_the_rows_marked_for_training(make_job, tm
 def test_only_a_filter_on_the_marks_lets_test_rows_be_trained(make_job, tmp_path, filter, numbers):
     mapping = {"prompt": "ticket", "completion": "team"}
 
-    job = choose_values(make_job([{"source": write_marked(tmp_path), "mapping": mapping, "filter": filter}]))
+    job = choose_rows(
+        make_job([{"source": write_marked(tmp_path), "mapping": mapping, "filter": filter}]), splits=False
+    )
 
     assert read_inputs(job)[0] == list_tickets(numbers or [number for number in range(30) if number % 3 < 2])
 
@@ -218,9 +221,9 @@ def test_a_run_that_went_by_position_and_trained_on_marked_rows_goes_on_so(make_
 def test_a_sweep_chooses_for_its_job(make_job, tmp_path):
     training = make_job({"train": write_csv(tmp_path / "a.csv", make_tickets(range(30))), "eval": 0.2})
 
-    sweep = choose_values(SweepJob(name="search", job=training, space={"adapter.r": [4, 8]}))
+    sweep = choose_rows(SweepJob(name="search", job=training, space={"adapter.r": [4, 8]}))
 
-    assert sweep.job.data == choose_values(training).data
+    assert sweep.job.data == choose_rows(training).data
     assert "job.data.train.0.mapping.input" in sweep.choices.keys
 
 
@@ -251,7 +254,7 @@ def test_later_jobs_read_and_split_as_the_last_version(make_job, tiny_model, tmp
     assert read_inputs(choose_scored_rows(evaluation)) == read_inputs(complete_job(first))
 
     grown = write_csv(tmp_path / "b.csv", make_tickets(range(60), floor=lambda number: f"floor {number % 4}"))
-    question = choose_values(make_job(grown, name="next", output="router")).data.question
+    question = choose_rows(make_job(grown, name="next", output="router")).data.question
     assert (question.instructions, len(question.labels)) == ("Where?", 4)
 
 
@@ -261,13 +264,13 @@ def test_a_validation_file_is_not_trained_on(make_job, tmp_path):
     marked = write_marked(tmp_path)
 
     for data in ({"train": str(tmp_path / "g" / "*.csv"), "eval": checked}, {"train": marked, "eval": marked}):
-        assert read_inputs(choose_values(make_job(data))) == [list_tickets(range(30)), list_tickets(range(30, 45))]
+        assert read_inputs(choose_rows(make_job(data))) == [list_tickets(range(30)), list_tickets(range(30, 45))]
 
 
 def test_a_folders_validation_rows_keep_the_written_filter(make_job, tmp_path):
     source = {"source": write_folder(tmp_path), "filter": {"team": ["billing", "hardware"]}}
 
-    job = choose_values(make_job([source | {"mapping": {"prompt": "ticket", "completion": "team"}}]))
+    job = choose_rows(make_job([source | {"mapping": {"prompt": "ticket", "completion": "team"}}]))
 
     assert read_inputs(job)[1] == list_tickets(number for number in range(30, 45) if number % 3 < 2)
 
@@ -276,7 +279,7 @@ def test_a_source_without_a_mapping_asks_the_question_of_the_other(make_job, tmp
     first, second = (write_csv(tmp_path / name, make_tickets(range(30))) for name in ("a.csv", "b.csv"))
     mapping = {"name": "decision", "input": "ticket", "label": "team"}
 
-    one, other = choose_values(make_job([{"source": first, "mapping": mapping}, second])).data.train
+    one, other = choose_rows(make_job([{"source": first, "mapping": mapping}, second])).data.train
 
     assert one.mapping == other.mapping and one.mapping.choices == tuple(THINGS)
 
@@ -286,7 +289,7 @@ def test_generated_rows_do_not_change_the_split_of_the_real_rows(make_job, tmp_p
     row = {"prompt": "Where is the lift?", "completion": "network", PROVENANCE: {"model_generated": True}}
     generated = str(write_jsonl(tmp_path / "new.jsonl", [row]))
 
-    alone, mixed = (choose_values(make_job({"train": train, "eval": 0.3})) for train in (real, [real, generated]))
+    alone, mixed = (choose_rows(make_job({"train": train, "eval": 0.3})) for train in (real, [real, generated]))
 
     assert read_inputs(alone)[1] == read_inputs(mixed)[1]
 
@@ -308,7 +311,7 @@ def test_the_next_version_keeps_the_names_of_its_labels(make_job, tiny_model, tm
     fields = {"model": str(tiny_model), "output": "router", "train": {"max_steps": 1}}
     run_here(make_job([{"source": source, "mapping": mapping}], **fields), tmp_path)
 
-    assert choose_values(make_job(source, name="next", **fields)).data.question.labels == tuple(THINGS)
+    assert choose_rows(make_job(source, name="next", **fields)).data.question.labels == tuple(THINGS)
 
 
 @pytest.mark.parametrize("filter", [{}, {"filter": None}])

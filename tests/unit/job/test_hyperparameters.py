@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
+from lmray.data.choose import choose_eval_split
 from lmray.data.question import Question
 from lmray.job import TrainArgs
 from lmray.job.hyperparameters import (
     LONG_STEPS,
     Hyperparameters,
     Workload,
-    choose_eval_split,
     choose_hyperparameters,
     choose_settings,
     compute_rate_limit,

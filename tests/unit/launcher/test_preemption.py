@@ -49,9 +49,9 @@ def replay(*events, retries=0):
 @pytest.mark.parametrize("kind", ["train", "evaluate", "generate", "synthesize", "sweep", "pipeline", "federate"])
 def test_the_field_reaches_the_queue_and_no_key(kind):
     job = load(f"configs/{kind}/demo.yaml")
-    preemptible = job.changed({"preemptible": True})
-    assert preemptible.request_resources().is_preemptible and not job.request_resources().is_preemptible
-    assert dump_for_run_key(preemptible) == dump_for_run_key(job)
+    lasting = job.changed({"preemptible": False})
+    assert job.request_resources().is_preemptible and not lasting.request_resources().is_preemptible
+    assert dump_for_run_key(lasting) == dump_for_run_key(job)
 
 
 def test_an_endpoint_refuses_the_field():
@@ -64,7 +64,7 @@ def test_an_endpoint_refuses_the_field():
     [("train", "preemptible"), ("sweep", "job.preemptible"), ("pipeline", "steps.train.job.preemptible")],
 )
 def test_a_setting_without_effect_is_named_only_on_a_cluster(capfd, monkeypatch, kind, key):
-    job = load(f"configs/{kind}/demo.yaml", f"{key}=true")
+    job = load(f"configs/{kind}/demo.yaml", f"{key}={kind == 'train'}")
     monkeypatch.setattr("lmray.api.runner.run.joins_existing_cluster", lambda: False)
     _note_unused_preemptible(job)
     assert not capfd.readouterr().err
@@ -72,7 +72,10 @@ def test_a_setting_without_effect_is_named_only_on_a_cluster(capfd, monkeypatch,
     monkeypatch.setattr("lmray.api.runner.run.joins_existing_cluster", lambda: True)
     _note_unused_preemptible(job)
     assert "preemptible` has no effect" in capfd.readouterr().err
-    assert job.request_resources().is_preemptible == (kind == "train")
+    assert job.request_resources().is_preemptible
+
+    _note_unused_preemptible(load(f"configs/{kind}/demo.yaml"))
+    assert not capfd.readouterr().err
 
 
 DISK = {"name": "deepspeed", "stage": 3, "offload_param": "nvme", "nvme_path": "/disk"}

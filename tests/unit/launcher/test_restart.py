@@ -19,6 +19,12 @@ from tests.unit.launcher.removal.test_references import add_model_run, register
 from tests.unit.launcher.test_job_files import make_job
 
 
+@pytest.fixture(autouse=True)
+def _choose_nothing(monkeypatch):
+    """The jobs' model and data do not exist."""
+    monkeypatch.setattr("lmray.train.choices.choose_values", lambda job: job)
+
+
 @pytest.mark.parametrize(
     ("has_archived", "fails", "runs", "is_recorded"),
     [(False, False, ["n.1"], True), (True, False, ["n"], False), (False, True, ["n"], False)],

@@ -38,6 +38,7 @@ def test_svg_has_a_box_per_step_and_an_edge_per_direct_dependency(make):
 
 def test_capacity_counts_cpus_and_gpus(make):
     def sized(**resources):
+        resources.setdefault("gpus_per_worker", 0)
         return make({"train": {"job": {**TRAIN, "resources": resources}}}).steps["train"].job
 
     small, whole, gpu = sized(cpus_per_worker=1), sized(), sized(cpus_per_worker=1, gpus_per_worker=1)

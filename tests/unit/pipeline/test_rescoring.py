@@ -8,6 +8,7 @@ import pytest
 from lmray.context import LocalContext, Result
 from lmray.evaluate import score_digests
 from lmray.job import TrainJob
+from lmray.job.stored import write_stored_job
 from lmray.pipeline.gates import evaluate_gates
 from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
@@ -135,6 +136,8 @@ def check_gate(tmp_path):
         made = register("candidate", candidate)
         model = {"source": "x", "quantization": ORIGINS[candidate].get("quantization")}
         job = TrainJob.model_validate(TRAIN | {"name": "step", "model": model, "storage": artifacts.store.location})
+        run_folder(job).mkdir(parents=True)
+        write_stored_job(run_folder(job), job)
         gates = [f"{name} <= production.{name}"]
         (verdict,) = evaluate_gates(gates, made.metrics, job, "colours", digests=digests, version=made.ref, run=run)
         return verdict.value, verdict.bound, ran

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from lmray.config import dump
+from lmray.config.tree import get_value
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.launcher.supervised import SupervisedProcess
@@ -121,7 +122,9 @@ def test_a_resolved_job_equals_the_one_with_the_number(name, prefix):
     assert job.has_auto_gpus and job.changed({}).has_auto_gpus
     for cluster, count in ((CPUS, 0), (make_cluster(32), 1)):
         written = load(ROOT / "configs" / name, f"{prefix}resources.gpus_per_worker={count}")
-        assert dump(job.resolve_gpus(cluster)) == dump(written) and not written.has_auto_gpus
+        resolved = job.resolve_gpus(cluster)
+        assert dump(resolved) == dump(written.resolve_gpus(cluster)) and not resolved.has_auto_gpus
+        assert get_value(dump(resolved), f"{prefix}resources.gpus_per_worker".split(".")) == count
 
 
 @pytest.mark.parametrize("value", ["all", "-1", ".inf", "[1]", "null"])
@@ -154,8 +157,9 @@ def test_a_job_whose_gpu_nodes_are_away_does_not_go_on_without_them(monkeypatch,
 @pytest.mark.parametrize("kind", ["train", "sweep", "pipeline", "serve", "evaluate", "generate", "federate"])
 def test_a_job_on_cpus_is_told_the_setting_that_takes_a_gpu(kind, caplog):
     path = ROOT / "configs" / kind / "demo.yaml"
-    warn_of_unused_gpus(load(path), 0, place="the cluster")
-    warn_of_unused_gpus(load(path), 8, place="the cluster")
+    on_cpus = load(path).resolve_gpus(CPUS)
+    warn_of_unused_gpus(on_cpus, 0, place="the cluster")
+    warn_of_unused_gpus(on_cpus, 8, place="the cluster")
     (warning,) = caplog.messages
 
     warn_of_unused_gpus(load(path, *warning.split("`")[-2].split()), 8, place="the cluster")

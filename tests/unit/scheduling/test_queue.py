@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -173,7 +174,8 @@ def test_metadata_without_a_valid_request(metadata):
     ],
 )
 def test_request_of_each_job_kind(name, changes, expected):
-    assert load(f"configs/{name}/demo.yaml").changed(changes).request_resources() == expected
+    job = load(f"configs/{name}/demo.yaml").changed(changes).resolve_gpus(Cluster((NodeSpec(8),)))
+    assert job.request_resources() == replace(expected, is_preemptible=name != "serve")
 
 
 def test_pipeline_requests_its_largest_step():
@@ -182,8 +184,9 @@ def test_pipeline_requests_its_largest_step():
         train.changed({"resources": resources}) for resources in ({"cpus_per_worker": 4}, {"gpus_per_worker": 1}, {})
     ]
     steps = {str(index): SimpleNamespace(job=job) for index, job in enumerate([*jobs, None])}
-    assert PipelineJob.model_construct(steps=steps).request_resources() == request_of(None, 1)
-    assert PipelineJob.model_construct(steps={"promote": steps["3"]}).request_resources() == ResourceRequest()
+    assert PipelineJob.model_construct(steps=steps, preemptible=False).request_resources() == request_of(None, 1)
+    promotion = PipelineJob.model_construct(steps={"promote": steps["3"]}, preemptible=False)
+    assert promotion.request_resources() == ResourceRequest()
 
 
 def test_imports_only_the_standard_library():
@@ -229,7 +232,8 @@ def test_running_node_matches_a_type_that_declares_less():
 def test_endpoint_with_several_models_requests_the_largest_replicas_that_always_run():
     def request(*sections: dict) -> tuple:
         models = [{"name": f"m{index}", "model": {"source": "x"}, **own} for index, own in enumerate(sections)]
-        found = ServeJob.model_validate({"name": "endpoint", "engine": "native", "models": models}).request_resources()
+        tree = {"name": "endpoint", "engine": "native", "resources": {"gpus_per_worker": 0}, "models": models}
+        found = ServeJob.model_validate(tree).request_resources()
         return found.workers, found.gpus, found.parts
 
     gpu, idle = {"resources": {"gpus_per_worker": 1}}, {"autoscaling": {"min_replicas": 0}}

@@ -38,7 +38,7 @@ def make_job(folder, **sections) -> ServeJob:
         ({"gpus_per_worker": 1}, ["A100", "L40S"], [("A100", 39)]),
         ({"gpus_per_worker": 1, "label_selector": {"pool": "H200"}}, ["L4", "H200"], [("H200", 139)]),
         ({"gpus_per_worker": 1}, ["H100", None], [("", 14), ("", 15)]),
-        ({}, ["H100"], []),
+        ({"gpus_per_worker": 0}, ["H100"], []),
     ],
 )
 def test_plan_is_for_the_smallest_gpu_that_a_replica_may_get(resources, types, expected):

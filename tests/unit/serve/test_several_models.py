@@ -115,6 +115,7 @@ def test_check_reports_each_model_and_their_sum(job):
 
 def test_total_warns_if_the_models_do_not_fit_together():
     job = decode_models(A, B, A | {"name": "c", "resources": {"gpus_per_worker": 2}})
+    job = job.changed({"resources.gpus_per_worker": 0})
     check = {"workers": 2, "memory_bytes": {"total": 30}, "machines": [{"name": "m", "memory_bytes": 100, "gpus": 3}]}
     value, lines = describe_total(job, dict.fromkeys("abc", check))
     assert value["total"] == {"memory_bytes": 120, "gpus": 4}

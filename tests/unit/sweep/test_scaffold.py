@@ -40,6 +40,7 @@ def scaffold(tiny_model, tiny_data, tmp_path):
 )
 def test_the_sweep_takes_over_the_jobs_terms_in_the_queue(tiny_model, tiny_data, tmp_path, lines, expected):
     tree = dump_written(tiny_job(tiny_model, tiny_data, tmp_path / "store", data__eval=None))
+    del tree["preemptible"]
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(tree) + lines)
     job = load(tmp_path / "job.yaml")
     text = scaffold_sweep(job, "job.yaml", name=None, prune=False, budget=None, time=lambda _: 1200).text

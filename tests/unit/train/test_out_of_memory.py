@@ -290,7 +290,7 @@ def test_suggested_micro_batch_divides_the_rows_per_step(job):
 
 
 def test_unknown_on_oom_value_is_rejected(job):
-    assert Resources().on_oom == "fail"
+    assert Resources().on_oom == "halve"
     with pytest.raises(ConfigError, match=r"resources\.on_oom.*`?retry") as caught:
         job(resources={"on_oom": "retry"})
     assert "halve" in str(caught.value)

@@ -7,12 +7,13 @@ import pytest
 import yaml
 
 from lmray.config import is_name
+from lmray.data.choose import choose_eval_split
 from lmray.job import load
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.train.planning.plan import make_plan
-from lmray.train.scaffold import choose_eval_split, choose_max_length, choose_schedule, derive_name, scaffold_train_job
+from lmray.train.scaffold import choose_max_length, choose_schedule, derive_name, scaffold_train_job
 
 
 @pytest.mark.parametrize(
@@ -119,7 +120,7 @@ def test_overrides_reach_the_rule(tmp_path, tiny_model, overrides, expected):
     job = load(path)
     plan = make_plan(job)
 
-    saves_by_time = job.train.save_steps > max(50, plan.steps) and job.train.save_interval_s is not None
+    saves_by_time = job.save_steps is None or job.save_steps > max(50, plan.steps)
     assert (job.train.learning_rate, plan.rows_per_step, saves_by_time) == expected
     assert plan.data.dropped == 0, "`max_length` covers the longer side of a pair"
     assert "learning_rate" not in str(plan.warnings)

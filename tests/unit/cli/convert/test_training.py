@@ -101,7 +101,7 @@ def test_a_converted_job_trains_on_the_first_rows_with_its_warmup(convert, tiny_
         "max_samples: 3\nper_device_train_batch_size: 1\nnum_train_epochs: 1\nwarmup_steps: 4\nlearning_rate: 0.004"
     )
     job, _ = convert(config + settings)
-    run_here(job, tmp_path)
+    run_here(job.changed({"data.eval": None}), tmp_path)
     assert curve(job, "train.learning_rate") == pytest.approx([0.001, 0.002, 0.003])
 
 

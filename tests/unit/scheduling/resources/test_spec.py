@@ -111,7 +111,7 @@ def test_idle_gpus_are_reported():
 @pytest.mark.parametrize(
     ("asked", "found"),
     [
-        ({"accelerator_type": "H100"}, "gpus_per_worker: 1"),
+        ({"accelerator_type": "H100", "gpus_per_worker": 0}, "gpus_per_worker: 1"),
         ({"label_selector": {"my zone": "a"}}, "`my zone` is not a label key"),
         ({"label_selector": {"zone": "a or b"}}, r"`a or b` is not a condition on label `zone`(?s:.*)in\(a,b\)"),
     ],

@@ -117,7 +117,7 @@ def test_a_70b_model_decodes_no_faster_than_its_weights_are_read(tiny_model):
 
 def test_an_evaluation_job_times_each_target_and_warns(job, monkeypatch):
     monkeypatch.setattr("lmray.api.runner.checks.find_machines", lambda **_: (MACHINE,))
-    tree = {key: dump(job())[key] for key in ("name", "storage", "model", "data", "evaluate")}
+    tree = {key: dump(job())[key] for key in ("name", "storage", "model", "data", "evaluate", "resources")}
 
     def check(*shots: int):
         targets = [{"label": f"shots-{count}", "num_fewshot": count} for count in shots]

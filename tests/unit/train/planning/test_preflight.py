@@ -94,10 +94,10 @@ def test_worker_share_of_a_machine():
 )
 def test_unavailable_resources_are_rejected(wanted, message):
     with pytest.raises(CapacityError, match=message):
-        check_resources(Resources.model_validate(wanted), (BIG, SMALL))
+        check_resources(Resources.model_validate({"gpus_per_worker": 0} | wanted), (BIG, SMALL))
     with pytest.raises(CapacityError, match="no GPU"):
         check_resources(Resources(gpus_per_worker=1), (SMALL,))
-    check_resources(Resources.model_validate({"cpus_per_worker": 4, "workers": 3}), (BIG, SMALL))
+    check_resources(Resources(cpus_per_worker=4, gpus_per_worker=0, workers=3), (BIG, SMALL))
 
 
 def test_several_problems_are_combined_and_a_single_one_is_unchanged():

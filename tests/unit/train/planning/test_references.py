@@ -7,13 +7,13 @@ import pytest
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import SweepJob
-from lmray.job.inputs import resume_job
 from lmray.store.storage.files import write_json
 from lmray.sweep.comparability import check_comparable
 from lmray.sweep.inputs import check_same_references
 from lmray.sweep.jobs import check_sweep
 from lmray.sweep.record import Trial
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
+from lmray.train.choices import resume_job
 from lmray.train.final_evaluation import get_held_out
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
