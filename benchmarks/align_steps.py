@@ -53,8 +53,9 @@ def make_job(part: str, folder: Path, *, model: str, steps: int) -> dict[str, An
     elif part != "dpo":
         source = {"source": str(write_jsonl(folder / "rows.jsonl", list(make_conversations(part, size * steps))))}
     job = {"kind": "train", "name": "bench", "storage": str(folder / "store"), "model": {"source": model}}
-    job |= {"data": {"train": [source], "max_length": 512}, "method": method, "sharding": "single"}
+    job |= {"data": {"train": [source], "eval": None, "max_length": 512}, "method": method, "sharding": "single"}
     train = {"per_device_train_batch_size": size, "max_steps": steps, "save_steps": steps, "learning_rate": 1e-5}
+    train["global_batch_size"] = size
     return job | {"adapter": {"name": "lora", "r": 8, "lora_alpha": 16}, "train": train}
 
 

@@ -42,6 +42,7 @@ from lmray.serve.replica.live import LiveEngine
 from lmray.serve.replica.start import start_engine
 from lmray.teams.app import build_endpoint_app
 from lmray.testing.jobs import write_jsonl
+from lmray.train.choices import choose_values
 from lmray.train.scaffold import scaffold_train_job
 
 THREADS = torch.get_num_threads()
@@ -78,9 +79,10 @@ def train(arm: str, work: Path) -> None:
     scaffold = scaffold_train_job(sources, model=DEFAULT_MODEL, name=arm, generate=arm == "generate")
     path.write_text(scaffold.text, encoding="utf-8")
 
-    fields = dump(load(path))
+    fields = dump(choose_values(load(path)))
     fields |= {"name": arm, "output": {"artifact": arm}, "storage": str(work / "store"), "evaluate": {}}
     fields["train"] = {"learning_rate": LEARNING_RATE, "per_device_train_batch_size": BATCH_SIZE, "save_steps": 1000}
+    fields["train"] |= {"global_batch_size": BATCH_SIZE, "num_train_epochs": 1, "eval_steps": None}
     fields["model"]["dtype"] = "float32"
     fields["resources"]["cpus_per_worker"] = THREADS
     fields["data"] |= {"eval": None, "packing": False}  # packed, a step would not have the same rows in both arms

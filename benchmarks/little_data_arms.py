@@ -103,8 +103,8 @@ class Jobs:
         """LoRA on the student. `sections` update those of the job; `adapter` and `method` replace theirs."""
         tree: Tree = {
             "model": {"source": STUDENT},
-            "data": {"train": [self.locate(source) for source in sources], "max_length": 256},
-            "train": {"max_steps": steps, "learning_rate": 5e-4, "seed": self.seed},
+            "data": {"train": [self.locate(source) for source in sources], "eval": None, "max_length": 256},
+            "train": {"global_batch_size": 8, "max_steps": steps, "learning_rate": 5e-4, "seed": self.seed},
         }
         tree = sections | {key: section | sections.get(key, {}) for key, section in tree.items()}
         defaults = {"method": {"name": "sft"}, "adapter": {"name": "lora", "r": 16, "lora_alpha": 32}}

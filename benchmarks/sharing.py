@@ -31,6 +31,7 @@ from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 from lmray.sweep.scaffold import scaffold_sweep
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
+from lmray.train.choices import choose_values
 from lmray.train.scaffold import scaffold_train_job
 
 REPLICA_START_S = 150
@@ -81,7 +82,7 @@ def read_generated_arm() -> Arm:
         rows = write_jsonl(folder / "rows.jsonl", tiny_rows())
         model = tiny_model_folder(folder / "model")
         (folder / "job.yaml").write_text(scaffold_train_job([str(rows)], model=str(model), name="job").text)
-        job = load(folder / "job.yaml")
+        job = choose_values(load(folder / "job.yaml"))
         assert isinstance(job, TrainJob)
 
         scaffold = scaffold_sweep(job, "job.yaml", name=None, prune=False, budget=None, time=lambda job: 1200.0)

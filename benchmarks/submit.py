@@ -114,8 +114,8 @@ def write_job(root: Path) -> None:
     job = {
         "kind": "train",
         "model": {"source": str(tiny_model_folder(root / "tiny")), "dtype": "float32"},
-        "data": {"train": [{"source": str(write_jsonl(root / "rows.jsonl", tiny_rows()))}], "max_length": 256},
-        "train": {"per_device_train_batch_size": 4, "learning_rate": 0.01, "max_steps": 4},
+        "data": {"train": [{"source": str(write_jsonl(root / "rows.jsonl", tiny_rows()))}], "eval": None},
+        "train": {"global_batch_size": 4, "learning_rate": 0.01, "max_steps": 4},
     }
     (root / "job.yaml").write_text(json.dumps(job), encoding="utf-8")
 

@@ -35,7 +35,7 @@ DATA = {
 
 
 def make_job(task: str) -> dict[str, Any]:
-    """A short job with the rank and alpha that `lmray new train` writes, and a rate of 5e-4."""
+    """A short job with the rank and alpha of the defaults, and a rate of 5e-4."""
     file, mapping, validation = DATA[task]
     source = {"source": str(Path(os.environ["LMRAY_BENCH_DATA"], file).resolve()), "mapping": mapping}
     return {
@@ -46,7 +46,8 @@ def make_job(task: str) -> dict[str, Any]:
         "method": "sft",
         "adapter": {"name": "lora", "r": 16, "lora_alpha": 32},
         "sharding": "single",
-        "train": {"per_device_train_batch_size": 2, "learning_rate": 5e-4, "max_steps": STEPS, "eval_steps": RUNG},
+        "evaluate": {"tasks": []},
+        "train": {"global_batch_size": 2, "learning_rate": 5e-4, "max_steps": STEPS, "eval_steps": RUNG},
         "resources": {"cpus_per_worker": 1},
     }
 

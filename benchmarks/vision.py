@@ -63,7 +63,8 @@ def measure_lmray(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
     job = {"kind": "train", "name": "bench", "storage": str(folder), "method": "sft", "train": train}
     job["sharding"] = "single"
     job |= {"model": {"source": settings["model"], "dtype": "float32"}, "adapter": {"name": "lora", "r": 8}}
-    job["data"] = {"train": [{"source": settings["data"]}]}
+    job["train"]["global_batch_size"] = settings["batch_size"]
+    job["data"] = {"train": [{"source": settings["data"]}], "eval": None}
     (folder / "job.yaml").write_text(json.dumps(job), encoding="utf-8")  # JSON is YAML
     run(["-m", "lmray", "run", str(folder / "job.yaml"), "adapter.lora_alpha=16"], LMRAY_CACHE=str(folder / "cache"))
     events = [event for event in read_events(folder / "runs" / "bench" / "events.jsonl") if "train.loss" in event]

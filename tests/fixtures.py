@@ -29,7 +29,7 @@ from lmray.store.metrics import plots
 from lmray.store.storage.files import write_json
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train import interrupts, scaffold
+from lmray.train import interrupts
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
 from tests.support.base_model import base_model_folder
 from tests.support.forks import fork_server, forks, module_forks  # noqa: F401  fixtures
@@ -71,8 +71,7 @@ def _skip_slow_side_work(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         disable_plots(patch.setattr)
         patch.setattr(os, "fsync", lambda descriptor: None)
-        for module in (precision, scaffold):
-            patch.setattr(module, "measure_flops", partial(measure_flops, seconds=0.01, size=256))
+        patch.setattr(precision, "measure_flops", partial(measure_flops, seconds=0.01, size=256))
         patch.setattr(interrupts, "FIRST_POLL_S", NEVER_S)
         patch.setenv("LMRAY_REHEARSAL", "0")  # some tests plan for large models, or stop a run of endless steps
         for name, value in NO_CLOUD.items():  # no test asks a cloud, nor one's machines for credentials

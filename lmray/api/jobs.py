@@ -17,7 +17,7 @@ from lmray.api.location import Location, log_line, make_absolute
 from lmray.api.results import JobResult, Plan
 from lmray.api.runner.hints import is_override, reword_errors, to_python
 from lmray.api.runner.scaffold import scaffold_training
-from lmray.config import Document
+from lmray.config import Document, dump_written
 from lmray.config.installation import require_full_install
 from lmray.config.paths import decoding_file_in, list_paths, resolve_beside_job
 from lmray.config.reader import extend_document, parse_value
@@ -60,7 +60,8 @@ def new_job(
     eval: Rows | StrPath | Sequence[StrPath] | None = None,
     overrides: Sequence[str] = (),
 ) -> TrainJob:
-    """Makes a training job for `data`, as `lmray new train` does, and logs what it finds in the data.
+    """Makes a training job for `data`, as `lmray new train` does, and logs what it finds in the data. On this machine,
+    the job also gets the values that its plan chooses.
 
     Args:
         data: Rows in memory, or one or several paths, URLs or `hf:OWNER/NAME`. Of a `DatasetDict`, the split `train` is
@@ -134,9 +135,23 @@ def new_job(
             eval=held_out,
             overrides=overrides,
         )
-    for line in scaffold.findings:
-        log_line(reword(line))
-    return _decode_generated(scaffold.text)
+        for line in scaffold.findings:
+            log_line(reword(line))
+        return _with_chosen_values(_decode_generated(scaffold.text))
+
+
+def _with_chosen_values(job: TrainJob) -> TrainJob:
+    """`job` with the values of its plan, so that a program can read them and change them."""
+    from lmray.train.choices import choose_values
+
+    chosen = choose_values(job)
+    for line in chosen.choices.lines:
+        log_line(line)
+
+    tree = dump_written(chosen)
+    if chosen.data.over_long == "error" and "data.over_long" in chosen.choices.keys:
+        del tree["data"]["over_long"]  # a `max_length` that the program sets later is to drop rows
+    return decode_job(Document("the generated job", tree))
 
 
 def check(

@@ -27,7 +27,8 @@ from lmray.data.guess import (
     inspect_source,
     take_sample,
 )
-from lmray.data.guess_decisions import apply_split_labels
+from lmray.data.guess_decisions import apply_labels, apply_split_labels
+from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.retrieval import Retrieval
@@ -204,7 +205,9 @@ class _DataChooser:
         if real and self._is_open("by"):
             read = [column for one in train for column in find_roles(one.mapping, one.rows)]
             self._group_by(*find_group([train[index].source for index in real], read))
-        if self._is_open("stratify") and (is_labeled or self.data.question is not None):
+        if not self._is_open("stratify"):
+            return
+        if is_labeled or self.data.question is not None or _answers_are_labels([train[index] for index in real]):
             self._change_split("stratify", True, "each label gets its share of the validation rows")
 
     def _add_labels(
@@ -405,6 +408,15 @@ def _selects_split(source: DataSource) -> bool:
     if source.filter:
         return any(is_named_split(Column(name, ())) for name in source.filter)
     return "filter" in source.model_fields_set
+
+
+def _answers_are_labels(sources: Sequence[GuessedSource]) -> bool:
+    """Whether the tables `sources`, whose answers are trained as text, have a few labels in that column."""
+    mappings = [source.mapping for source in sources]
+    if not (sources and all(isinstance(mapping, Columns) for mapping in mappings)):
+        return False
+    plain = [source.with_mapping(source.mapping.model_copy(update={"rename": None})) for source in sources]
+    return bool(apply_labels(plain, decides=False)[1].choices)
 
 
 def _lacks_labels(source: GuessedSource) -> bool:

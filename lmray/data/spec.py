@@ -100,7 +100,7 @@ class EvalData(ShortSection):
     """Splits by position, in groups: rows with the same prompt stay in the same set."""
     stratify: bool = False
     """Holds out the fraction `split` of each label's rows, but at least one, and never all. The labels are the
-    completions. Default: true for decisions, and for a table whose guessed answers are labels."""
+    completions. Default: true for decisions, and for a table whose answers are labels."""
     sources: Sources = ()
     """Separate validation data, instead of a `split`. A source without a `mapping` inherits that of the training data,
     unless its rows are in another format."""

@@ -58,8 +58,8 @@ class WeightAveraging(Config):
 class TrainArgs(Config):
     global_batch_size: Annotated[Annotated[int, Field(ge=1)] | None, CHOSEN] = None
     """Sequences per optimizer step, on all workers together. It keeps the steps and the loss curve at any number of
-    workers, which share out each step and accumulate gradients as needed. Null, or with a written
-    `gradient_accumulation_steps`: the product of that, `per_device_train_batch_size` and the number of workers."""
+    workers, which share out each step and accumulate gradients as needed. Null: the product of
+    `per_device_train_batch_size`, `gradient_accumulation_steps` and the number of workers."""
     per_device_train_batch_size: Annotated[int, Field(ge=1), CHOSEN] = 8
     """Micro-batch size: sequences per forward pass on one worker. With `global_batch_size`, it is an upper limit,
     which the plan halves until it fits if `resources.on_oom` is `halve`."""

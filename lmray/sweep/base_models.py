@@ -33,7 +33,7 @@ from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.references import list_unscorable_tasks
 from lmray.train.planning.schedule import describe_workload, recommend_rate
 from lmray.train.planning.shape import make_config_options
-from lmray.train.scaffold import SAMPLE_SIZE, choose_limits, choose_model_section, measure_max_length
+from lmray.train.sample_settings import SAMPLE_SIZE, choose_limits, choose_model_section, measure_max_length
 
 ModelSection = dict[str, object]
 """Changes to a job's `model` section, with the `source` first."""

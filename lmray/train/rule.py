@@ -69,6 +69,7 @@ SHORT_TOKENS = 32
 """The length up to which a completion counts as short."""
 MAX_GENERATING_PARAMETERS = 35_000_000_000
 """A larger model does not generate on one GPU of 80 GB."""
+TUNED_FIELDS = ("train.learning_rate", "train.num_train_epochs", "train.max_steps")
 BATCH_FIELDS = ("train.global_batch_size", "train.gradient_accumulation_steps", "train.per_device_train_batch_size")
 
 
@@ -394,10 +395,13 @@ class _Rule:
         return measure_workload(self.job, self._prepare(), self._num_parameters)
 
     def choose_batch(self) -> None:
-        """A job that accumulates gradients has the batch that `transformers` would give it."""
         job = self.job
         micro_batch_key = "train.per_device_train_batch_size"
-        if self._is_users("train.gradient_accumulation_steps") or micro_batch_key in self.varied:
+
+        # A micro-batch alone limits the memory. With an accumulation, a rate or a length, it means what it does in
+        # `transformers`, since those were tuned for that batch.
+        is_tuned = self._is_users(micro_batch_key) and any(map(self._is_users, TUNED_FIELDS))
+        if is_tuned or micro_batch_key in self.varied or self._is_users("train.gradient_accumulation_steps"):
             return
 
         if self._is_open("train.global_batch_size"):

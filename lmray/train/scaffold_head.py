@@ -6,7 +6,6 @@ The job reads and splits the rows as a language model's job does, so that the sc
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from typing import Any
 
 from lmray.config.writer import Scaffold
@@ -15,24 +14,13 @@ from lmray.data.guess_language import is_english
 from lmray.data.tokenization.decisions import get_input
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.completions import sample_evenly
-from lmray.job.hyperparameters import RANK
+from lmray.evaluate.task_choice import SAMPLE_SIZE
 from lmray.models.default_models import MULTILINGUAL_EMBEDDER, SMALL_EMBEDDER
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.pooling.spec import require_pooling_task
-from lmray.models.shape import read_shape
-from lmray.scheduling.resources.hardware import Machine
-from lmray.train.scaffold import GENERATE_NOTE, SAMPLE_SIZE, DataDraft, read_draft, scaffold_draft
-from lmray.train.scaffold_embed import MAX_FULL_BYTES
+from lmray.train.scaffold import GENERATE_NOTE, DataDraft, read_draft, render_train_job
 
-TRAIN = """\
-  over_long: truncate  # an input beyond the embedder's length is cut, in training as at an endpoint
-method: embed  # draws the texts of a label together; then a linear head is fitted on their embeddings
-adapter: $adapter
-train:
-  global_batch_size: $batch_size  # rows in a step, with any number of workers; other labels are a row's negatives
-  per_device_train_batch_size: $rows  # at most; on out-of-memory (OOM), halve this
-"""
 MAX_UNKNOWN_SHARE = 0.1
 """The share of unknown tokens from which a job is warned of. Japanese has about twice as many for an English model."""
 
@@ -42,7 +30,6 @@ def scaffold_head_job(
     *,
     model: str,
     name: str,
-    machines: Sequence[Machine] = (),
     eval: Sequence[str] = (),
     overrides: Sequence[str] = (),
     **options: Any,
@@ -62,19 +49,10 @@ def scaffold_head_job(
     draft = read_draft(sources, decides=True, takes_images=False, eval=eval, overrides=overrides, **options)
     _check_labels(draft, model)
 
-    is_large = read_shape(found.folder, dtype="float32", pooling="embed").weights_bytes > MAX_FULL_BYTES
-    values = {
-        "train_template": TRAIN,
-        "model": {"source": model},
-        "adapter": {"name": "lora", "r": RANK, "lora_alpha": 32, "target_modules": "all-linear"}
-        if is_large
-        else "full",
-        "evaluate": {"tasks": ["decision"]},
-    }
     notes = [note for note in draft.notes if note != GENERATE_NOTE]
     notes += _warn_of_language(found, _sample_inputs(draft.examples.train))
-    draft = replace(draft, values=draft.values | values, notes=tuple(notes))
-    return scaffold_draft(draft, name=name, machines=machines)
+    tree = {"name": name, "model": model, "data": draft.format_data()}
+    return Scaffold(render_train_job(tree, overrides), tuple(notes))
 
 
 def _check_labels(draft: DataDraft, model: str) -> None:

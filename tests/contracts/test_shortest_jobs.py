@@ -123,6 +123,10 @@ def test_written_values_win_and_the_others_follow_them(make_job):
     job = choose_values(make_job(rows, data={"eval": None}, train={"per_device_train_batch_size": 32}))
     assert (job.data.eval, job.evaluate.tasks, job.global_batch_size, job.micro_batch_size) == (None, (), 32, 32)
 
+    for others, batch_size in (({}, 8), ({"learning_rate": 1e-3}, 2)):
+        job = choose_values(make_job(rows, train={"per_device_train_batch_size": 2, **others}))
+        assert (job.global_batch_size, job.micro_batch_size) == (batch_size, 2)
+
     accumulating = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 3}
     assert choose_values(make_job(rows, train=accumulating)).global_batch_size == 6
 

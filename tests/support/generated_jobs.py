@@ -1,4 +1,4 @@
-"""What `lmray new train` writes on a laptop for described data and models, and the nodes of the shipped overlays.
+"""What the plan chooses for described data and models, and the nodes of the shipped overlays.
 
 A few real rows stand for the whole data, as the sample does that `lmray check` reads of a large dataset. A model has
 its published dimensions, a byte tokenizer and no weights.
@@ -14,7 +14,6 @@ import torch
 from safetensors.torch import save_file
 from transformers import LlamaConfig
 
-import lmray
 from lmray.config import dump
 from lmray.job import TrainJob
 from lmray.models.shape import ModelShape
@@ -22,7 +21,8 @@ from lmray.scheduling.resources.hardware import Machine
 from lmray.scheduling.resources.peak_flops import estimate_gpu_flops
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train import scaffold
+from lmray.train import rule
+from lmray.train.choices import choose_values
 from lmray.train.planning import shape
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from tests.dry_run.gpus import GPUS
@@ -119,13 +119,10 @@ class Generator:
             return described[-1]
 
         with self._patch.context() as patch:
-            patch.setattr(scaffold, "prepare_training", prepare)
-            patch.setattr(scaffold, "MIN_PACKED_EXAMPLES", scaffold.MIN_PACKED_EXAMPLES * NUM_SAMPLED / num_rows)
-            source = self._write_model(model)
-            file = scaffold.scaffold_train_job([train], eval=[validation], model=source, name="own", machines=[LAPTOP])
-        path = self._folder / "job.yaml"
-        path.write_text(file.text)
-        return lmray.load(path), described[-1]
+            patch.setattr(rule, "prepare_training", prepare)
+            data = {"train": train, "eval": validation}
+            job = choose_values(TrainJob(name="own", model=self._write_model(model), data=data))
+        return job, prepare(job)
 
     def _write_rows(self, split: str, length: str) -> str:
         low, high = LENGTHS[length]

@@ -25,7 +25,6 @@ from lmray.api.runner.model_choice import (
 from lmray.errors import ArtifactError, ConfigError, RemoteError
 from lmray.models.default_models import (
     MULTILINGUAL_EMBEDDER,
-    NO_THINKING,
     PIPELINE_MODELS,
     SMALL_EMBEDDER,
     SMALL_MODEL,
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
     from lmray.config.writer import Scaffold
     from lmray.models.saved import ModelTask
     from lmray.pipeline.scaffold import PipelineInputs
-    from lmray.scheduling.resources.hardware import Machine
 
 DEFAULT_MODEL = SMALL_MODEL.source
 DEFAULT_VISION_MODEL = SMALL_VISION_MODEL.source
@@ -79,7 +77,7 @@ def scaffold_training(
 
     Args:
         reading: The sources' `sheet`, `header_row` and `encoding`.
-        on_cluster: Plan for the nodes of the cluster that this process runs on.
+        on_cluster: Choose the model for the GPUs of the cluster that this process runs on.
         overrides: Changes to the training job, like `data.bad_rows=skip`.
         has_terminal: Stop if the model that suits the GPUs cannot be reached, instead of taking the small model.
         has_shell: Suggest whole commands, since the user's shell finds the data under the same names.
@@ -177,10 +175,10 @@ def _scaffold_pipeline(
     if model is not None and not embed and _is_pooling_model(model):
         _refuse_writing(model, "--unlabeled" if inputs.unlabeled else "--documents without `--embed`")
 
-    # A pipeline is not planned, so a cluster is only probed if a choice depends on its GPUs.
+    # A cluster is only probed if a choice depends on its GPUs.
     @cache
     def find_gpu() -> SmallestGpu | None:
-        return _survey(on_cluster, inputs.overrides)[1]
+        return _find_gpu(on_cluster, inputs.overrides)
 
     @cache
     def choose_generator(*, is_full: bool) -> ModelChoice:
@@ -203,7 +201,7 @@ def _scaffold_pipeline(
         findings += [_name_teacher(line) for line in warnings if line not in choice.findings]
         findings.append(f"teacher    {describe_model(teacher)}; `--teacher OWNER/NAME` names another")
 
-    inputs = replace(inputs, overrides=choice.list_overrides(inputs.overrides))
+    inputs = replace(inputs, overrides=_list_overrides(choice, inputs.overrides))
     write = scaffold_embed_pipeline if embed else scaffold_pipeline
     scaffold = write(inputs, model=choice.source, teacher=teacher, name=name)
     return replace(scaffold, findings=(*findings, *scaffold.findings))
@@ -225,14 +223,13 @@ def _scaffold_job(
     command: Sequence[str] | None,
 ) -> Scaffold:
     """`command` is the result of `_list_arguments`, if the user has a shell."""
-    from lmray.data.chat.reasoning_turns import DisabledReasoningError
     from lmray.data.guess import has_images
     from lmray.train.scaffold import scaffold_train_job
     from lmray.train.scaffold_embed import scaffold_embed_job
     from lmray.train.scaffold_head import scaffold_head_job
 
     takes_images = not embed and any(has_images(source, **inputs.options) for source in inputs.labeled)
-    machines, gpu = _survey(on_cluster, inputs.overrides)
+    gpu = _find_gpu(on_cluster, inputs.overrides)
 
     model = model or _get_overridden_model(inputs.overrides)
     if model is not None:
@@ -261,30 +258,26 @@ def _scaffold_job(
     elif has_head:
         scaffold_job = scaffold_head_job
     else:
-        scaffold_job = partial(scaffold_train_job, generate=generate)
+        scaffold_job = partial(scaffold_train_job, generate=generate, on_gpu=gpu is not None)
 
-    def write(choice: ModelChoice) -> Scaffold:
-        scaffold = scaffold_job(
-            inputs.labeled,
-            model=choice.source,
-            name=name,
-            machines=machines,
-            eval=inputs.eval,
-            overrides=choice.list_overrides(inputs.overrides),
-            **inputs.options,
-        )
-        findings = [*choice.findings, *scaffold.findings]
-        if gpu is None and not (embed or has_head):
-            findings += _suggest_embedder(scaffold, name, command)
-        return replace(scaffold, findings=tuple(findings))
+    scaffold = scaffold_job(
+        inputs.labeled,
+        model=choice.source,
+        name=name,
+        eval=inputs.eval,
+        overrides=_list_overrides(choice, inputs.overrides),
+        **inputs.options,
+    )
+    findings = [*choice.findings, *scaffold.findings]
+    if gpu is None and not (embed or has_head):
+        findings += _suggest_embedder(scaffold, name, command)
+    return replace(scaffold, findings=tuple(findings))
 
-    try:
-        return write(choice)
-    except DisabledReasoningError:
-        # Only the tokenizer sees every row, so this is the first moment at which the data is known to need thinking.
-        if choice.is_kept or choice.settings != NO_THINKING:
-            raise
-        return write(replace(choice, settings={}))
+
+def _list_overrides(choice: ModelChoice, own: Sequence[str]) -> list[str]:
+    """The user's `own` overrides, after the settings of an artifact's base model. A new model gets its settings from
+    the plan."""
+    return choice.list_overrides(own) if choice.is_kept else list(own)
 
 
 def _is_pooling_model(source: str) -> bool:
@@ -360,13 +353,12 @@ def _choose_model(
     return choice if kept is None else replace(choice, findings=(*choice.findings, kept))
 
 
-def _survey(on_cluster: bool, overrides: Sequence[str]) -> tuple[tuple[Machine, ...], SmallestGpu | None]:
-    """The cluster's nodes that a worker with `gpus_per_worker: auto` can get, with their speed, and the smallest of
-    their GPUs. Without a cluster there are no nodes, and the GPU is this machine's."""
+def _find_gpu(on_cluster: bool, overrides: Sequence[str]) -> SmallestGpu | None:
+    """The smallest GPU that a worker with `gpus_per_worker: auto` can get, on the cluster or else on this machine."""
     if not on_cluster:
         from lmray.scheduling.resources.hardware import get_local_machine
 
-        return (), find_smallest_gpu([get_local_machine()], overrides)
+        return find_smallest_gpu([get_local_machine()], overrides)
 
     from lmray.config import Document, decode
     from lmray.on_ray.preflight import find_cluster_machines, find_cluster_nodes
@@ -385,5 +377,5 @@ def _survey(on_cluster: bool, overrides: Sequence[str]) -> tuple[tuple[Machine, 
             resources = selecting
             nodes = selected
 
-    machines = find_cluster_machines(on_gpu=on_gpu, speed_in="auto", resources=resources)
-    return machines, find_smallest_gpu(machines, overrides, nodes=nodes)
+    machines = find_cluster_machines(on_gpu=on_gpu, speed_in=None, resources=resources)
+    return find_smallest_gpu(machines, overrides, nodes=nodes)

@@ -31,6 +31,7 @@ from lmray.models.merge_rounding import MergeRounding
 from lmray.models.rope import RopeScaling
 from lmray.models.saved import BFLOAT16_DIGESTS, GGUF_CONFIGS, SavedBase, SavedModel
 from lmray.models.spec import ModelSpec
+from lmray.models.templates.chatml_eos import NAME as EOS_TEMPLATE
 from lmray.store.artifacts.artifact import Artifact, Artifacts, get_checkout_folder
 from lmray.store.storage.bucket_store import is_bucket_url
 from lmray.store.storage.cache_use import mark_in_use
@@ -119,7 +120,7 @@ class HasModel(Protocol):
 
 
 def find_job_model(job: HasModel, adapters: Iterable[str] = ()) -> ResolvedModel:
-    """The job's model with its chat settings. If neither the job nor the model has a chat template, uses the settings
+    """The job's model with its chat settings. If the job has none, uses the settings
     that all `adapters` (`NAME`, `NAME@STAGE`, `NAME@VERSION`) were trained with. A Hub model's weights are downloaded
     on load. Raises what `find_model` raises, and ConfigError for an unusable template."""
     spec = job.model
@@ -140,7 +141,7 @@ def _infer_chat(
     from lmray.models.loading.tokenizer import has_template
 
     named = [adapter for adapter in adapters if not _is_path(adapter)]
-    if not named or has_template(model.folder, trust_remote_code=trust_remote_code):
+    if not named:
         return DEFAULT_CHAT
     artifacts = Artifacts(open_store(storage))
     chats = set[ChatSettings]()
@@ -149,7 +150,13 @@ def _infer_chat(
             base = SavedBase.from_artifact(artifacts.find(adapter))
             if base.digest == model.digest:
                 chats.add(base.chat)
-    return chats.pop() if len(chats) == 1 else DEFAULT_CHAT
+    if len(chats) != 1:
+        return DEFAULT_CHAT
+
+    # The model's own template gives way only to what a plan may have chosen, and not to one that a user has named.
+    chat = chats.pop()
+    is_named = chat.template not in (None, EOS_TEMPLATE) or chat.vocabulary is not None
+    return DEFAULT_CHAT if is_named and has_template(model.folder, trust_remote_code=trust_remote_code) else chat
 
 
 def find_model(

@@ -31,7 +31,7 @@ from lmray.train.planning.facts import DataFacts, ModelFacts, parse_facts
 from lmray.train.planning.prepare import read_job_examples
 from lmray.train.planning.schedule import count_base_parameters, describe_workload
 from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy, teaches_answers
-from lmray.train.scaffold import choose_data_settings, choose_limits, choose_schedule
+from lmray.train.sample_settings import choose_data_settings, choose_limits, choose_schedule
 
 Tree = dict[str, Any]
 MAX_EVAL_PROMPTS = 64

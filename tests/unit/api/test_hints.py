@@ -16,7 +16,7 @@ from lmray.data.examples import read_examples
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.testing.jobs import write_jsonl
-from lmray.train.scaffold import draft_data
+from lmray.train.scaffold import scaffold_train_job
 
 ROWS = [
     {"prompt": f"How do I reset device {n}?", "response": f"Hold its button for {n} seconds.", "correctness": n % 5}
@@ -175,9 +175,11 @@ def test_the_summary_follows_the_overrides(tmp_path, tiny_model):
         {"prompt": row["prompt"], "completion": row["response"], "fold": "abc"[n % 3]} for n, row in enumerate(ROWS)
     ]
     sources = [str(write_jsonl(tmp_path / "a.jsonl", rows))]
-    (pasted,) = re.findall("filter like `([^`]+)`", "".join(draft_data(sources, str(tiny_model)).notes))
+    (pasted,) = re.findall(
+        "filter like `([^`]+)`", "".join(scaffold_train_job(sources, model=str(tiny_model), name="a").findings)
+    )
     overrides = [*shlex.split(pasted), "data.train.0.mapping={prompt: completion, completion: prompt}"]
-    summary = "\n".join(draft_data(sources, str(tiny_model), overrides=overrides).notes)
+    summary = "\n".join(scaffold_train_job(sources, model=str(tiny_model), name="a", overrides=overrides).findings)
     assert "filter like" not in summary
     assert re.search("column +prompt +`completion`", summary)
 

@@ -17,6 +17,7 @@ import pytest
 
 from lmray.cli.new import find_stdout_file
 from lmray.data.question import PosedQuestion
+from lmray.data.retrieval import read_retrieval_examples
 from lmray.errors import ArtifactError
 from lmray.job import load
 from lmray.models.loading.source import find_model
@@ -24,6 +25,7 @@ from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.jobs import run_here, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
+from lmray.train.choices import choose_values
 from tests.pooling_models import make_rows, save_model
 
 PROMPT, COMPLETION = "Where is the red chair?", "In the hall."
@@ -73,8 +75,7 @@ FILES = {
 @pytest.fixture(autouse=True)
 def _quick(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for module in ("lmray.train.scaffold", "lmray.scheduling.resources.hardware"):
-        monkeypatch.setattr(f"{module}.measure_flops", lambda *_, **__: 1e12)
+    monkeypatch.setattr("lmray.scheduling.resources.hardware.measure_flops", lambda *_, **__: 1e12)
 
 
 def written(result) -> Path:
@@ -83,6 +84,11 @@ def written(result) -> Path:
     path = Path("job.yaml")
     path.write_text(result.out, encoding="utf-8")
     return path
+
+
+def plan(result):
+    """The generated job with the values of its plan."""
+    return choose_values(load(written(result)))
 
 
 @pytest.mark.parametrize("name", FILES)
@@ -102,12 +108,13 @@ def test_a_column_of_labels_becomes_decisions_unless_they_are_to_be_generated(cl
     teams = ("1", "no", "pay: roll")
     write_jsonl(Path("a.jsonl"), [{"ticket": f"ticket {index}", "team": teams[index % 3]} for index in range(12)])
     result = cli("new", "train", "a.jsonl", "--model", tiny_model)
-    job = load(written(result))
+    job = plan(result)
     assert "column `team` has 3" in result.err and "--generate" in result.err and "warning" not in result.err
     assert job.data.question.choices == teams and [task.name for task in job.evaluate.tasks] == ["loss", "decision"]
 
-    job = load(written(cli("new", "train", "a.jsonl", "--model", tiny_model, "--generate", "--name", "text")))
+    job = plan(cli("new", "train", "a.jsonl", "--model", tiny_model, "--generate", "--name", "text"))
     assert job.data.question is None and "accuracy" in [task.name for task in job.evaluate.tasks]
+    assert job.data.eval.stratify
 
 
 @pytest.mark.slow
@@ -131,7 +138,7 @@ def test_an_uncertain_table_stops_with_a_mapping_that_gives_its_job(cli, tiny_mo
     refused = cli(*command)
     assert (refused.code, refused.out) == (2, "")
     result = cli(*command, *shlex.split(re.search(r"`(--mapping .*?)`", refused.err)[1]))
-    data = load(written(result)).data
+    data = plan(result).data
     assert data.question.choices == ("x", "y", "z") and data.eval.stratify
     assert re.search(r"not used +`team's queue` \(label\)", result.err) and re.search(r"user +Mail 0", result.err)
 
@@ -276,10 +283,9 @@ def test_embed_follows_a_split_column_or_the_named_validation_rows(cli, tmp_path
     write_jsonl(Path("checked.jsonl"), make_rows(6))
     command = ["new", "train", "--embed", "pairs.jsonl", "--model", save_model(tmp_path / "encoder", "encoder")]
 
-    result = cli(*command)
-    assert "10 rows held out" in result.err and load(written(result)).data.train[0].filter == {"split": "train"}
-    result = cli(*command, "--eval", "checked.jsonl")
-    assert "6 rows held out" in result.err and load(written(result)).data.train[0].filter == {"split": "train"}
+    for options, num_held_out in (([], 10), (["--eval", "checked.jsonl"], 6)):
+        data = plan(cli(*command, *options)).data
+        assert len(read_retrieval_examples(data).eval) == num_held_out and data.train[0].filter == {"split": "train"}
 
 
 @pytest.mark.integration
@@ -302,7 +308,7 @@ def test_embed_prints_the_roles_and_an_example_and_trains_no_mismatch(cli, tmp_p
     assert load(written(result)).data.train[0].mapping.min_relevance == 0.5
 
     result = cli("new", "train", "--embed", "pairs.jsonl", "--model", save_model(tmp_path / "reranker", "reranker"))
-    assert "only the loss is evaluated" in result.err and not load(written(result)).evaluate.tasks
+    assert not plan(result).evaluate.tasks
 
 
 @pytest.mark.integration

@@ -24,6 +24,7 @@ from lmray.sweep.record import read_trials
 from lmray.sweep.sampler import sample_next_values
 from lmray.sweep.step import advance_trial
 from lmray.testing.jobs import write_jsonl
+from lmray.train.choices import choose_values
 from tests.pooling_models import WORDS, add_head, save_model
 from tests.support.in_process import run_in_process
 from tests.unit.cli.test_new_model import SMALL, h100, publish  # noqa: F401  fixtures
@@ -47,7 +48,7 @@ def files(publish, tmp_path):  # noqa: F811
 def save(result, name="job.yaml"):
     assert result.code == 0, result.err
     Path(name).write_text(result.out, encoding="utf-8")
-    return load(name)
+    return choose_values(load(name))
 
 
 @pytest.mark.integration
@@ -66,7 +67,6 @@ def test_the_suggested_command_writes_a_job_on_the_language_models_rows(cli):
     assert job.data.question == chat.data.question and job.data.question.choices == ("Cards", "fees", "rates")
     assert read_examples(job.data).digest == read_examples(chat.data).digest
     assert job.micro_batch_size == job.global_batch_size
-    assert "longer ones cut" in result.err
     assert not re.search("--generate|lmray new train|unknown to|English", result.err)
     assert lmray.new_job("tickets.jsonl", model=EMBEDDER).method == job.method
 

@@ -17,6 +17,7 @@ import lmray
 from lmray.api.runner.model_choice import find_smallest_gpu
 from lmray.cli import new, remote, ui
 from lmray.common.units import human_bytes
+from lmray.config import dump_written
 from lmray.models.default_models import (
     GIB,
     SMALL_MODEL,
@@ -36,6 +37,7 @@ from lmray.teams.records import Records
 from lmray.testing.families import make_image_bytes, tiny_family_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_model_folder
+from lmray.train.choices import choose_values
 from tests.architecture.source import ROOT
 from tests.pooling_models import save_model
 from tests.unit.cli.test_remote import URL, cluster  # noqa: F401  a fixture
@@ -115,8 +117,7 @@ def publish(tiny_model, tmp_path, monkeypatch):
 def h100(monkeypatch):
     """This machine has a GPU, and so has the cluster."""
     machine = make_node(79)
-    for module in ("lmray.scheduling.resources.hardware", "lmray.train.scaffold"):
-        monkeypatch.setattr(f"{module}.get_local_machine", lambda: machine)
+    monkeypatch.setattr("lmray.scheduling.resources.hardware.get_local_machine", lambda: machine)
     monkeypatch.setattr("lmray.on_ray.preflight.find_cluster_nodes", lambda: (NodeSpec(8, 1),))
     monkeypatch.setattr("lmray.on_ray.preflight.find_cluster_machines", lambda **_: (machine,))
 
@@ -134,7 +135,14 @@ def register(source, *, name="faq", kind="adapter", config="{}", **base):
 
 def read_model(result):
     assert result.code == 0, result.err
-    return yaml.safe_load(result.out)["model"]
+    section = yaml.safe_load(result.out)["model"]
+    return {"source": section} if isinstance(section, str) else section
+
+
+def plan_model(result):
+    """The section `model` with the plan's choices."""
+    Path("job.yaml").write_text(result.out)
+    return dump_written(choose_values(lmray.load("job.yaml")).model)
 
 
 def test_on_cpus_the_default_is_for_trying_and_a_second_job_is_the_same(cli, publish):
@@ -149,12 +157,13 @@ def test_on_cpus_the_default_is_for_trying_and_a_second_job_is_the_same(cli, pub
 def test_on_a_gpu_the_choice_is_printed_and_thinks_only_if_the_data_does(cli, publish, h100):
     publish(LARGE)
     result = cli("new", "train", "faq.jsonl")
-    assert read_model(result) == {"source": LARGE, "chat_template_kwargs": {"enable_thinking": False}}
+    assert read_model(result) == {"source": LARGE}
+    assert plan_model(result) == {"source": LARGE, "chat_template_kwargs": {"enable_thinking": False}}
     assert f"{LARGE} (Apache-2.0, a download of 15.3 GiB)" in result.err and "for trying" not in result.err
 
     write_jsonl(Path("why.jsonl"), [*ROWS, {"prompt": "why?", "completion": "<think>hm</think>because"}])
-    assert read_model(cli("new", "train", "why.jsonl")) == {"source": LARGE}
-    own = read_model(cli("new", "train", "faq.jsonl", "model.chat_template=chatml"))
+    assert plan_model(cli("new", "train", "why.jsonl")) == {"source": LARGE}
+    own = plan_model(cli("new", "train", "faq.jsonl", "model.chat_template=chatml"))
     assert own == {"source": LARGE, "chat_template": "chatml"}
 
 
@@ -270,8 +279,9 @@ def test_a_pipeline_gets_a_teacher_that_does_not_think_and_keeps_its_student(cli
 
     def list_models():
         result = cli("new", "train", "--documents", "doc.md", "--name", "faq")
-        steps = yaml.safe_load(result.out)["steps"]
-        return [steps[name]["job"]["model"]["source"] for name in ("questions", "train")], result.err
+        Path("job.yaml").write_text(result.out)
+        steps = lmray.load("job.yaml").steps
+        return [steps[name].job.model.source for name in ("questions", "train")], result.err
 
     publish(SMALL_TEACHER.source)
     models, messages = list_models()

@@ -15,6 +15,7 @@ from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
+from lmray.train.choices import choose_values
 from tests.pooling_models import make_rows, save_model
 from tests.support.in_process import run_in_process
 
@@ -24,8 +25,7 @@ DOCUMENTS = "my docs: #1"
 @pytest.fixture(autouse=True)
 def _files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for module in ("lmray.train.scaffold", "lmray.scheduling.resources.hardware"):
-        monkeypatch.setattr(f"{module}.measure_flops", lambda *_, **__: 1e12)
+    monkeypatch.setattr("lmray.scheduling.resources.hardware.measure_flops", lambda *_, **__: 1e12)
     write_jsonl(Path("faq.jsonl"), [{"Frage": f"{index // 2}?", "Antwort": "yes"} for index in range(60)])
     Path("tickets.csv").write_text("id,text\n1,70?\n2,71?\n3,72?\n", encoding="utf-8")
     Path(DOCUMENTS).mkdir()
@@ -58,7 +58,7 @@ def test_with_labeled_rows_every_step_holds_out_the_same_ones_and_a_gate_guards_
     assert [one.source for one in train.data.train] == ["faq.jsonl", "${steps.questions.data}", "${steps.labels.data}"]
     for name in ("teacher", "questions", "labels", "evaluate"):
         assert (steps[name].job.data.train, steps[name].job.data.eval) == (train.data.train[:1], train.data.eval), name
-    assert train.data.eval.by_content and train.train.load_best_model_at_end
+    assert train.data.eval.by_content
     assert steps["labels"].job.recipe.unlabeled[0].mapping.prompt == "text"
     assert "eval.loss < base.loss" in steps["evaluate"].gate and steps["promote"].promote.stage == "production"
 
@@ -72,14 +72,14 @@ def test_without_real_rows_the_result_goes_to_staging_only(new, arguments):
 
 
 @pytest.mark.integration
-def test_an_override_of_the_adapter_reaches_the_rule(new):
+def test_an_override_of_the_adapter_is_for_the_student(new):
     steps = new("faq.jsonl", "--unlabeled", "tickets.csv", "adapter=full").steps
-    assert (steps["teacher"].job.train.learning_rate, steps["train"].job.train.learning_rate) == (1e-3, 2e-5)
+    assert (steps["teacher"].job.adapter.name, steps["train"].job.adapter.name) == ("lora", "full")
 
 
 def test_the_validation_set_is_sized_by_the_real_rows(new):
-    assert new("new.jsonl").data.eval is None
-    assert new("new.jsonl", "faq.jsonl").data.eval.split == 0.2
+    assert choose_values(new("new.jsonl")).data.eval is None
+    assert choose_values(new("new.jsonl", "faq.jsonl")).data.eval.split == 0.2
 
 
 def test_the_pipeline_labels_trains_and_promotes(new, tmp_path):

@@ -9,11 +9,11 @@ import yaml
 from lmray.config import is_name
 from lmray.data.choose import choose_eval_split
 from lmray.job import load
-from lmray.store.storage.files import write_json
-from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
-from lmray.train.scaffold import choose_max_length, choose_schedule, derive_name, scaffold_train_job
+from lmray.train.sample_settings import choose_max_length, choose_schedule
+from lmray.train.scaffold import derive_name, scaffold_train_job
 
 
 @pytest.mark.parametrize(
@@ -69,18 +69,13 @@ def test_small_datasets_get_more_epochs_at_a_constant_batch_size(num_rows, fitti
     assert tuple(chosen.values()) == expected and chosen["rows"] * chosen["accumulation"] == 8
 
 
-def test_taken_name_gets_a_number(tmp_path, tiny_model):
-    def scaffold(row: dict):
-        data = write_jsonl(tmp_path / "faq.jsonl", [row] * 4)
-        path = tmp_path / "job.yaml"
-        path.write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="faq").text, encoding="utf-8")
-        return load(path)
+def test_the_file_has_only_what_is_the_users(tmp_path, tiny_model):
+    data = str(write_jsonl(tmp_path / "faq.jsonl", [{"Frage": f"{one}?", "Antwort": str(one)} for one in range(9)]))
+    scaffold = scaffold_train_job([data], model=str(tiny_model), name="faq", overrides=["adapter.r=4"])
 
-    first = scaffold({"prompt": "one?", "completion": "1"})
-    write_json(run_folder(first) / "plan.json", make_plan(first).to_json())
-    assert scaffold({"prompt": "one?", "completion": "1"}) == first, "the same run resumes"
-    other = scaffold({"prompt": "two?", "completion": "2"})
-    assert (other.name, other.output.artifact) == ("faq-2", "faq"), "an endpoint follows the artifact"
+    source = {"source": data, "mapping": {"prompt": "Frage", "completion": "Antwort"}}
+    own = {"model": str(tiny_model), "data": {"train": [source]}, "adapter": {"r": 4}}
+    assert yaml.safe_load(scaffold.text) == {"kind": "train", "name": "faq", **own}
 
 
 @pytest.mark.parametrize(("count", "packing"), [(40, False), (1200, True)])
@@ -88,7 +83,7 @@ def test_small_datasets_are_unpacked_and_get_enough_steps(tmp_path, tiny_model, 
     data = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": f"{one}?", "completion": "1"} for one in range(count)])
     path = tmp_path / "job.yaml"
     path.write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="few").text, encoding="utf-8")
-    job = load(path)
+    job = choose_values(load(path))
     assert job.data.packing == packing and make_plan(job).steps >= 30
 
 
@@ -96,7 +91,7 @@ def test_single_example_has_no_validation_set(tmp_path, tiny_model):
     data = write_jsonl(tmp_path / "one.jsonl", [{"prompt": "one?", "completion": "1"}])
     path = tmp_path / "job.yaml"
     path.write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="one").text, encoding="utf-8")
-    job = load(path)
+    job = choose_values(load(path))
     assert job.data.eval is None and make_plan(job).steps == 2
     assert job.request_resources().is_preemptible
 
@@ -117,7 +112,7 @@ def test_overrides_reach_the_rule(tmp_path, tiny_model, overrides, expected):
     data = write_jsonl(tmp_path / "rows.jsonl", rows)
     scaffold = scaffold_train_job([str(data)], model=str(tiny_model), name="rule", overrides=overrides)
     (path := tmp_path / "job.yaml").write_text(scaffold.text, encoding="utf-8")
-    job = load(path)
+    job = choose_values(load(path))
     plan = make_plan(job)
 
     saves_by_time = job.save_steps is None or job.save_steps > max(50, plan.steps)
@@ -125,18 +120,6 @@ def test_overrides_reach_the_rule(tmp_path, tiny_model, overrides, expected):
     assert plan.data.dropped == 0, "`max_length` covers the longer side of a pair"
     assert "learning_rate" not in str(plan.warnings)
     assert job.method.name != "grpo" or not (job.train.early_stopping_patience or job.train.load_best_model_at_end)
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize(("metric", "names_loss"), [("loss", True), ("accuracy", False)])
-def test_comment_on_early_stopping_follows_the_users_metric(tmp_path, tiny_model, metric, names_loss):
-    rows = [{"prompt": f"{number}?", "completion": ("even", "odd")[number % 2]} for number in range(120)]
-    data = write_jsonl(tmp_path / "rows.jsonl", rows)
-    overrides = [f"train.metric_for_best_model={metric}"]
-    scaffold = scaffold_train_job([str(data)], model=str(tiny_model), name="parity", overrides=overrides)
-
-    (line,) = [line for line in scaffold.text.splitlines() if "early_stopping_patience" in line]
-    assert ("loss" in line) == names_loss
 
 
 @pytest.mark.integration
@@ -153,21 +136,6 @@ def test_an_online_method_has_room_for_its_completions(tmp_path, tiny_model):
     overrides = ["method={name: grpo, rewards: [exact_match], max_completion_length: 100}"]
     scaffold = scaffold_train_job([str(data)], model=str(tiny_model), name="online", overrides=overrides)
     (path := tmp_path / "job.yaml").write_text(scaffold.text, encoding="utf-8")
-    job = load(path)
+    job = choose_values(load(path))
     assert job.data.max_length >= make_plan(job).data.tokens_max + 100
     assert job.evaluate.max_new_tokens == 100
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    ("overrides", "expected"),
-    [(["method=dpo"], ", 10 examples held out"), (["train.max_steps=2"], " 2 in 0.5 epoch(s), 10 examples")],
-)
-def test_the_summary_counts_rows_and_the_epochs_that_are_trained(tmp_path, tiny_model, overrides, expected):
-    rows = [{"prompt": f"{one}?", "chosen": "yes", "rejected": "no"} for one in range(42)]
-    train = write_jsonl(tmp_path / "rows.jsonl", rows[:32])
-    held_out = write_jsonl(tmp_path / "held_out.jsonl", rows[32:])
-    scaffold = scaffold_train_job(
-        [str(train)], model=str(tiny_model), name="a", eval=[str(held_out)], overrides=overrides
-    )
-    assert expected in next(line for line in scaffold.findings if line.startswith("steps"))

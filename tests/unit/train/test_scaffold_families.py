@@ -7,8 +7,10 @@ import pytest
 from lmray import load
 from lmray.testing.families import CONFIGS, tiny_family_folder
 from lmray.testing.jobs import write_jsonl
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
-from lmray.train.scaffold import MIN_PACKED_EXAMPLES, scaffold_train_job
+from lmray.train.rule import MIN_PACKED_EXAMPLES
+from lmray.train.scaffold import scaffold_train_job
 
 pytestmark = pytest.mark.slow
 TABLES = {
@@ -25,4 +27,4 @@ def test_the_draft_is_not_refused(family, tmp_path, monkeypatch):
         source = str(write_jsonl(tmp_path / f"{name}.jsonl", rows))
         path = tmp_path / f"{name}.yaml"
         path.write_text(scaffold_train_job([source], model=model, name=name, generate=False).text)
-        assert make_plan(load(path)).steps > 0
+        assert make_plan(choose_values(load(path))).steps > 0

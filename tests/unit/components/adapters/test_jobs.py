@@ -12,6 +12,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.components.adapters.lora import Lora
 from lmray.errors import ArtifactError, ConfigError
+from lmray.job import TrainJob
 from lmray.models.exporting.export import export
 from lmray.models.loading.classifier import load_classifier
 from lmray.models.loading.load import load_model, load_tokenizer
@@ -21,8 +22,9 @@ from lmray.store.storage.store import open_store, run_folder
 from lmray.testing.families import write_image_rows
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
-from lmray.train.scaffold import MIN_PACKED_EXAMPLES, draft_data
+from lmray.train.rule import MIN_PACKED_EXAMPLES
 
 pytestmark = pytest.mark.slow
 
@@ -191,7 +193,7 @@ def test_a_dense_mamba_hybrid_is_not_packed_and_trains_the_planned_weights(tmp_p
     AutoModelForCausalLM.from_config(config).save_pretrained(model)
     tiny_tokenizer().save_pretrained(model)
     rows = write_jsonl(tmp_path / "rows.jsonl", tiny_rows(MIN_PACKED_EXAMPLES))
-    assert not draft_data([str(rows)], str(model)).values["packing"]
+    assert not choose_values(TrainJob(name="own", model=str(model), data=str(rows))).data.packing
 
     trained = tiny_job(model, rows, tmp_path / "store", train__max_steps=1, data__eval=None)
     planned = run_here(trained, tmp_path / "scratch").metrics["model.trainable_parameters"]

@@ -194,13 +194,13 @@ def test_concat_and_chunk_refuses_images(prepare):
 
 
 @pytest.mark.slow
-def test_new_job_for_images_has_a_vision_model_without_tiles(tiny_model, tmp_path):
+def test_new_job_for_images_has_a_vision_model_without_tiles(tmp_path):
     folder = tiny_family_folder(tmp_path / "model", "idefics3")
     settings = PROCESSORS["idefics3"].image_settings | {"do_image_splitting": True}
     (folder / "preprocessor_config.json").write_text(json.dumps(settings))
     (tmp_path / "a.png").write_bytes(A.read_bytes())
     (data := tmp_path / "x.csv").write_text("file,question,answer\n" + "".join(f"a.png,Q{n}?,It.\n" for n in range(5)))
-    scaffold = scaffold_train_job([str(data)], model=str(tiny_model), vision_model=str(folder), name="x")
+    scaffold = scaffold_train_job([str(data)], model=str(folder), name="x")
     (tmp_path / "job.yaml").write_text(scaffold.text)
     job = load(str(tmp_path / "job.yaml"))
     assert job.model.source == str(folder) and job.model.vision.processor_kwargs == {"do_image_splitting": False}

@@ -18,6 +18,7 @@ from lmray.serve.prepare import prepare_models
 from lmray.teams.fine_tuning.record import Validation
 from lmray.teams.programs.validate import validate
 from lmray.testing.families import make_image_bytes, tiny_family_folder
+from lmray.train.choices import choose_values
 from lmray.train.scaffold import scaffold_train_job
 from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl
 from tests.unit.teams.queues import FakeQueue
@@ -48,12 +49,12 @@ def test_auto_is_what_lmray_new_chooses(endpoint, tiny_model, tmp_path, count):
     (data := tmp_path / "train.jsonl").write_bytes(to_jsonl(chat_rows(count)))
     (path := tmp_path / "job.yaml").write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="n").text)
     validation = check(endpoint, data.read_bytes())
-    job, generated = get_job(validation), load(path)
+    job, generated = get_job(validation), choose_values(load(path))
     assert job.global_batch_size == generated.global_batch_size
 
     # The generated file leaves its hardware open, which the endpoint knows.
     placed = job.resize_micro_batch(job.micro_batch_size) | {"train.global_batch_size": None}
-    placed["resources"] = {"gpus_per_worker": 0, "on_oom": "fail"}
+    placed |= {"resources.gpus_per_worker": 0, "data.over_long": "drop", "train.save_steps": job.train.save_steps}
     ours, theirs = dump(job), dump(generated.changed(placed))
     del ours["data"]["train"], theirs["data"]["train"]
     for section in ("data", "method", "adapter", "sharding", "train", "evaluate", "resources"):

@@ -21,7 +21,7 @@ from lmray.train.planning.generation import count_generation_work, estimate_gene
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import preflight
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.scaffold import choose_data_settings
+from lmray.train.sample_settings import choose_data_settings
 
 MACHINE = Machine("small", 4, 0, 2**36, flops_per_s={"float32": 1e9})
 

@@ -11,7 +11,6 @@ from lmray.models import precision
 from lmray.on_ray import node_probe
 from lmray.preflight import check_training
 from lmray.testing.jobs import tiny_job
-from lmray.train import scaffold
 
 
 @pytest.fixture
@@ -21,8 +20,7 @@ def gpu(monkeypatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: properties)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation: True)
-    for module in (precision, scaffold):
-        monkeypatch.setattr(module, "measure_flops", lambda *_: pytest.fail("a speed was measured"))
+    monkeypatch.setattr(precision, "measure_flops", lambda *_: pytest.fail("a speed was measured"))
     return properties
 
 
@@ -34,11 +32,6 @@ def test_check_looks_up_the_speed_and_says_so(gpu, name, source, tiny_model, tin
     job = tiny_job(tiny_model, tiny_data, tmp_path, model__dtype="auto", resources={"gpus_per_worker": 1})
     text = "\n".join(check_training(job, cluster=None, examples=0).lines)
     assert source in text and "measured" not in text
-
-
-def test_new_train_looks_up_the_speed(gpu, tiny_model, tiny_data):
-    file = scaffold.scaffold_train_job([str(tiny_data)], model=str(tiny_model), name="own")
-    assert any(line.startswith("time ") for line in file.findings)
 
 
 def test_a_node_is_inspected_once_and_its_speed_is_kept(gpu, monkeypatch):

@@ -7,14 +7,14 @@ import shlex
 
 import pytest
 
-from lmray.config import dump
-from lmray.job import load
+from lmray.config import dump, dump_written
+from lmray.job import TrainJob, load
 from lmray.teams.batch_record import PROGRAM, BatchRecord
 from lmray.teams.programs.batch import run_batch
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.testing.tiny import CHATML
+from lmray.train.choices import choose_values
 from lmray.train.planning.plan import make_plan
-from lmray.train.scaffold import draft_data
 from tests.support.base_model import untrained_model_folder
 from tests.unit.teams.batches.conftest import InlineBatchAttempt
 from tests.unit.teams.endpoints import chat_rows, make_job, serve_here, to_jsonl
@@ -37,21 +37,26 @@ DRAFTS = {
 }
 
 
+def choose_model(model, data):
+    return dump_written(choose_values(TrainJob(name="own", model=str(model), data=str(data))).model)
+
+
 def list_warnings(job):
     return [warning for warning in make_plan(job).warnings if END in warning]
 
 
 @pytest.mark.parametrize("case", DRAFTS)
-def test_draft_has_the_remedy(tmp_path, case):
+def test_the_plan_takes_the_remedy(tmp_path, case):
     options, rows, expected = DRAFTS[case]
     model = str(untrained_model_folder(tmp_path / "model", **options))
-    draft = draft_data([str(write_jsonl(tmp_path / "rows.jsonl", rows))], model)
-    assert draft.values["model"] == {"source": model, **expected}
+    assert choose_model(model, write_jsonl(tmp_path / "rows.jsonl", rows)) == {"source": model, **expected}
 
 
-def test_draft_adds_no_token_to_a_vocabulary(base_model, tmp_path):
-    draft = draft_data([str(write_jsonl(tmp_path / "rows.jsonl", chat_rows()))], str(base_model))
-    assert draft.values["model"] == {"source": str(base_model), **WITH_EOS}
+def test_the_plan_adds_no_token_to_a_vocabulary(base_model, tmp_path):
+    assert choose_model(base_model, write_jsonl(tmp_path / "rows.jsonl", chat_rows())) == {
+        "source": str(base_model),
+        **WITH_EOS,
+    }
 
 
 @pytest.mark.parametrize("eos", ["<|endoftext|>", END])
