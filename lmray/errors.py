@@ -104,6 +104,10 @@ class RunConflictError(ConfigError):
     """A stored run has the job's name, and the job cannot resume it. A restart, or another name, would do."""
 
 
+class RunChangedError(RunConflictError):
+    """The job has other data, another model or other settings than the stored run of its name."""
+
+
 class DataError(LmrayError):
     """Training or evaluation data that is missing, malformed or empty."""
 

@@ -5,21 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 
 from lmray.common.logs import get_logger
-from lmray.errors import RunConflictError
-from lmray.federate.jobs import get_partition_file, make_site_job
+from lmray.errors import RunChangedError
+from lmray.federate.jobs import get_partition_file, list_federation_inputs, make_site_job
 from lmray.federate.partition import make_partitions
 from lmray.job import FederateJob
-from lmray.job.inputs import Input, check_unchanged, list_inputs, read_inputs
+from lmray.job.inputs import check_unchanged, read_inputs
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.storage.files import read_json
 from lmray.train.planning.prepare import prepare_training
 
 logger = get_logger(__name__)
-
-
-def list_federation_inputs(job: FederateJob) -> list[Input]:
-    """The inputs that must stay the same. Those of the final evaluation and of the output may change on resume."""
-    return [one for one in list_inputs(job) if not one.field.startswith(("job.evaluate.", "job.output."))]
 
 
 def check_same_inputs(job: FederateJob, folder: Path) -> None:
@@ -32,7 +27,7 @@ def check_same_inputs(job: FederateJob, folder: Path) -> None:
     elif gone := [one.source for one in inputs if one.is_gone]:
         logger.warning("%s: `%s` is gone, so its inputs are not compared", what, gone[0])
     elif job.superlink is None and (change := _find_change_by_plans(job, folder)):
-        raise RunConflictError(what, f"already exists with different {change}", hint=RESTART_HINT)
+        raise RunChangedError(what, f"already exists with different {change}", hint=RESTART_HINT)
 
 
 def _find_change_by_plans(job: FederateJob, folder: Path) -> str | None:

@@ -13,8 +13,9 @@ from lmray.components.aggregators.base import Aggregator
 from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
-from lmray.job.changes import check_same
+from lmray.job.changes import check_same, differs_only_in_sources
 from lmray.job.choices import spell_out
+from lmray.job.inputs import Input, check_unchanged, list_inputs
 from lmray.job.stored import JOB_FILE, load_stored_job
 from lmray.scheduling.resources.spec import ONE_WORKER
 from lmray.store.runs.storage import open_run_storage
@@ -29,8 +30,16 @@ MUTABLE_FIELDS = (
 def check_federation(job: FederateJob, folder: Path) -> FederateJob | None:
     """The federation job stored in `folder`, if any. Raises ConfigError if it differs from `job`."""
     stored = load_stored_job(FederateJob, folder / JOB_FILE)
-    check_same(f"federation `{job.name}`", stored, job, ignore=MUTABLE_FIELDS)
+    what = f"federation `{job.name}`"
+    if stored is not None and differs_only_in_sources(stored, job, ignore=MUTABLE_FIELDS):
+        check_unchanged(what, list_federation_inputs(job), folder, job.storage)
+    check_same(what, stored, job, ignore=MUTABLE_FIELDS)
     return stored
+
+
+def list_federation_inputs(job: FederateJob) -> list[Input]:
+    """The inputs that must stay the same. Those of the final evaluation and of the output may change on resume."""
+    return [one for one in list_inputs(job) if not one.field.startswith(("job.evaluate.", "job.output."))]
 
 
 def get_aggregator(job: FederateJob) -> Aggregator:

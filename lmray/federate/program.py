@@ -25,8 +25,8 @@ from lmray.components.schedules.base import compute_learning_rate
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError
 from lmray.federate.aggregation import SiteUpload, factors_from_arrays, make_aggregation_mode
-from lmray.federate.inputs import check_same_inputs, list_federation_inputs
-from lmray.federate.jobs import check_federation, get_aggregator
+from lmray.federate.inputs import check_same_inputs
+from lmray.federate.jobs import check_federation, get_aggregator, list_federation_inputs
 from lmray.federate.messages import MAX_SECURE_WEIGHT, EvalRequest, SecureMean, TrainRequest, TrainResult, join_digests
 from lmray.federate.outcome import RESULT_FILE, finalize_federation, make_eval_request
 from lmray.federate.plan import (

@@ -14,7 +14,7 @@ from typing import Any
 
 from lmray.config import Config, OmitFromRunKey, dump
 from lmray.config.annotations import find_annotated, join_place, walk_fields
-from lmray.errors import RunConflictError
+from lmray.errors import RunChangedError, RunConflictError
 from lmray.store.runs.archive import RESTART_HINT
 from lmray.store.runs.changes import describe_edit, describe_fields, describe_rows, join_some
 from lmray.store.storage.files import read_json
@@ -95,10 +95,24 @@ def _is_pinned(before: object, now: object) -> bool:
     return bool(old and new and old["name"] == new["name"] and bool(old["version"]) != bool(new["version"]))
 
 
+def differs_only_in_sources(stored: Config, job: Config, *, ignore: Collection[str]) -> bool:
+    """Whether `job` names other places than `stored` for its data or models, and has the same settings otherwise."""
+    values = dump(stored)
+    return bool(list_changes(values, job, ignore=ignore)) and not list_changes(values, job, ignore=[*ignore, *SOURCES])
+
+
 def check_same(what: str, stored: Config | None, job: Config, *, ignore: Collection[str]) -> None:
-    """Raises RunConflictError at `what` if `job` would compute something else than `stored`."""
-    if stored is not None and (changed := list_changes(dump(stored), job, ignore=ignore)):
-        raise RunConflictError(what, f"already exists with a different {', '.join(changed)}", hint=RESTART_HINT)
+    """Raises RunChangedError at `what` if `job` has other settings than `stored`.
+
+    Other sources alone are only a RunConflictError. They may have the same content, which the caller compares first.
+    """
+    if stored is None or not (changed := list_changes(dump(stored), job, ignore=ignore)):
+        return
+
+    found = f"already exists with a different {', '.join(changed)}"
+    if differs_only_in_sources(stored, job, ignore=ignore):
+        raise RunConflictError(what, found, hint=f"name the sources as before; {RESTART_HINT}")
+    raise RunChangedError(what, found, hint=RESTART_HINT)
 
 
 def check_same_plan(
@@ -110,7 +124,7 @@ def check_same_plan(
     ignore: Collection[str] = (),
     extra_keys: Sequence[str] = (),
 ) -> None:
-    """Raises RunConflictError, naming the differences, unless `job` can resume the run in `folder`.
+    """Raises RunChangedError, naming the differences, unless `job` can resume the run in `folder`.
 
     Args:
         stored: The run's plan, with the job's `fields` by dotted key, and `model` and `data` with a `digest` each. The
@@ -138,7 +152,7 @@ def check_same_plan(
     only_longer = all(change.startswith(DURATION_FIELDS) for change in changed)
     hint = (only_longer and _suggest_further_training(current["name"], folder)) or RESTART_HINT
     problem = f"already exists with different {'data' if data else 'settings'}: {join_some(changed)}"
-    raise RunConflictError(f"run `{current['name']}`", problem, hint=hint)
+    raise RunChangedError(f"run `{current['name']}`", problem, hint=hint)
 
 
 def _describe_data(stored: Mapping[str, Any], current: Mapping[str, Any], settings: Sequence[str]) -> list[str]:

@@ -11,7 +11,7 @@ from typing import Any
 from lmray.common.logs import get_logger
 from lmray.config import dump
 from lmray.data.mappings.decision import UNKNOWN_LABEL
-from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError, RunConflictError
+from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError, RunChangedError, RunConflictError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.inputs import (
     Input,
@@ -92,8 +92,8 @@ def check_same_inputs(sweep: SweepJob, job: TrainJob, run: Path) -> None:
         formats = prepared.examples.formats
         raise _make_data_error(sweep, describe_rows(_read_formats(run), formats) or [describe_edit(formats)])
     if changed:
-        found = f"already exists with a different {', '.join(changed)}, so new trials would not compare with its own"
-        raise RunConflictError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
+        found = f"already exists with a different {', '.join(changed)}"
+        raise RunChangedError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
 
 def list_sweep_inputs(sweep: SweepJob) -> list[Input]:
@@ -154,7 +154,7 @@ def check_same_references(sweep: SweepJob, folder: Path, trials: Sequence[Trial]
 
 
 def explain_other_sources(stored: SweepJob, sweep: SweepJob, folder: Path, others: Sequence[str]) -> ConfigError:
-    """The error for a sweep whose data sources have changed. Any edit changes the path of an uploaded file.
+    """The error for a sweep that reads more or fewer sources, or reads them with other settings.
 
     Args:
         stored: The sweep as it is stored in `folder`.
@@ -166,7 +166,6 @@ def explain_other_sources(stored: SweepJob, sweep: SweepJob, folder: Path, other
     plan = min(folder.glob(f"trials/*/{PLAN}"), default=None)
     if plan is not None and not examples.samples:
         changes = describe_rows(_read_formats(plan.parent), examples.formats) + changes
-    changes = changes or ["its files were edited, or have another path"]
     return _make_data_error(sweep, [*changes, *(f"{key} changed" for key in others)])
 
 
@@ -174,9 +173,9 @@ def _read_formats(run: Path) -> Sequence[str]:
     return read_json(run / PLAN, hint=RESTART_HINT)["data"].get("formats", ())
 
 
-def _make_data_error(sweep: SweepJob, changes: Sequence[str]) -> RunConflictError:
+def _make_data_error(sweep: SweepJob, changes: Sequence[str]) -> RunChangedError:
     found = f"already exists with different data: {join_some(changes)}"
-    return RunConflictError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
+    return RunChangedError(f"sweep `{sweep.name}`", found, hint=RESTART_HINT)
 
 
 class InputGuard:

@@ -9,7 +9,7 @@ from lmray.config import dump
 from lmray.data.mappings.decision import UNKNOWN_LABEL
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
-from lmray.job.changes import check_same, list_changes
+from lmray.job.changes import check_same, differs_only_in_sources, list_changes
 from lmray.job.space import check_space, value_of
 from lmray.job.stored import JOB_FILE, load_stored_job
 from lmray.job.sweep import QUANTIZE_KEY, SPEED_METRIC, check_one_store
@@ -97,7 +97,10 @@ def _check_sources(stored: SweepJob, sweep: SweepJob, folder: Path, ignore: Sequ
     from lmray.sweep.inputs import explain_other_sources
 
     changed = list_changes(dump(stored), sweep, ignore=ignore)
-    if "job.data.train" in changed or "job.data.eval.sources" in changed:
+    if differs_only_in_sources(stored, sweep, ignore=ignore):  # any edit changes the path of an uploaded file
+        TrialStore(sweep).pull()
+        _check_inputs(sweep, folder, read_trials(folder))
+    elif "job.data.train" in changed or "job.data.eval.sources" in changed:
         TrialStore(sweep).pull()
         raise explain_other_sources(stored, sweep, folder, [key for key in changed if not key.startswith("job.data.")])
 
