@@ -204,6 +204,8 @@ def run(
 
     It never uses the cluster that `lmray connect` saved. To run a job there, call `lmray.submit`.
 
+    If your finished run of this name had other data or settings, it is archived, and the job trains the next version.
+
     Args:
         job: A job, a dict, or the path of a job file.
         progress: Display the job's progress. Messages go to the `lmray` logger.

@@ -140,8 +140,21 @@ class JobResult(Result):
         frame = pandas.DataFrame(table.to_columns())
         return frame.astype({name: "Int64" for name in ("row", "sheet_row") if name in frame})
 
+    def _find_run(self) -> str:
+        """The name of this result's run, which a later version may have archived. A cluster is not asked for that."""
+        name = Path(self.run).name
+        if self.location.address is not None or self.status == "stopped" or "run_key" not in self.details:
+            return name
+
+        store = open_store(self.location.store)
+        archives = [other for other in store.folders("runs") if other.rpartition(".")[0] == name]
+        for run in (name, *archives):
+            if self.details["run_key"].encode() in (store.get(f"runs/{run}/result.json") or b""):
+                return run
+        return name
+
     def _read_run_file(self, name: str) -> bytes | None:
-        run = Path(self.run).name
+        run = self._find_run()
         if self.location.address is None:
             return open_store(self.location.store).get(f"runs/{run}/{name}")
 
@@ -155,7 +168,7 @@ class JobResult(Result):
         if not self.run:
             return []
 
-        run = Path(self.run).name
+        run = self._find_run()
         trial = Path("trials", self.details["best"]) if "best" in self.details else Path()
         with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
             if self.location.address is None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args, get_
 import typer
 
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, format_yaml
-from lmray.cli.retraining import make_checked_command, suggest_retraining
+from lmray.cli.retraining import make_checked_command, suggest_choices
 from lmray.cli.run import ConfigArgument
 from lmray.component_types import COMPONENT_TYPES, PLUGIN_TYPES
 
@@ -50,7 +50,7 @@ def check(
 
     with clean_stdout(as_json):
         job = load(config, *(overrides or ()))
-        with suggest_retraining(job, make_checked_command(config, overrides or ())):
+        with suggest_choices(job, make_checked_command(config, overrides or ())):
             report = check_job(job, cluster=cluster, examples=examples, full=full)
     if with_lines:
         report.value["lines"] = report.lines

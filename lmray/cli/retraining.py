@@ -1,15 +1,10 @@
-"""Adds the command that retrains to the refusal of a job whose data or settings have changed.
-
-The command starts a run with another name. Unlike `--restart`, that moves nothing of the earlier run, and the same
-command resumes the new run after an interruption.
-"""
+"""The command that started a job, and the error that repeats it with the choices that new labels need."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -19,21 +14,16 @@ from typing import TYPE_CHECKING
 
 from lmray.cli.output import CLIENT
 from lmray.common.redaction import REDACTED, redact_urls
-from lmray.errors import DataError, LmrayError, RunConflictError
+from lmray.errors import DataError, LmrayError
 from lmray.launcher.command_line import COMMAND_KEY, COMMAND_VARIABLE, CommandLine
-from lmray.store.storage.target import needs_local_option
 
 if TYPE_CHECKING:
     from lmray.data.spec import DataSpec
     from lmray.job import Job
     from lmray.on_ray.jobs.queue import Submission
 
-RETRAINED_KINDS = ("train", "sweep", "federate")
-"""A pipeline keeps its name, and repeats the steps that have changed."""
 RUNTIME_ENV_FILE = ContextVar[str | None]("lmray_runtime_env_file", default=None)
 """The `--runtime-env` of the current command."""
-MAX_STEM_CHARS = 60
-_NUMBERED = re.compile(r"(?P<stem>.+)-(?P<number>[0-9]{1,3})")
 
 
 def make_run_command(
@@ -56,7 +46,7 @@ def make_run_command(
 
 
 def make_submit_command(config: str, overrides: Sequence[str], address: str | None, options: list[str]) -> CommandLine:
-    # The address is spelled out, because a promotion does not read these variables.
+    # The address is spelled out, so that the command also works in a shell without these variables.
     address = address or os.environ.get("RAY_API_SERVER_ADDRESS") or os.environ.get("RAY_ADDRESS")
     if address:
         options = [*options, "--address", address]
@@ -81,15 +71,10 @@ def _name_program() -> list[str]:
 
 
 @contextmanager
-def suggest_retraining(job: Job, command: CommandLine | None) -> Iterator[None]:
-    """Adds the command to an error of the block that a new run, or more choices, would avoid."""
+def suggest_choices(job: Job, command: CommandLine | None) -> Iterator[None]:
+    """Adds the command to an error of the block that more choices would avoid."""
     try:
         yield
-    except RunConflictError as error:
-        if job.kind not in RETRAINED_KINDS:
-            raise
-        hint = f"{error.hint}\n  {_describe_commands(job, command, {})}"
-        raise RunConflictError(error.where, error.found, allowed=error.allowed, hint=hint) from None
     except DataError as error:
         raise explain_new_labels(job, command, str(error)) or error from None
 
@@ -101,7 +86,7 @@ def explain_new_labels(job: Job, command: CommandLine | None, failure: str) -> D
     from lmray.store.runs.changes import join_some
 
     first = re.search(rf"^(?:\s*\d+\. )?(.+): `.*` {UNKNOWN_LABEL}$", failure, re.MULTILINE)
-    if first is None or job.kind not in (*RETRAINED_KINDS, "pipeline"):
+    if first is None or job.kind not in ("train", "sweep", "federate", "pipeline"):
         return None
 
     counts: dict[str, int] = {}
@@ -120,14 +105,8 @@ def explain_new_labels(job: Job, command: CommandLine | None, failure: str) -> D
 
     listed = join_some([f"`{label[:80]}` in {count:,} row(s)" for label, count in sorted(counts.items())], ", ")
     hint = f"correct a misspelled label, or skip its rows with `{' '.join(skips)}`; a new one belongs in `choices`"
-    hint += f"\n  {_describe_commands(job, command, changes)}"
+    hint += f"\n  {_describe_command(command, changes)}"
     return DataError(first[1], f"the data has labels that are not among the job's choices: {listed}", hint=hint)
-
-
-def describe_finished_federation(job: Job, command: CommandLine | None) -> str:
-    """No digest of its data leaves a site behind a `superlink`, so new data gets the earlier result and no refusal."""
-    found = f"federation `{job.name}` finished earlier, and lmray cannot check whether its sites' data has changed"
-    return f"{found}\n  {_describe_commands(job, command, {})}"
 
 
 def _list_data_sections(job: Job, prefix: str = "") -> Iterator[tuple[str, DataSpec]]:
@@ -144,61 +123,16 @@ def _list_data_sections(job: Job, prefix: str = "") -> Iterator[tuple[str, DataS
         yield f"{prefix}data", data
 
 
-def _describe_commands(job: Job, command: CommandLine | None, changes: Mapping[str, str]) -> str:
-    """Each command has a line to itself, to be copied."""
-    from lmray.store.runs.listing import list_run_names
-    from lmray.store.storage.store import open_store
-
+def _describe_command(command: CommandLine | None, changes: Mapping[str, str]) -> str:
+    """The command has a line to itself, to be copied."""
     purpose = "to train"
-    taken = list_run_names(open_store(job.storage))
-    restarts = command is not None and "--restart" in command.options
-    if job.kind in RETRAINED_KINDS and job.name in taken and not restarts:
-        changes = {**changes, "name": choose_next_name(job.name, taken)}
-        purpose = f"to retrain, and keep run `{job.name}`"
-
-    is_plain = command is not None and command.start[0] == "ray"  # Ray does not tell a job how it was submitted
-    if is_plain:
-        purpose += " (with your other options of `ray job submit`, such as --address)"
     if command is None:
         command = CommandLine([], [], [])
         purpose += ", submit the job with these overrides"
-    lines = [f"{purpose}:", f"  {command.format(changes)}"]
+    elif command.start[0] == "ray":  # Ray does not tell a job how it was submitted
+        purpose += " (with your other options of `ray job submit`, such as --address)"
 
-    output = getattr(getattr(job, "job", job), "output", None)
-    if output is not None and output.registry:
-        where = " (on the cluster, or with --address)" if is_plain or not command.start else ""
-        lines.append(f"that adds a version to `{output.artifact}`; for endpoints to follow, promote it{where}:")
-        lines.append(f"  {_format_promotion(output.artifact, job.storage, command)}")
-
-    if "name" in changes:
-        stem, _, number = changes["name"].rpartition("-")
-        latest = f"{stem}-{int(number) - 1}"
-        if latest in taken and latest != job.name:
-            lines.append(f"run `{latest}` exists too; if you started it for this change, `name={latest}` resumes it")
-
-    lines = redact_urls(lines)
-    if any(REDACTED in line for line in lines):
+    lines = [f"{purpose}:", f"  {redact_urls(command.format(changes))}"]
+    if REDACTED in lines[-1]:
         lines.append(f"credentials are not shown: replace {REDACTED} with what you had typed there")
     return "\n  ".join(lines)
-
-
-def _format_promotion(artifact: str, storage: str | None, command: CommandLine) -> str:
-    words = ["lmray", "artifacts", "promote", artifact, "production"]
-    if storage:
-        words += ["--store", storage]
-    if "--address" in command.options:  # `--runtime-env` may follow
-        words += command.options[command.options.index("--address") :]
-    elif not storage and needs_local_option():
-        words.append("--local")
-    return shlex.join(words)
-
-
-def choose_next_name(name: str, taken: Sequence[str]) -> str:
-    """`tickets-3` for `tickets` or `tickets-2`, if both are taken. The number of a lone `llama-3` is no count."""
-    numbered = _NUMBERED.fullmatch(name)
-    stem = numbered["stem"] if numbered and numbered["stem"] in taken else name[:MAX_STEM_CHARS]
-    matches = filter(None, map(_NUMBERED.fullmatch, taken))
-    number = max((int(match["number"]) for match in matches if match["stem"] == stem), default=1) + 1
-    while f"{stem}-{number}" in taken:
-        number += 1
-    return f"{stem}-{number}"

@@ -30,7 +30,7 @@ from lmray.cli.output import (
     print_stderr,
 )
 from lmray.cli.owners import confirm_restart
-from lmray.cli.retraining import describe_finished_federation, explain_new_labels, make_run_command, suggest_retraining
+from lmray.cli.retraining import explain_new_labels, make_run_command, suggest_choices
 from lmray.cli.targets import note_local_work
 from lmray.evaluate.hosted.usage import describe_usage
 from lmray.store.storage.target import needs_local_option
@@ -102,14 +102,16 @@ def run_job_file(
     read_job = partial(load, config, *overrides)
     with clean_stdout(as_json):
         job = read_job()
-        with suggest_retraining(job, command):
+        with suggest_choices(job, command):
             result = run_to_completion(job, reload_job=read_job, restart=restart)
 
         failures = result.details.get("failed")  # a pipeline returns the errors of its steps
         if failures and (error := explain_new_labels(job, command, "\n".join(failures))):
             print_stderr(f"error: {error}")
         if getattr(job, "superlink", None) is not None and result.status == "already-done":
-            print_stderr(f"note: {describe_finished_federation(job, command)}")
+            # No digest of its data leaves a site, so new data gets the earlier result.
+            found = f"federation `{job.name}` finished earlier, and lmray cannot tell whether its sites' data is new"
+            print_stderr(f"note: {found}; to retrain, give it another `name`")
     access = replace(_find_store_access(job.storage), command=command)
     print_result_and_exit(result, as_json=as_json, access=access)
 

@@ -1,4 +1,4 @@
-"""Checks a job that must wait for its turn, as far as that goes without PyTorch.
+"""Checks a job that must wait for its turn, without PyTorch unless the job's run has finished.
 
 A missing file or column then fails at once, and not after a night in the queue. The check raises only errors that the
 job's driver would raise too. It runs in a child of the supervisor, which imports this module: so imports are local.
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from filelock import FileLock
 
-from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.errors import ArtifactError, ConfigError, DataError, RunChangedError
 from lmray.scheduling.queue import ResourceRequest
 
 if TYPE_CHECKING:
@@ -390,6 +390,8 @@ def find_remaining_request(job: Job) -> ResourceRequest | None:
 
     if not isinstance(job, TrainJob):
         return None
+    if _read_result(job) is not None and _may_retrain(job):
+        return None
     if has_finished(job):
         return ResourceRequest()
 
@@ -399,12 +401,38 @@ def find_remaining_request(job: Job) -> ResourceRequest | None:
     return narrow_to_ending(job, json.loads(plan).get("loading", "whole")).request_resources()
 
 
-def has_finished(job: Job) -> bool:
-    """Whether the store has the result of a training run of this name, so that the job's driver needs no worker.
+def _may_retrain(job: TrainJob) -> bool:
+    """Whether the driver of `job`, whose run has finished, may train the next version, and so need all its workers.
 
-    That does not say that the result is this job's, which takes the tokenizer to know. But the driver either answers
-    `already-done`, or refuses a job that differs from the run.
+    This takes the tokenizer, and with it PyTorch. The driver would load both too if it passed the queue.
     """
+    from lmray.data.sampling import sample_large_data
+    from lmray.launcher.retraining import check_retrainable, detect_unsuited_values
+    from lmray.store.runs.storage import pull_run_folder
+    from lmray.train.choices import resume_job
+    from lmray.train.planning.identity import load_stored_plan
+    from lmray.train.planning.prepare import prepare_training
+
+    folder = pull_run_folder(job)
+    if not (folder / "plan.json").is_file():
+        return False
+
+    try:
+        # The head node does not prepare large data by itself.
+        with sample_large_data(), detect_unsuited_values(job):
+            resumed = resume_job(job, folder)
+            prepared = prepare_training(resumed)
+            load_stored_plan(resumed, prepared, folder)
+    except RunChangedError as change:
+        check_retrainable(job, change)
+        return True
+    except ArtifactError:  # a job that is ahead in the queue may register the next version's base model
+        return True
+    return bool(prepared.examples.samples)
+
+
+def has_finished(job: Job) -> bool:
+    """Whether the store has the result of a training run of this name, with the ending that `job` asks for."""
     from lmray.job import TrainJob
     from lmray.job.ending import EVALUATE_PREFIX, has_same_evaluation, has_same_output
     from lmray.job.inputs import list_inputs

@@ -82,7 +82,7 @@ class JobRecord:
     restart: bool = False
     """Whether the job was started with `--restart`."""
     has_archived: bool = False
-    """Whether `--restart` has archived the earlier run. The run that exists now is this job's own, and is resumed."""
+    """Whether the job has archived the earlier run. The run that exists now is this job's own, and is resumed."""
     is_interrupted: bool = False
     """Whether the job was told to stop because its machine or cluster shuts down."""
     resumes: str = ""
@@ -185,7 +185,7 @@ class JobFileSaved:
 
 @dataclass(frozen=True)
 class Archived:
-    """The driver has archived any earlier run, as `--restart` asks. With `is_undone`, it has restored that run."""
+    """The driver has archived any earlier run, to restart or to retrain. With `is_undone`, it has restored it."""
 
     is_undone: bool = False
 

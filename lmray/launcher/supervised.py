@@ -49,7 +49,9 @@ class SupervisedProcess:
         self.saves_on_stop = False
         """True once there is progress to save: a signal then sets `stop_requested` instead of interrupting."""
         self.has_archived = False
-        """Whether an earlier driver of this job has archived the earlier run, as `--restart` asks."""
+        """Whether an earlier driver of this job has archived the earlier run, to restart or to retrain."""
+        self.is_resumed = False
+        """Whether `lmray jobs resume` has submitted this job."""
         self.had_gpus = False
         """Whether the job's record says that it needs GPUs, as after an earlier driver has resolved `auto`."""
         self.failures: dict[str, int] = {}
@@ -155,7 +157,7 @@ def main(link: Connection, parent: str, attempt: str, scratch: str, is_driver: s
     try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # a submission's supervisor has it blocked
         # Unpickling imports the modules of the function and its arguments.
-        function, arguments, child.has_archived, child.had_gpus, child.failures = link.recv()
+        function, arguments, child.has_archived, child.is_resumed, child.had_gpus, child.failures = link.recv()
         child.finish_imports()
         with ExitStack() as stack:
             if is_driver == "True":

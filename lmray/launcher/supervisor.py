@@ -239,9 +239,8 @@ def _send_call(connection: Connection, call: Call, record: JobRecord) -> None:
     """Sends a new child the two messages that it waits for: the import path, then the function with its arguments."""
     with suppress(OSError):  # the child has already exited, which the monitor finds out
         connection.send(sys.path)
-        connection.send(
-            (call.function, call.arguments, record.has_archived, _needs_gpus(record), dict(record.failures))
-        )
+        history = (record.has_archived, bool(record.resumes), _needs_gpus(record), dict(record.failures))
+        connection.send((call.function, call.arguments, *history))
 
 
 class _Monitor:

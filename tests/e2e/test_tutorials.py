@@ -191,7 +191,7 @@ def test_from_a_file_to_a_cluster(reader):
 
 def test_reading_errors_and_correcting_labels(reader):
     reader.follow("labels.md", has_gpu_part=False)
-    with (reader.store / "runs" / "tickets" / "suspect-labels.csv").open(encoding="utf-8-sig") as file:
+    with (reader.store / "runs" / "tickets.1" / "suspect-labels.csv").open(encoding="utf-8-sig") as file:
         are_wrong = [int(suspect["row"]) % 5 == 2 for suspect in csv.DictReader(file)]  # every fifth, from line 2
     assert all(are_wrong[:28]) and sum(are_wrong) == 37
     assert "2 with another expected answer" in reader.saw("lmray report")

@@ -101,8 +101,8 @@ def test_train_register_serve_query(shell, train_file, tmp_path, intrusions):
     assert "step 6/6" in trained.stderr
     again = shell.lmray_here("run", "train.yaml", "--json")
     assert (again.returncode, one_json(again.stdout)["status"]) == (0, "already-done")
-    other = shell.lmray_here("run", "train.yaml", "adapter.r=2")
-    assert other.returncode == 2 and "adapter.r: 4 -> 2" in other.stderr
+    other = shell.lmray_here("check", "train.yaml", "adapter.r=2", "--json")
+    assert "adapter.r: 4 -> 2" in one_json(other.stdout)["retrain"]
 
     early = shell.lmray_here("run", str(serve_file(shell, train_file, free_port())))
     assert early.returncode == 2 and "no version or stage `production`" in early.stderr

@@ -11,11 +11,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lmray.common.units import human_bytes, human_seconds
-from lmray.errors import ArtifactError, DataError, LmrayError
+from lmray.errors import ArtifactError, DataError, LmrayError, RunChangedError
 from lmray.on_ray.preflight import find_cluster_machines, plan_cluster_endpoint
 from lmray.preflight import CheckReport, check_training, find_local_machines
-from lmray.store.runs.storage import pull_run_folder
+from lmray.store.runs.archive import find_free_archive, is_run_conflict
+from lmray.store.runs.storage import open_run_storage, pull_run_folder
 from lmray.store.storage.store import check_run_writable
+from lmray.train.choices import choose_values, resume_job
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -53,11 +55,9 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
     from lmray.api.runner.kinds import open_data_pool
     from lmray.data.parallel import use_pool
     from lmray.data.sampling import sample_large_data
-    from lmray.job.choices import choose_rows
     from lmray.on_ray.auto_gpus import resolve_auto_gpus
     from lmray.store.runs.kind import check_same_kind
     from lmray.store.runs.owner import name_owner_in_refusals
-    from lmray.train.choices import resume_job
 
     cluster = wants_cluster(cluster)
     job = resolve_auto_gpus(job, on_cluster=cluster)
@@ -66,16 +66,42 @@ def check_job(job: Job, *, cluster: bool, examples: int, full: bool) -> CheckRep
         sample_large_data(enabled=not full),
         name_owner_in_refusals(job),
     ):
-        try:
-            job = resume_job(job)
-        except (ArtifactError, DataError):
-            CHECKS[job.kind](choose_rows(job), cluster=cluster, examples=0)  # it names all problems at once
-            raise
-        report = CHECKS[job.kind](job, cluster=cluster, examples=examples)
+        job, report = _check_resumed_or_next(job, cluster=cluster, examples=examples)
         if job.kind != "serve":  # an endpoint has no run
             check_same_kind(job, job.kind)
     report.lines += [*job.choices.lines, *check_engines(job, cluster=cluster)]
     return report
+
+
+def _check_resumed_or_next(job: Job, *, cluster: bool, examples: int) -> tuple[Job, CheckReport]:
+    """Returns the job as it would run, and its report: that of its stored run, or else of the next version."""
+    from lmray.api.runner.restart import plan_next_version
+    from lmray.launcher.retraining import detect_unsuited_values
+
+    try:
+        with detect_unsuited_values(job):
+            resumed = _resume_or_list_problems(job, cluster=cluster)
+            return resumed, CHECKS[job.kind](resumed, cluster=cluster, examples=examples)
+    except RunChangedError as change:
+        lines = plan_next_version(job, change)
+        reason = f"{change.where} {change.found}"
+
+    chosen = choose_values(job)
+    report = CHECKS[job.kind](chosen, cluster=cluster, examples=examples, is_new=True)
+    report.lines[:0] = lines
+    report.value["retrain"] = reason
+    return chosen, report
+
+
+def _resume_or_list_problems(job: Job, *, cluster: bool) -> Job:
+    """`resume_job`, which stops at the first problem of the model or the data. The job's check names them all."""
+    from lmray.job.choices import choose_rows
+
+    try:
+        return resume_job(job)
+    except (ArtifactError, DataError):
+        CHECKS[job.kind](choose_rows(job), cluster=cluster, examples=0)
+        raise
 
 
 def wants_cluster(requested: bool) -> bool:
@@ -119,13 +145,22 @@ def find_machines(
     return find(on_gpu=on_gpu, speed_in=speed_in, resources=resources)
 
 
-def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = False) -> CheckReport:
-    """`check_training` for this machine, or for the Ray cluster."""
+def check_train(
+    job: TrainJob, *, cluster: bool, examples: int, trial: bool = False, is_new: bool = False
+) -> CheckReport:
+    """`check_training` for this machine, or for the Ray cluster. With `is_new`, a stored run does not count."""
     find = find_cluster_machines if cluster else None
-    return check_training(job, cluster=find, examples=examples, trial=trial, rehearses=not trial)
+    if is_new:
+        check_run_writable(job)
+    return check_training(job, cluster=find, examples=examples, trial=trial or is_new, rehearses=not trial)
 
 
-def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
+def _find_run_folder(job: Job, *, is_new: bool) -> Path:
+    """The folder of the run that `job` would resume. With `is_new`, a folder that holds no run."""
+    return find_free_archive(open_run_storage(job)).folder if is_new else pull_run_folder(job)
+
+
+def check_sweep(job: SweepJob, *, cluster: bool, examples: int, is_new: bool = False) -> CheckReport:
     """Reports the number of trials, their estimated cost, and the plan of the largest trial."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
@@ -144,7 +179,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     from lmray.sweep.jobs import check_sweep as check_folder
     from lmray.sweep.jobs import get_train_job
 
-    check_folder(job, pull_run_folder(job))
+    check_folder(job, _find_run_folder(job, is_new=is_new))
     if job.search.name not in BUILT_IN or job.search.start_from:
         from lmray.on_ray.tune.searchers import check_searcher
 
@@ -247,7 +282,7 @@ def _drop_unused_generation(job: TrainJob, sweep: SweepJob, values: Mapping[str,
     return job.model_copy(update={"evaluate": evaluate})
 
 
-def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckReport:
+def check_federate(job: FederateJob, *, cluster: bool, examples: int, is_new: bool = False) -> CheckReport:
     """Each site's work per round, and the resource that limits it."""
     from lmray.data.sampling import sample_large_data
     from lmray.federate.inputs import check_same_inputs
@@ -255,7 +290,7 @@ def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.federate.plan import format_plans, plan_sites
     from lmray.federate.prepare import check_aggregator, prepare_federation
 
-    folder = pull_run_folder(job)
+    folder = _find_run_folder(job, is_new=is_new)
     if check_federation(job, folder) is not None:
         with sample_large_data(enabled=False):
             check_same_inputs(job, folder)
@@ -519,8 +554,6 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
     from lmray.api.runner.server_checks import describe_teacher_requests
     from lmray.job import TrainJob
     from lmray.job.synthesize import has_server_teacher
-    from lmray.store.runs.archive import is_run_conflict
-    from lmray.train.choices import resume_job
 
     try:
         return CHECKS[job.kind](resume_job(job), cluster=cluster, examples=0)
@@ -531,7 +564,7 @@ def _check_step(job: Job, *, cluster: bool) -> CheckReport:
 
     report = CheckReport({}, [])
     if isinstance(job, TrainJob):
-        report = check_train(job, cluster=cluster, examples=0, trial=True)
+        report = check_train(choose_values(job), cluster=cluster, examples=0, trial=True)
     elif has_server_teacher(job):
         report.lines.append(describe_teacher_requests(job))
     report.lines.insert(0, f"repeated   {reason}")

@@ -1,4 +1,4 @@
-"""What `--restart` does before a job starts: it archives the earlier runs, and says so in the audit log."""
+"""Archives the earlier runs before a job restarts or retrains, and says so in the audit log."""
 
 from __future__ import annotations
 
@@ -8,16 +8,39 @@ from pathlib import Path
 
 from lmray.api.runner.kinds import JOB_KINDS
 from lmray.common.logs import get_logger
+from lmray.errors import RunChangedError, RunConflictError
 from lmray.job import Job
+from lmray.launcher.removal.runs import list_dependents
+from lmray.launcher.retraining import check_retrainable
 from lmray.launcher.state import Archived
 from lmray.launcher.tracker import Reporter
 from lmray.store.audit.log import record
 from lmray.store.audit.owners import format_owner, is_colleague
-from lmray.store.runs.archive import archive_runs
+from lmray.store.runs.archive import archive_runs, find_free_archive
 from lmray.store.runs.owner import read_owners
+from lmray.store.runs.storage import open_run_storage
 from lmray.store.storage.store import open_store
 
 logger = get_logger(__name__)
+
+
+def plan_next_version(job: Job, change: RunChangedError) -> list[str]:
+    """Returns the lines that say why `job` trains the next version, and where the earlier run goes.
+
+    Raises:
+        RunConflictError: The job may not replace the stored run, or something needs that run's folder where it is.
+    """
+    check_retrainable(job, change)
+    if dependents := list_dependents(open_store(job.storage), job.name):
+        found = f"the next version would move the run's folder, but {dependents[0].reason}"
+        hint = f"{found}; give the job another `name`, or first: {dependents[0].hint}"
+        raise RunConflictError(change.where, change.found, hint=hint) from None
+
+    archive = find_free_archive(open_run_storage(job)).folder.name
+    return [
+        f"retrain    {change.where} {change.found}",
+        f"           so this job trains the next version, and keeps that run as `{archive}`",
+    ]
 
 
 @contextmanager

@@ -10,14 +10,16 @@ from functools import partial
 from pathlib import Path
 
 from lmray.api.runner.kinds import JOB_KINDS, Launcher, open_data_pool
-from lmray.api.runner.restart import restart_runs
+from lmray.api.runner.restart import plan_next_version, restart_runs
 from lmray.api.runner.select import load_launcher
 from lmray.common.logs import get_logger
 from lmray.context import Result
 from lmray.data.parallel import use_pool
+from lmray.errors import RunChangedError
 from lmray.job import Job
 from lmray.launcher.failures import unwrap_errors
 from lmray.launcher.preemption import find_inbox
+from lmray.launcher.retraining import detect_unsuited_values, has_finished_run
 from lmray.launcher.signals import treat_sigterm_as_interrupt
 from lmray.launcher.state import Returned
 from lmray.launcher.supervised import SupervisedProcess
@@ -49,6 +51,8 @@ def run(
     On this machine, training, evaluation and batch inference with one worker run in a child process, and any other job
     runs on a temporary local Ray. The job gets a record in its store, which `lmray jobs list` shows.
 
+    If the user's finished run of this name had other data or settings, it is archived, and the next version is trained.
+
     Args:
         progress: Display the job's progress on stderr. Messages go to the `lmray` logger.
         reload_job: For an endpoint, a function that returns the updated job. It is called on SIGUSR1.
@@ -78,16 +82,35 @@ def run(
             reload_job = reload_job or (lambda: job)
             result = launch(job, reload_job=reload_job)
         else:
-            with _prepare_launch(job, report, restart=restart) as launch:
-                completed = resume_job(job)
-                _log_choices(completed)
-                result = launch(completed, progress=progress)
+            result = _launch_or_retrain(job, report, progress=progress, restart=restart)
 
         report(Returned(result.to_json()))
 
     if download and job.kind == "train":
         _download_weights(job, result)
     return result
+
+
+def _launch_or_retrain(job: Job, report: Reporter, *, progress: bool, restart: bool) -> Result:
+    """Starts or resumes `job`. If it differs from the finished run of its name, it trains the next version."""
+    try:
+        return _launch(job, report, progress=progress, restart=restart)
+    except RunChangedError as change:  # a launcher compares the job with its run before it writes anything
+        if _IS_STEP.get():  # the pipeline decides
+            raise
+        logger.info("\n".join(plan_next_version(job, change)))
+
+    # This is outside `except`, where the traceback would keep the prepared data in memory.
+    return _launch(job, report, progress=progress, restart=True)
+
+
+def _launch(job: Job, report: Reporter, *, progress: bool, restart: bool) -> Result:
+    """Completes `job` only once an earlier run is archived, so that a new run keeps none of that run's values."""
+    with _prepare_launch(job, report, restart=restart) as launch, detect_unsuited_values(job):
+        completed = resume_job(job)
+        if not has_finished_run(job):  # else the run has logged its values, or the next version chooses others
+            _log_choices(completed)
+        return launch(completed, progress=progress)
 
 
 def _log_choices(job: Job) -> None:

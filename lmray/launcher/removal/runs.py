@@ -9,7 +9,7 @@ from pathlib import Path
 from lmray.common.logs import get_logger
 from lmray.errors import ArtifactError
 from lmray.launcher.removal.reader import StoreReader, explain_read_errors
-from lmray.launcher.removal.references import References, has_full_model, refuse_if_referenced
+from lmray.launcher.removal.references import Reference, References, has_full_model, refuse_if_referenced
 from lmray.launcher.state import JobRecord
 from lmray.store.runs.listing import LOCKS, RUNS_FOLDER
 from lmray.store.storage.store import Store
@@ -54,6 +54,18 @@ def check_archivable(store: Store, name: str) -> None:
         _check_readers(references, folder, name, where=f"run `{name}`", hint=hint)
         if has_full_model(files):
             _check_adapters(references, folder, where=f"run `{name}`", hint=hint)
+
+
+def list_dependents(store: Store, name: str) -> list[Reference]:
+    """Returns the jobs, endpoints, unfinished runs and adapters that would break if the run `name` were archived."""
+    folder = f"{RUNS_FOLDER}/{name}"
+    with explain_read_errors(store):
+        files = store.list(folder)
+
+    references = References(StoreReader(store))
+    unaffected = _list_unaffected_jobs(references.jobs, name)
+    found = references.list_for_folder(folder, files)
+    return [reference for reference in found if reference.kind != "job" or reference.holder not in unaffected]
 
 
 def check_export_archivable(store: Store, pipeline: str, path: Path) -> None:

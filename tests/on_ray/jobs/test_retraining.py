@@ -1,4 +1,4 @@
-"""A refusal on the cluster prints the laptop's command, not the one that runs there."""
+"""The same command retrains on a cluster, and a refusal prints the laptop's command, not the one that runs there."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ def call(*command: str) -> str:
 
 
 @pytest.mark.slow
-def test_printed_commands_retrain_and_promote(head, token, tiny_model, tmp_path, monkeypatch):
+def test_same_command_retrains_on_a_cluster(head, token, tiny_model, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
+    monkeypatch.setenv("LMRAY_ACTOR", "job:earlier")  # the owner that a plain submission gives its run
     write_tickets(60)
     scaffold = scaffold_train_job(["tickets.csv"], model=str(tiny_model), name="tickets", generate=False)
     Path("router.yaml").write_text(scaffold.text)
@@ -35,17 +36,15 @@ def test_printed_commands_retrain_and_promote(head, token, tiny_model, tmp_path,
     first = run_in_process(load(*job)).artifact
 
     write_tickets(70)
-    refusal = call("lmray", "check", *job, "--address", head.url)
-    assert "`tickets.csv` had 60" in refusal and "uploads/" not in refusal
-    assert read_commands(refusal)[0] == ["lmray", "submit", *job, "name=tickets-2", "--upload", "--address", head.url]
+    checked = call("lmray", "check", *job, "--address", head.url)
+    assert "`tickets.csv` had 60" in checked and "next version" in checked
 
-    plain = ["--working-dir", ".", "--", "lmray", "run", *job]
-    refusal = call("ray", "job", "submit", "--address", head.url, *plain)
-    assert ["ray", "job", "submit", *plain, "name=tickets-2"] in read_commands(refusal), refusal
+    log = call("ray", "job", "submit", "--address", head.url, "--working-dir", ".", "--", "lmray", "run", *job)
+    assert "`tickets.csv` had 60" in log and len(Artifacts(store).versions("tickets")) == 2, log
 
     write_tickets(90, (*TEAMS, "legal"))
     refusal = call("lmray", "submit", *job, "--upload", "--wait", "--address", head.url)
     outputs = [call(*command) for command in read_commands(refusal)]
-    assert len(Artifacts(store).versions("tickets")) == 2, (refusal, outputs)
-    assert Artifacts(store).find("tickets@production").ref != first
-    assert list_kept_files(store, "tickets-2") == []
+    assert len(Artifacts(store).versions("tickets")) == 3, (refusal, outputs)
+    assert Artifacts(store).find("tickets").ref != first
+    assert list_kept_files(store, "tickets.2") == []

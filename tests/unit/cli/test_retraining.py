@@ -1,4 +1,4 @@
-"""The command in the refusal of changed data works as it is printed."""
+"""The same command retrains on new data, and the command in the refusal of new labels works as it is printed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lmray.cli.retraining import choose_next_name
+from lmray.cli.retraining import _describe_command
 from lmray.config import dump
 from lmray.context import Result
 from lmray.data.new_labels import find_new_labels
@@ -34,10 +34,14 @@ def read_commands(text: str) -> list[list[str]]:
     return [shlex.split(line) for line in text.splitlines() if line.startswith(("    lmray ", "    ray "))]
 
 
+def launch_in_process(job, progress):
+    return SerialEngine(job).run() if job.kind == "sweep" else run_in_process(job)
+
+
 @pytest.fixture
 def generated(cli, tiny_model, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("lmray.api.runner.run.run", lambda job, **options: run_in_process(job))
+    monkeypatch.setattr("lmray.api.runner.run.load_launcher", lambda job: launch_in_process)
     write_tickets(60)
     Path("my job.yaml").write_text(cli("new", "train", "tickets.csv", "--model", tiny_model).out)
     return "my job.yaml"
@@ -53,39 +57,58 @@ def test_new_rows_and_labels_become_a_version_of_the_same_artifact(cli, generate
     assert list_kept_files(registry.store, "tickets") == []
 
     write_tickets(70)
-    refusal = cli("check", generated, *SHORT)
-    assert refusal.code == 2 and all(fact in refusal.err for fact in ("`tickets.csv`", " 60 ", " 70"))
-    assert read_commands(refusal.err)[0] == ["lmray", "run", generated, *SHORT, "name=tickets-2"]
+    checked = cli("check", generated, *SHORT)
+    assert checked.code == 0 and all(fact in checked.out for fact in ("`tickets.csv` had 60", "next version"))
 
     write_tickets(80, (*TEAMS, "no", "o'clock $HOME"))
     assert find_new_labels(load(generated).data).counts == {"no": 20, "o'clock $HOME": 20}
-    retrain, promote = read_commands(cli("run", generated, *SHORT).err)
+    (retrain,) = read_commands(cli("run", generated, *SHORT).err)
     assert cli(*retrain[1:]).code == 0
     assert registry.find("tickets@production").id == first.id
 
-    assert cli(*promote[1:]).code == 0
+    assert cli("artifacts", "promote", "tickets", "production").code == 0
     assert "o'clock $HOME" in (registry.checkout(registry.find("tickets@production")) / "decision.json").read_text()
-    assert folder_digests(registry.store.root / "runs/tickets") == files
+    assert files.items() <= folder_digests(registry.store.root / "runs/tickets.1").items()
     registry.verify(first)
 
 
 @pytest.mark.slow
-def test_finished_sweep_is_refused_with_a_command_that_passes(cli, generated):
+def test_labels_of_the_next_version_come_from_its_data(cli, generated, tiny_model):
+    job = {"kind": "train", "name": "short", "model": {"source": str(tiny_model)}, "output": {"artifact": "short"}}
+    write_json(Path("short.yaml"), job | {"data": {"train": [{"source": "tickets.csv"}], "eval": {"split": 0.2}}})
+    assert cli("run", "short.yaml", *SHORT).code == 0
+
+    write_tickets(90, (*TEAMS, "legal"))
+    assert cli("run", "short.yaml", *SHORT).code == 0
+    registry = Artifacts(open_store())
+    assert "legal" in (registry.checkout(registry.find("short")) / "decision.json").read_text()
+
+
+@pytest.mark.slow
+def test_finished_sweep_searches_again_unless_its_data_has_only_moved(cli, generated):
     Path("sweep.yaml").write_text(cli("new", "sweep", generated).out)
     sweep = load("sweep.yaml", "search={name: random, num_trials: 1}", *(f"job.{one}" for one in SHORT))
     write_json(Path("short.yaml"), dump(sweep))
     SerialEngine(sweep).run()
     assert list_kept_files(open_store(), sweep.name) == []
 
+    moved = "job.data.train.0.source=later.csv"
+    Path("later.csv").write_bytes(Path("tickets.csv").read_bytes())
+    assert cli("run", "short.yaml", moved).code == 2
+
     write_tickets(70)
     Path("later.csv").write_bytes(Path("tickets.csv").read_bytes())
-    for overrides in ([], ["job.data.train.0.source=later.csv"]):
-        refusal = cli("check", "short.yaml", *overrides).err
-        assert " 60 " in refusal and " 70" in refusal and f"name={sweep.name}-2" in read_commands(refusal)[0]
+    for overrides in ([], [moved]):
+        checked = cli("check", "short.yaml", *overrides)
+        assert checked.code == 0 and all(fact in checked.out for fact in ("had 60", " 70", "next version"))
+
+    assert cli("run", "short.yaml").code == 0
+    assert len(Artifacts(open_store()).versions("tickets")) == 2
+    assert list_kept_files(open_store(), f"{sweep.name}.1") == []
 
     write_tickets(90, (*TEAMS, "legal"))
-    retrain, promote = read_commands(cli("check", "short.yaml").err)
-    assert cli("check", "sweep.yaml", *retrain[3:]).code == 0 and "tickets" in promote
+    (retrain,) = read_commands(cli("check", "short.yaml").err)
+    assert cli("check", "sweep.yaml", *retrain[3:]).code == 0
 
 
 @pytest.mark.slow
@@ -103,16 +126,16 @@ def test_pipeline_repeats_its_step_under_the_same_name(cli, generated):
     assert checked.code == 0 and all(fact in checked.out for fact in ("had 60", "gained `legal`"))
 
 
-def test_next_name_follows_the_highest_number():
-    assert choose_next_name("faq", ["faq", "faq-4", "faq-sweep"]) == "faq-5"
-    assert choose_next_name("faq-2", ["faq", "faq-2"]) == "faq-3"
-    assert choose_next_name("llama-3", ["llama-3"]) == "llama-3-2"
-
-
 def test_command_travels_without_credentials():
     command = CommandLine(["lmray", "submit", "a.yaml"], ["name=a", "source=https://me:hunter2@example.com/a"], [])
     assert "hunter2" not in command.encode()
     assert "name=a" not in CommandLine.decode(command.encode()).format({"name": "b"})
+
+
+def test_printed_command_has_no_credentials():
+    command = CommandLine(["lmray", "run", "a.yaml"], ["source=https://me:hunter2@example.com/a"], [])
+    printed = _describe_command(command, {})
+    assert "hunter2" not in printed and printed.count("[redacted]") == 2
 
 
 def test_secret_settings_do_not_travel():
@@ -125,13 +148,8 @@ def test_secret_settings_do_not_travel():
 
 def test_finished_federation_says_how_to_retrain(cli, monkeypatch):
     monkeypatch.setattr("lmray.cli.run.run_to_completion", lambda job, **options: Result("already-done", ""))
-    for name in ("clinics", "clinics-2"):
-        open_store().put(f"runs/{name}/job.yaml", b"{}")
     config = Path(__file__).parents[3] / "configs/federate/demo.yaml"
 
-    data = "job.data.train=[{source: 'http://me:hunter2@127.0.0.1/a.jsonl'}]"
-    ran = cli("run", config, "name=clinics", data, "superlink.address=127.0.0.1:9093")
+    ran = cli("run", config, "superlink.address=127.0.0.1:9093")
 
-    assert ran.code == 0 and read_commands(ran.err)[0][-1] == "name=clinics-3"
-    assert "name=clinics-2" in ran.err, "the latest run may be an interrupted retraining"
-    assert "hunter2" not in ran.err and ran.err.count("[redacted]") == 2
+    assert ran.code == 0 and "another `name`" in ran.err

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 
 import pytest
 
 from lmray.cli import targets
-from lmray.cli.retraining import describe_finished_federation, make_checked_command
-from lmray.job import load
 from lmray.store.storage.store import open_store
 from lmray.store.storage.target import LOCAL_DASHBOARD, SavedCluster, forget_cluster, save_cluster
 from tests.architecture.cli_page import walk_commands
@@ -93,15 +90,6 @@ def test_a_folder_of_this_machine_is_not_taken_for_the_clusters_run_of_that_name
 
     assert refused.code == 2
     assert "--local" in refused.err.partition("hint:")[2]
-    assert saved.calls == []
-
-
-def test_the_promotion_that_a_local_run_suggests_stays_on_this_machine(cli, saved, train_file):
-    job = load(train_file, "output.artifact=router")
-    advice = describe_finished_federation(job, make_checked_command("job.yaml", []))
-    (promotion,) = [line for line in advice.splitlines() if "lmray artifacts promote" in line]
-
-    assert open_store().location in cli(*shlex.split(promotion)[1:]).err
     assert saved.calls == []
 
 
