@@ -169,3 +169,16 @@ def test_new_rows_become_the_next_version_with_values_chosen_afresh(job, tmp_pat
     assert find_scored_run(store, Artifacts(store).find(first.artifact)).place == "runs/tiny.1"
     assert first.history[0]["train.loss"] != second.history[0]["train.loss"]
     assert list_kept_files(store, "tiny.1") == []
+
+
+@pytest.mark.integration
+def test_another_machine_trains_the_next_version_in_a_bucket(job, bucket, monkeypatch, tmp_path):
+    remote = job.changed({"storage": bucket})
+    first = lmray.run(remote)
+
+    monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "other machine"))
+    second = lmray.run(remote.changed({"adapter.r": 2}))
+
+    store = open_store(bucket)
+    versions = [Artifacts(store).find(result.artifact) for result in (first, second)]
+    assert [find_scored_run(store, version).place for version in versions] == ["runs/tiny.1", "runs/tiny"]
