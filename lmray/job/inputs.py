@@ -23,7 +23,7 @@ from lmray.config.annotations import HoldsCode, Place, find_annotated, join_plac
 from lmray.config.paths import SOURCE_PREFIXES, exists_in
 from lmray.config.plugin_source import hash_code
 from lmray.data.spec import DataSource, PromptSource
-from lmray.errors import ArtifactError, ConfigError, RunConflictError
+from lmray.errors import ArtifactError, ConfigError, RunChangedError
 from lmray.job.base import Job
 from lmray.job.federate import FederateJob
 from lmray.job.generate import BatchRequests, GenerateJob
@@ -307,7 +307,7 @@ def check_unchanged(
     their absence only leads to a warning.
 
     Raises:
-        RunConflictError: An input has other content. `what` is the error's place.
+        RunChangedError: An input has other content. `what` is the error's place.
         DataError, ArtifactError: See `identify_inputs`.
     """
     recorded = read_inputs(folder)
@@ -327,7 +327,7 @@ def check_unchanged(
         changes = [f"`{current[field].source}` ({field}) has changed" for field in changed]
         is_data = any(one.category == "data" and one.field in changed for one in compared)
         found = f"already exists with different {'data' if is_data else 'inputs'}: {join_some(changes)}"
-        raise RunConflictError(what, found, hint=hint)
+        raise RunChangedError(what, found, hint=hint)
 
 
 def find_kept_versions(job: Job, folder: Path | None = None) -> dict[str, str]:

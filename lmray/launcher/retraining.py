@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from lmray.errors import ArtifactError, ConfigError, DataError, RunChangedError, RunConflictError
 from lmray.job import FederateJob, Job, TrainJob
@@ -64,15 +64,19 @@ def _list_changes_if_unsuited(job: TrainJob) -> list[str]:
         return []
 
     resumed = resume_job(job, folder)
-    with suppress(ArtifactError, ConfigError, DataError):
+    try:
         prepare_training(resumed)
         return []
+    except (ArtifactError, ConfigError, DataError) as error:
+        unsuited = error
 
     examples = prepare_training(choose_values(job)).examples
     changes = [f"{key} changed" for key in list_changes(stored.values, resumed) if key.startswith(PREPARED_SECTIONS)]
     if not examples.samples:
         plan = read_json(folder / "plan.json", hint=RESTART_HINT)
         changes += describe_rows(plan["data"].get("formats", ()), examples.formats)
+    if not changes and isinstance(unsuited, DataError):  # a row was edited, and may have outgrown `max_length`
+        changes.append(f"{unsuited.where} {unsuited.found}")
     return changes
 
 

@@ -91,7 +91,8 @@ def _check_choices(job: TrainJob | SweepJob) -> None:
 def _list_reopened(job: Job, kept: Job, stored: StoredJob) -> set[str]:
     """The dotted keys for which the stored run has no choice to keep: those that only its own job had written, and the
     limits of tasks that it did not have."""
-    reopened = set(stored.written).difference(list_written_keys(job))
+    written = list_written_keys(job)
+    reopened = {key for key in stored.written if not has_key(written, key)}
 
     prefix = "job." if isinstance(kept, SweepJob) else ""
     training = kept.job if isinstance(kept, SweepJob) else kept

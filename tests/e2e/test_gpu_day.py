@@ -212,7 +212,7 @@ def check_colleagues(day):
 
 def check_planning(day):
     plan = day.run(f"lmray check job.yaml name=other resources.workers=16 --address {day.url}")
-    assert "on cuda" in plan and "23 of 8 rows" in plan and "8 of 16 workers get none" in plan
+    assert "on cuda" in plan and "24 of 8 rows" in plan and "8 of 16 workers get none" in plan
 
     day.run(f"lmray new train tickets.csv --address {day.url} > planned.yaml")
     day.run(f"lmray new sweep planned.yaml --address {day.url} > wide.yaml")

@@ -46,6 +46,7 @@ def changed(tmp_path, monkeypatch):
         return Result("succeeded", "")
 
     monkeypatch.setattr(runner, "load_launcher", lambda job: launch)
+    monkeypatch.setattr("lmray.train.choices.choose_values", lambda job: job)  # its model and data do not exist
     return case
 
 
@@ -141,6 +142,18 @@ def test_kept_value_that_cannot_read_the_new_rows_is_chosen_afresh(job, tmp_path
     assert find_remaining_request(job) is None
     assert "now has 30" in check_job(job, cluster=False, examples=0, full=False).value["retrain"]
     assert lmray.run(job).status == "succeeded"
+
+
+@pytest.mark.integration
+def test_an_edited_row_that_outgrows_the_chosen_length_is_trained(job, tiny_model, tmp_path):
+    rows = tmp_path / "rows.jsonl"
+    short = lmray.TrainJob(name="router", storage=job.storage, model=str(tiny_model), data=str(rows))
+    short = short.changed({"train.max_steps": 1, "evaluate.tasks": []})
+    first = lmray.run(short)
+
+    write_jsonl(rows, [{"prompt": "x" * 300, "completion": "long"}, *tiny_rows(24)[1:]])
+    assert lmray.run(short).artifact != first.artifact
+    assert read_stored_job(run_folder(short)).values["data"]["max_length"] > 300
 
 
 @pytest.mark.integration
