@@ -45,7 +45,7 @@ from lmray.data.spec import READER_FIELDS, DataSource, DataSpec, PromptSource
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
 from lmray.models.spec import ModelSpec
-from lmray.train.planning.data_facts import make_visible
+from lmray.train.planning.data_facts import describe_skipped, make_visible
 from lmray.train.sample_settings import WITHOUT_TILES, splits_images
 
 GENERATE_NOTE = "           with `--generate`, it writes the label as text instead, in a chat"
@@ -177,7 +177,7 @@ def read_draft(
     own.notes = [note for note in own.notes if not any(key in note for key in answered)]
     shown = [one.with_mapping(spec.mapping or one.mapping) for one, spec in zip(labeled, specs, strict=True)]
     notes = [*_describe_sources(shown, examples, by), *_describe_example(examples.train[0]), *own.notes]
-    notes += describe_date_notations([*shown, *candidates])
+    notes += [*describe_date_notations([*shown, *candidates]), *describe_skipped(examples)]
     notes += [*_describe_held_out(candidates, held_out), *_describe_decision(labeled[0]), *labels.notes]
     if not labels.choices and data.question is None:
         notes += [note for index, one in enumerate(labeled) for note in describe_ratings(one, index, validation)]

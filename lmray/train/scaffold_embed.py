@@ -29,7 +29,7 @@ from lmray.errors import DataError
 from lmray.job import TrainJob
 from lmray.models.loading.source import find_model
 from lmray.models.pooling.spec import PoolingSpec, read_pooling_spec, require_pooling_task
-from lmray.train.planning.data_facts import describe_unread, make_visible
+from lmray.train.planning.data_facts import describe_skipped, describe_unread, make_visible
 from lmray.train.scaffold import format_source, make_data_spec, render_train_job
 
 MAX_SHOWN_DOCUMENTS = 4
@@ -73,6 +73,7 @@ def scaffold_embed_job(
         *_describe_sources(specs, examples, has_prompt=bool(job.model.prompts)),
         *_describe_example(examples.train[0], read_pooling_spec(folder, task, job.model, may_quantize=True)),
         *own.notes,
+        *describe_skipped(examples),
     ]
     return Scaffold(text, tuple(notes))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import groupby
@@ -17,6 +17,7 @@ from lmray.config import dump
 from lmray.config.plugins import get_plugin
 from lmray.data.bad_rows import SkippedRows, describe_first_rows
 from lmray.data.chat.template import TOOL_CALLS, drops_speaker_names
+from lmray.data.examples import DatasetSplits
 from lmray.data.replay import ReplaySample, describe_replay
 from lmray.data.responses import HINT as RESPONSE_HINT
 from lmray.data.responses import find_response_problem, find_response_warning
@@ -263,13 +264,24 @@ def find_data_warnings(facts: DataFacts) -> list[str]:
     return warnings
 
 
-def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iterator[str]:
-    if empty := counts["dropped"].get("empty completion"):
+def describe_skipped(examples: DatasetSplits) -> list[str]:
+    """The lines about rows that were read and are not used, for a job that has no plan yet."""
+    warnings = [str(examples.skipped_rows)] if examples.skipped_rows else []
+    warnings += _describe_empty_rows(examples.findings, examples.dropped)
+    return [f"warning    {warning}" for warning in warnings]
+
+
+def _describe_empty_rows(findings: Mapping[str, Any], dropped: Mapping[str, int]) -> Iterator[str]:
+    if empty := dropped.get("empty completion"):
         named = describe_first_rows(findings["empty_rows"], empty)
         yield f"{empty} rows have an empty completion and are dropped: {named}"
-    if empty := counts["dropped"].get("empty prompt"):
+    if empty := dropped.get("empty prompt"):
         named = describe_first_rows(findings["without_input"], empty)
         yield f"{empty} rows have an empty prompt and are dropped: {named}"
+
+
+def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iterator[str]:
+    yield from _describe_empty_rows(findings, counts["dropped"])
     for source in findings.get("promptless", ()):
         yield f"{source}: every prompt is empty; if the model should see an input, name its column in `mapping`"
     if findings["overlap"]:

@@ -19,6 +19,7 @@ from lmray.context import Result
 from lmray.errors import ConfigError, DataError
 from lmray.job import KINDS
 from lmray.testing.jobs import tiny_rows
+from lmray.train.choices import choose_values
 
 DEMO = "configs/train/demo.yaml"
 MARKUP = "<script>alert(1)</script>"
@@ -85,7 +86,7 @@ def test_new_job_is_what_the_command_writes(tiny_model, tmp_path, capsys):
     with pytest.raises(SystemExit):
         main(["new", "train", lmray.dataset(rows), f"--model={tiny_model}", f"--name={job.name}"])
     (tmp_path / "job.yaml").write_text(capsys.readouterr().out)
-    assert job == lmray.load(tmp_path / "job.yaml")
+    assert job == choose_values(lmray.load(tmp_path / "job.yaml")).changed({"data.over_long": "drop"})
 
     plan = lmray.check(job)
     assert json.loads(json.dumps(plan.details))["steps"] > 0

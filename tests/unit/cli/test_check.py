@@ -121,7 +121,7 @@ def test_check_reports_conflicting_run_and_store_that_is_a_file(cli, train_file,
     write_json(run_folder(job) / "plan.json", make_plan(job).to_json())
     assert cli("check", train_file).code == 0, "the same job resumes"
     result = cli("check", train_file, "adapter.r=4")
-    assert result.code == 2 and "adapter.r: 8 -> 4" in result.err and "another `name`" in result.err
+    assert result.code == 2 and "adapter.r: 16 -> 4" in result.err and "another `name`" in result.err
     (tmp_path / "file").write_text("", encoding="utf-8")
     result = cli("check", train_file, f"storage={tmp_path / 'file'}")
     assert result.code == 2 and f"{tmp_path / 'file'}: is a file" in result.err

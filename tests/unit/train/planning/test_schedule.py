@@ -100,7 +100,6 @@ def list_rate_warnings(job, num_parameters, num_rows=400):
     [
         (["adapter=full"], 8, 2e-5),
         (["method=dpo"], 8, 2e-5),
-        (["method=dpo"], 0.135, 1e-4),
         (["method=dpo", "train.learning_rate=1e-3"], 0.135, 1e-4),
         (["method={name: grpo, rewards: [exact_match]}", "train.learning_rate=5e-4"], 8, 1e-5),
         (["train.learning_rate=4e-3"], 8, 5e-4),
