@@ -2,26 +2,37 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 
+from lmray.config.writer import to_inline_yaml
 from lmray.data.cells import find_turns
 from lmray.data.fields import get_field
 from lmray.data.guess import GuessedSource, find_example
 from lmray.data.labels import LabelColumn, read_labels
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.decision import Decision
+from lmray.data.question import MAX_CHOICES
 from lmray.data.spec import DataSource
+from lmray.errors import DataError
 
 
 def apply_labels(sources: Sequence[GuessedSource], *, decides: bool) -> tuple[list[GuessedSource], LabelColumn]:
     """`sources` with the names and spellings of their labels, and those labels. If the job `decides`, tables of texts
-    with a few labels get the mapping `decision`. What the user's own mapping sets is kept."""
+    with a few labels get the mapping `decision`. What the user's own mapping sets is kept.
+
+    Raises:
+        DataError: The job decides, and there are more labels than a decision takes.
+    """
     columns = [column for column in map(_find_answer_column, sources) if column is not None]
     if len(columns) < len(sources):
         return list(sources), LabelColumn()
     labels = read_labels([one.source for one in sources], columns)
 
     decides = decides and all(map(_may_decide, sources))
+    if decides and labels.num_too_many:
+        raise _refuse_many_labels(sources[0], columns[0], labels.num_too_many)
+
     labeled = []
     for source, column in zip(sources, columns, strict=True):
         mapping = source.mapping
@@ -49,6 +60,19 @@ def apply_split_labels(
     # Only now is it known whether -1 hides the labels of a test file.
     kept = [one.source for one in (*labeled[len(train) :], *others) if find_example(one.mapping, one.rows)]
     return labeled[: len(train)], kept, labels
+
+
+def _refuse_many_labels(source: GuessedSource, column: str, count: int) -> DataError:
+    mapping = source.mapping
+    assert isinstance(mapping, Columns)
+    as_text = to_inline_yaml(mapping.model_dump(mode="json", include={"prompt", "completion"}))
+    override = shlex.quote(f"data.train.0.mapping={as_text}")
+    hint = (
+        f"to have the model write the label, give `lmray new train` the flag `--generate`, or a job `{override}`; "
+        "to decide, merge rare labels or leave them out"
+    )
+    found = f"column `{column}` has {count} labels"
+    return DataError(source.source.source, found, allowed=f"up to {MAX_CHOICES} for a decision", hint=hint)
 
 
 def _find_answer_column(source: GuessedSource) -> str | None:

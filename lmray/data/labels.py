@@ -54,6 +54,8 @@ class LabelColumn:
     """Lines for the summary of a new job."""
     has_several: bool = False
     """Whether cells hold several labels."""
+    num_too_many: int = 0
+    """The number of labels, if there are more than a decision takes."""
     unlabelled: tuple[str, ...] = ()
     """The sources whose validation or test files have no labels."""
 
@@ -140,7 +142,7 @@ def _judge(parts: Sequence[Counter[str]], column: str) -> LabelColumn:
 
     labels = _count_renamed(counts, rename)
     if not _are_few(labels):
-        return LabelColumn()
+        return LabelColumn(num_too_many=len(labels) if _are_too_many(labels) else 0)
     if others := _find_other_texts(labels):
         if 2 * len(others) >= len(labels):
             return LabelColumn()
@@ -171,7 +173,9 @@ def _judge_classes(counts: Counter[str], column: str, declared: Sequence[Sequenc
         rename[NO_LABEL] = None
     labels = _count_renamed(counts, rename)
     choices = _list_choices(labels) if 2 <= len(labels) <= MAX_CHOICES else ()
-    return LabelColumn(choices, rename or None, (*notes, *_describe_missing(counts, rename, column)))
+    notes += _describe_missing(counts, rename, column)
+    num_too_many = len(labels) if len(labels) > MAX_CHOICES else 0
+    return LabelColumn(choices, rename or None, tuple(notes), num_too_many=num_too_many)
 
 
 def _judge_sets(counts: Counter[str], sets: Mapping[str, list[str]], column: str) -> LabelColumn:
@@ -237,6 +241,12 @@ def _count_renamed(counts: Counter[str], rename: Mapping[str, str | None]) -> Co
 
 def _are_few(labels: Counter[str]) -> bool:
     return 2 <= len(labels) <= min(MAX_CHOICES, labels.total() / MIN_ROWS_PER_LABEL)
+
+
+def _are_too_many(labels: Counter[str]) -> bool:
+    """Whether only their number keeps `labels` from being choices. Numbers that repeat are answers."""
+    is_repeated = MAX_CHOICES < len(labels) <= labels.total() / MIN_ROWS_PER_LABEL
+    return is_repeated and all(map(_WORD.search, labels)) and not _find_other_texts(labels)
 
 
 def _find_other_texts(labels: Counter[str]) -> list[str]:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import csv
 import shlex
+from string import ascii_lowercase
 
 import pytest
 
 import lmray
-from lmray.config import Document, dump, with_overrides
+from lmray.config import Document, dump, dump_written, with_overrides
 from lmray.data.examples import read_examples
 from lmray.data.provenance import COLUMN as PROVENANCE
 from lmray.data.spec import DataSpec, EvalData
@@ -97,6 +98,19 @@ def test_a_decision_without_choices_takes_them_from_its_column(make_job, tmp_pat
     question = choose_rows(make_job([{"source": source, "mapping": mapping}])).data.question
 
     assert (question.labels, question.instructions) == (tuple(THINGS), "Who?")
+
+
+def test_more_labels_than_a_decision_takes_stop_with_the_mapping_for_text(make_job, tmp_path):
+    words = [first + second for first in ascii_lowercase for second in ascii_lowercase][:300]
+    rows = [{"ticket": f"The {words[n % 300]} of room {n} is wrong.", "team": words[n % 300]} for n in range(900)]
+    job = make_job(write_csv(tmp_path / "a.csv", rows))
+
+    with pytest.raises(DataError, match="300 labels") as caught:
+        choose_rows(job)
+
+    (override,) = shlex.split(caught.value.hint.split("`")[-2])
+    mended = decode_job(with_overrides(Document("job", dump_written(job)), [override]))
+    assert choose_rows(mended).data.train[0].mapping.completion == "team"
 
 
 def test_a_decision_on_true_and_false_keeps_its_question(make_job, tmp_path):
