@@ -46,7 +46,7 @@ from lmray.models.rope import get_max_positions
 from lmray.models.shape import read_shape
 from lmray.train.initial_adapter import list_inherited_values
 from lmray.train.planning.prepare import PreparedTraining, prepare_training, read_job_examples
-from lmray.train.planning.schedule import measure_workload
+from lmray.train.planning.schedule import count_steps, measure_workload
 from lmray.train.planning.shape import make_config_options
 from lmray.train.planning.untrained_tokens import choose_chat, describe_remedy, teaches_answers
 
@@ -93,6 +93,7 @@ def apply_rule(job: AnyJob, *, only: Collection[str] | None = None) -> AnyJob:
     rule.choose_limits()
     rule.choose_batch()
     rule.choose_schedule()
+    rule.choose_grace_steps()
     return record_choices(job, rule.outer, rule.lines)
 
 
@@ -467,6 +468,20 @@ class _Rule:
         for name in ("early_stopping_patience", "load_best_model_at_end", "metric_for_best_model"):
             if value := getattr(chosen, name):
                 self._take({f"train.{name}": value}, chosen.reasons[name])
+
+    def choose_grace_steps(self) -> None:
+        """A long trial is not judged before a quarter of its steps, when it is still in its warmup."""
+        sweep = self.outer
+        if not isinstance(sweep, SweepJob) or self.only is not None or not sweep.stops_early:
+            return
+        varies_steps = any(key in self.varied for key in (*BATCH_FIELDS, "train.num_train_epochs", "train.max_steps"))
+        if varies_steps or "grace_steps" in sweep.scheduler.model_fields_set:
+            return
+
+        steps = count_steps(self.job) // 4
+        if steps > sweep.scheduler.grace_steps:
+            self.outer = sweep.changed({"scheduler.grace_steps": steps})
+            self.lines.append(f"chosen     scheduler.grace_steps: {steps}; a quarter of a trial's steps")
 
 
 def _count_room(job: TrainJob) -> int:

@@ -192,6 +192,7 @@ def test_a_sweep_gets_its_jobs_values_but_for_what_its_space_decides(make_job):
     job = make_job(ROWS["200 sums"])
     sweep = choose_values(SweepJob(name="rates", job=job, space={"adapter.r": [4, 8]}))
     assert sweep.job == choose_values(job)
+    assert sweep.scheduler.grace_steps == 30, "a quarter of 121 steps"
 
     space = {"train.per_device_train_batch_size": [2, 4], "train.num_train_epochs": [1, 2]}
     sweep = choose_values(SweepJob(name="sizes", job=job, space=space, objectives={"eval.exact_match": "max"}))
