@@ -33,7 +33,7 @@ from lmray.data.spec import PromptSource, PromptSpec
 from lmray.data.tokenization.decisions import DecisionPrompt
 from lmray.errors import ContextLengthError, DataError
 from lmray.evaluate.decisions import read_next_logprobs
-from lmray.generate.worker import tokenize_prompt
+from lmray.generate.limits import tokenize_prompt
 from lmray.inference.engines.base import SamplingParams
 from lmray.inference.engines.native import sample
 from lmray.inference.protocol.decider import Decider

@@ -17,7 +17,8 @@ class SamplingArgs(Config):
     """Sampling parameters, under OpenAI's names."""
 
     max_tokens: Annotated[int, Field(ge=1)] = 256
-    """Maximum tokens per completion; `engine.max_length` may end it earlier."""
+    """Maximum tokens per completion; `engine.max_length` may end it earlier. Unless it is written, the plan raises it
+    to twice the longest reference or trained answer."""
     temperature: Annotated[float, Field(ge=0.0, le=2.0)] = 0.0
     """0: greedy decoding."""
     top_p: Annotated[float, Field(gt=0.0, le=1.0)] = 1.0

@@ -20,7 +20,7 @@ import numpy as np
 
 from lmray.config import dump
 from lmray.data.bad_rows import BadRowCollector, UnusableRowError, describe_counts, make_all_unusable_error
-from lmray.data.base import DataRow, Prompt
+from lmray.data.base import DataRow, Example, Prompt
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
 from lmray.data.caching.lazy import LazySequence
@@ -34,6 +34,7 @@ from lmray.data.images.files import ImageFiles, check_unchanged, dump_turns, loa
 from lmray.data.images.reader import ImageReader, list_key_inputs
 from lmray.data.mappings.gateway_log import GatewayLog, describe_unread
 from lmray.data.readers.sources import OpenedSource, open_source
+from lmray.data.reasoning import split_reasoning
 from lmray.data.spec import READER_FIELDS, PromptSource, PromptSpec
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
@@ -74,6 +75,8 @@ class PromptDataset(LazySequence[PromptRow]):
         """One line per source, for the plan."""
         self.adapters: dict[str, str] = metadata["adapters"]
         """Adapter name -> location of the first row that names it."""
+        self.longest_reference: str = metadata["longest_reference"]
+        """The longest completion that a row brings, with its reasoning. Empty if the rows have only prompts."""
 
     def __len__(self) -> int:
         return len(self._starts) - 1
@@ -111,6 +114,7 @@ class _PromptReader:
         self.has_chats = False
         self.features = set[str]()
         self.adapters = dict[str, str]()
+        self.longest_reference = ""
 
     def make(self, folder: Path) -> dict[str, Any]:
         """Fills `folder` and returns the metadata that `PromptDataset` needs."""
@@ -118,6 +122,7 @@ class _PromptReader:
             formats = [self._read_source(*source) for source in zip(self.spec.sources, self.opened, strict=True)]
         save_arrays({"starts": np.array(self.starts, dtype=np.int64)}, folder / OFFSETS_FILE)
         metadata = {"digest": self.digest.hexdigest(), "has_chats": self.has_chats, "held": sorted(self.features)}
+        metadata["longest_reference"] = self.longest_reference
         if self.image_files is not None:
             self.image_files.save(folder)
         return metadata | {"formats": formats, "adapters": self.adapters, "first_image": self.first_image}
@@ -135,6 +140,7 @@ class _PromptReader:
         unusable = Counter[str]()
         unread_fields = Counter[str]()
         num_empty = 0
+        has_references = any(_read_reference(row, mapping) for row in head if mapping.accepts(row))
 
         for row in chain(head, opened.rows):
             if self._is_full():
@@ -150,6 +156,8 @@ class _PromptReader:
             prompt = self._add(row, prompt, images)
             num_empty += _is_empty(prompt)
             columns.add(row)
+            if has_references:
+                self.longest_reference = find_longest([self.longest_reference, _read_reference(row, mapping)])
             if isinstance(mapping, GatewayLog):
                 unread_fields.update(mapping.list_unread(row))
 
@@ -216,6 +224,26 @@ def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool) -> Prompt:
         if is_detected:
             check_format(row, mapping, require_completion=False)
         raise
+
+
+def _read_reference(row: DataRow, mapping: RowMapping) -> str:
+    try:
+        return format_reference(mapping.to_example(row))
+    except DataError:  # the row has only a prompt
+        return ""
+
+
+def format_reference(example: Example) -> str:
+    """What a model writes for the last turn of `example`: its reasoning and its completion."""
+    if not example.messages:
+        return ""
+    answer = example.messages[-1]
+    return (answer.get("reasoning_content") or split_reasoning(answer["content"])[0]) + example.completion
+
+
+def find_longest(texts: Iterable[str]) -> str:
+    """The text with the most bytes, which predict tokens better than characters do. It has no lone surrogates."""
+    return max((text.encode(errors="replace") for text in texts), key=len, default=b"").decode()
 
 
 def _is_empty(prompt: Prompt) -> bool:

@@ -15,15 +15,16 @@ from lmray.components.tasks._judge.chat import read_server_address
 from lmray.config import dump_for_run_key
 from lmray.data.chat.template import SYSTEM, add_template_shims
 from lmray.data.images.reader import has_image_processor
-from lmray.data.prompts import PromptDataset, read_prompts
+from lmray.data.prompts import read_prompts
 from lmray.data.responses import check_responses
 from lmray.errors import ArtifactError, ConfigError, RunConflictError
 from lmray.generate.facts import AdapterFacts, DataFacts, ModelFacts
+from lmray.generate.limits import Limits, Prompts, choose_limits
 from lmray.generate.requests import RequestFile
 from lmray.generate.teacher import TeacherPrompts, describe_synthesis
 from lmray.generate.tool_calls import check_tool_format
 from lmray.inference.engines._native.grammar import find_grammar_error, json_grammar
-from lmray.inference.engines.base import EngineConfig, SamplingParams
+from lmray.inference.engines.base import EngineConfig, SamplingParams, get_context_length
 from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.pooling import ROUTES
 from lmray.inference.protocol.sampling_defaults import (
@@ -56,7 +57,6 @@ if TYPE_CHECKING:
 PLAN = "plan.json"
 OWNER = "run.json"
 """Written to the output folder before any shard; names the run that owns it."""
-Prompts = PromptDataset | TeacherPrompts | RequestFile
 logger = get_logger(__name__)
 
 
@@ -74,6 +74,7 @@ class PreparedGeneration:
     """For a job with `requests`: the values of the sampling parameters that they omit."""
     system_messages: Mapping[str | None, str] = field(default_factory=dict)
     """The system message for a prompt without one, by the keys of `adapters`. The model's own is under None."""
+    limits: Limits = field(default_factory=Limits)
 
 
 @dataclass(frozen=True)
@@ -89,9 +90,13 @@ class GeneratePlan:
     """Keyed by the reference used in the job or its rows."""
     data: DataFacts
     num_shards: int
+    limits: Limits = field(default_factory=Limits, compare=False)
+    """What the plan has chosen for the job. `fields` has these values too."""
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self) | {"data": self.data.to_json()}
+        tree = asdict(self) | {"data": self.data.to_json()}
+        del tree["limits"]
+        return tree
 
     @property
     def owner(self) -> dict[str, str]:
@@ -112,6 +117,7 @@ class GeneratePlan:
             f"rows       {self.data.rows} in {self.num_shards} shard(s) of {size}",
             *([describe_sampling_defaults(defaults)] if defaults else ()),
             *(describe_synthesis(synthesis) if synthesis else ()),
+            *self.limits.lines,
         ]
 
 
@@ -159,6 +165,14 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
         check_not_prequantized(meta_model.config, model.folder, quantization=job.model.quantization)
     if job.model.quantization:
         check_quantizable(meta_model, job.model.quantization)
+
+    limits = Limits()
+    if plan is None and pooling is None:  # a worker's job has its limits, and an embedder cuts texts at its own
+        folders = [model.folder, *(adapter.folder for adapter in adapters.values())]
+        calls = [call for folder in folders if (call := ModelCall.from_folder(folder))]
+        limits = choose_limits(job, prompts, tokenizer, calls, get_context_length(meta_model))
+        job = limits.apply(job)
+
     engine = resolve_engine(job).fit_to(meta_model)
     engine.check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})
     if decider is not None and prompts.has_chats:
@@ -168,7 +182,7 @@ def prepare_generation(job: BatchJob, plan: GeneratePlan | None = None) -> Prepa
     make_sampling_params(job, 0, 0)
     _check_schema(job, tokenizer, get_json_schema(job, prompts))
     sampling_defaults = {} if pooling else _choose_sampling_defaults(job, model, plan)
-    return PreparedGeneration(model, tokenizer, prompts, adapters, pooling, sampling_defaults, system_messages)
+    return PreparedGeneration(model, tokenizer, prompts, adapters, pooling, sampling_defaults, system_messages, limits)
 
 
 def _read_pinned_adapters(job: BatchJob, plan: GeneratePlan | None) -> dict[str, str]:
@@ -287,6 +301,7 @@ def _read_input(job: BatchJob, model: ResolvedModel, plan: GeneratePlan | None) 
 
 
 def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
+    job = prepared.limits.apply(job)
     fields = _identity_fields(job)
     model = ModelFacts(source=prepared.model.source, digest=prepared.model.digest)
     adapters = {
@@ -304,7 +319,7 @@ def make_plan(job: BatchJob, prepared: PreparedGeneration) -> GeneratePlan:
         data = replace(data, digest=sha256_json([prompts.digest, processor.digest]))
     run_key = sha256_json([fields, model.digest, data.digest, digests])
     num_shards = -(-len(prompts) // job.output.shard_size)
-    return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards)
+    return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards, prepared.limits)
 
 
 def plan_generation(job: BatchJob) -> GeneratePlan:
@@ -322,6 +337,8 @@ def read_server_prompts(job: SynthesizeJob) -> TeacherPrompts:
 
 def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePlan:
     """A chat server is known only by its address and the model's name. Raises ConfigError for a missing key."""
+    limits = choose_limits(job, prompts)
+    job = limits.apply(job)
     assert job.server is not None
     read_server_address(job.server, "teacher")
     fields = _identity_fields(job) | {f"server.{name}": value for name, value in dump_for_run_key(job.server).items()}
@@ -335,7 +352,7 @@ def make_server_plan(job: SynthesizeJob, prompts: TeacherPrompts) -> GeneratePla
     )
     run_key = sha256_json([fields, model.digest, prompts.digest, {}])
     num_shards = -(-len(prompts) // job.output.shard_size)
-    return GeneratePlan(job.name, run_key, fields, model, {}, data, num_shards)
+    return GeneratePlan(job.name, run_key, fields, model, {}, data, num_shards, limits)
 
 
 def _identity_fields(job: BatchJob) -> dict[str, Any]:

@@ -90,6 +90,7 @@ def generate(
     `run.json` (first) and `manifest.json` (last) to the output folder. Raises the workers' errors; finished shards
     remain, and the same job resumes from them."""
     started = time.time()
+    job = plan.limits.apply(job)
     folder = run_folder(job)
     shards = open_shard_store(job, plan)
     write_owner_if_new(folder)

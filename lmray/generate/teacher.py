@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lmray.common.redaction import redact_urls
 from lmray.components.recipes._pairs import PairRecipe
-from lmray.components.recipes.base import RecipeInput
+from lmray.components.recipes.base import RecipeInput, find_user_text
 from lmray.components.tasks._judge.plan import find_judges, hash_judge, hide_credentials, plan_judge
 from lmray.config import dump
 from lmray.config.paths import list_paths
@@ -19,7 +19,7 @@ from lmray.data.caching.lazy import LazySequence
 from lmray.data.chat.template import find_features
 from lmray.data.examples import read_examples
 from lmray.data.group_ids import hash_prompt
-from lmray.data.prompts import PromptRow
+from lmray.data.prompts import PromptRow, find_longest, format_reference
 from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
 from lmray.generate.facts import SynthesisFacts
@@ -49,6 +49,7 @@ class TeacherPrompts(LazySequence[PromptRow]):
         data = RecipeInput(self.train, ids, job.data.bad_rows, job.sampling.seed, lines)
         requests = job.recipe.make_requests(data)
         self.asks_for_json = asks_for_json
+        self._writes_prompts = job.recipe.needs_examples
         if asks_for_json and isinstance(job.recipe, PairRecipe):
             requests = [replace(request, prompt=job.recipe.ask_for_json(request.prompt)) for request in requests]
         self.requests = requests[: job.recipe.max_prompts]
@@ -64,6 +65,13 @@ class TeacherPrompts(LazySequence[PromptRow]):
         self.digest = hash_splits([(Example(prompt.messages, "", tools=prompt.tools) for prompt in prompts)])
         self.features = frozenset(name for prompt in prompts for name in find_features(prompt.messages, prompt.tools))
         self.first_with_tools = next((prompt.where for prompt in prompts if prompt.tools), None)
+
+    @property
+    def longest_reference(self) -> str:
+        """The longest real text of the kind that the teacher writes. A recipe with seed rows also writes prompts."""
+        if self._writes_prompts:
+            return find_longest(find_user_text(row.prompt) + format_reference(row) for row in self.train)
+        return find_longest(map(format_reference, self.train))
 
     def __len__(self) -> int:
         return len(self.requests)

@@ -9,16 +9,13 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
-from transformers import PreTrainedTokenizerBase
-
-from lmray.data.base import Prompt
 from lmray.data.chat.control_tokens import decode_visible
 from lmray.data.detokenize import CompletionText
 from lmray.data.prompts import PromptRow
 from lmray.data.response_template import ResponseFormat, ResponseStream
 from lmray.data.responses import encode_answer_opening, get_response_format, join_reasoning
-from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import CapacityError, DataError, LmrayError
+from lmray.generate.limits import tokenize_prompt
 from lmray.generate.plan import (
     GeneratePlan,
     PreparedGeneration,
@@ -224,19 +221,6 @@ def _start_engine(job: BatchJob, prepared: PreparedGeneration, *, device: str, t
     placement = Placement(job.resources.num_gpus)
     engine = resolve_engine(job).fit_to(model)
     return engine.start_on(placement, model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
-
-
-def tokenize_prompt(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tuple[int, ...] | DataError:
-    """The prompt's token ids, or the tokenization error. Plain text gets the tokenizer's special tokens."""
-    try:
-        if prompt.text is not None:
-            return tuple(tokenizer(prompt.text)["input_ids"])  # type: ignore[arg-type]
-        return encode_prompt(tokenizer, prompt.messages, prompt.tools)
-    except DataError as error:
-        return error
-    except Exception as error:  # templates are arbitrary code, and lone surrogates break tokenizers
-        first = (str(error).strip().splitlines() or [type(error).__name__])[0]
-        return DataError(prompt.where, f"cannot be tokenized: {first[:200]}")
 
 
 def _one_line(error: LmrayError) -> str:

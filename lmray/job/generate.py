@@ -65,20 +65,11 @@ class GenerateJob(Job):
         self.engine.check_resources(self.resources.num_gpus)
         if (self.data is None) == (self.requests is None):
             raise ValueError("needs either `data` or `requests`; hint: `data: FILE`")
-        if self.requests is None:
-            check_engine(self.engine, self.model, self.sampling)
-            return self
         self.engine.check_spec(self.model)
+        if self.requests is None:
+            return self
         if self.sampling != SamplingArgs():
             raise ValueError("`sampling` has no effect on `requests`; hint: set its fields in each request's `body`")
         if self.output.format != "jsonl":
             raise ValueError("the responses to `requests` are JSON lines; hint: remove `output.format`")
         return self
-
-
-def check_engine(engine: EngineConfig, model: ModelSpec, sampling: SamplingArgs) -> None:
-    """Raises ValueError if `engine` cannot run `model` or completions of this length."""
-    engine.check_spec(model)
-    if sampling.max_tokens >= engine.max_length:
-        found = f"`sampling.max_tokens` {sampling.max_tokens} leaves no tokens for a prompt"
-        raise ValueError(f"{found}; hint: raise `engine.max_length`, which is {engine.max_length}")

@@ -16,7 +16,7 @@ from lmray.data.bad_rows import BadRows
 from lmray.data.spec import EvalData, Sources
 from lmray.inference.engines.base import EngineConfig
 from lmray.job.base import Job
-from lmray.job.generate import GenerateJob, check_engine
+from lmray.job.generate import GenerateJob
 from lmray.models.spec import ModelSpec
 from lmray.scheduling.resources.spec import Resources
 
@@ -134,7 +134,7 @@ class SynthesizeJob(Job):
     @model_validator(mode="after")
     def _check_recipe(self):
         self.engine.check_resources(self.resources.num_gpus)
-        check_engine(self.engine, self.model, self.sampling)
+        self.engine.check_spec(self.model)
         self.recipe.check_num_samples(self.sampling.n)
         if self.recipe.needs_examples and not self.data.train:
             raise ValueError(f"`{self.recipe.name}` needs seed rows; hint: `data: {{train: [{{source: FILE}}]}}`")

@@ -29,6 +29,7 @@ DECISION_ROUTE = "/v1/decisions"
 EMBED_ROUTE = "/v1/embeddings"
 RERANK_ROUTE = "/v1/rerank"
 MAX_LISTED_LABELS = 5
+DEFAULT_MAX_TOKENS = 256
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,7 @@ class ModelCall:
     max_row_tokens: int | None = None
     """The length of the longest row that was trained or scored."""
     max_answer_tokens: int | None = None
-    """The most supervised tokens in a row. It is never the limit of a request."""
+    """The most supervised tokens in a row. It is never the limit of a request to an endpoint."""
     has_episodes: bool = False
     """Whether its prompts came from episodes with tools, which are rendered as requests are, and not as rows."""
     input_separator: str | None = None
@@ -158,6 +159,11 @@ class ModelCall:
         if len(self.input_columns) > 1:
             return f"a line each for {', '.join(map(repr, self.input_columns))}"
         return "one text"
+
+
+def choose_max_tokens(longest_answer: int | None) -> int:
+    """The limit of a completion for which none is given. A right answer may be longer than the longest known one."""
+    return max(DEFAULT_MAX_TOKENS, 2 * (longest_answer or 0))
 
 
 def supply_system_message(messages: Sequence[Message], system_message: str | None) -> list[Message | dict[str, str]]:

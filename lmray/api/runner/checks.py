@@ -467,6 +467,7 @@ def check_generate(job: BatchJob, *, cluster: bool, examples: int) -> CheckRepor
     prepared = prepare_generation(job)
     plan = adopt_stored_identity(job, make_plan(job, prepared))
     check_can_start(job, plan)
+    job = plan.limits.apply(job)
     shape = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
     memory, lines = _estimate_generation(job, prepared.model.folder, cluster=cluster, **shape)
     head = [*plan.lines(), f"output     {output_folder(job)} ({job.output.format})"]
@@ -484,7 +485,7 @@ def check_synthesize(job: SynthesizeJob, *, cluster: bool, examples: int) -> Che
     else:
         plan = plan_generation(job)
         check_can_start(job, plan)
-        report = CheckReport(plan.to_json(), [*plan.lines(), describe_teacher_requests(job)])
+        report = CheckReport(plan.to_json(), [*plan.lines(), describe_teacher_requests(plan.limits.apply(job))])
     prompts = [row.prompt for row in TeacherPrompts(job)[:examples]] if examples else []
     for prompt in prompts:
         turns = (f"{turn['role']}: {turn['content']}" for turn in prompt.messages)

@@ -340,7 +340,7 @@ class EngineConfig(ComponentConfig):
     """Maximum number of adapters loaded at once (multi-LoRA serving). 0: base model only."""
     max_length: Annotated[int, Field(ge=16)] = DEFAULT_MAX_LENGTH
     """Maximum tokens per sequence, prompt and completion together (vLLM's `max_model_len`); at least 16. The default
-    is capped at the model's context length."""
+    is capped at the model's context length. In batch inference, it grows to hold the longest prompt."""
     spans_gpus: ClassVar[bool] = False
     """Whether one replica splits the model across all its GPUs."""
     limits_gpu_memory: ClassVar[bool] = False

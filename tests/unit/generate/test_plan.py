@@ -118,7 +118,6 @@ def test_unrunnable_job_is_rejected_during_preparation(job, artifacts, changes, 
     ("changes", "said"),
     [
         ({"sampling__n": 2}, "`n: 2`"),
-        ({"sampling__max_tokens": 128}, "max_tokens.*prompt"),
         ({"engine": OPENAI, "model__quantization": "nf4"}, "`model.quantization`.*`openai`"),
         ({"sampling__presence_penalty": 2.1}, "sampling.presence_penalty"),
         ({"engine": OPENAI, "model__rope_scaling": LINEAR}, "`model.rope_scaling`.*`openai`"),
