@@ -26,7 +26,7 @@ from lmray.generate.plan import (
 from lmray.generate.shards import ShardRecord, busy_seconds
 from lmray.generate.synthesis import has_current_rows, keep_edited_rows, write_rows
 from lmray.generate.worker import open_shard_store, start_worker
-from lmray.job import BatchJob, SynthesizeJob
+from lmray.job import BatchJob, GenerateJob, SynthesizeJob
 from lmray.job.stored import write_stored_job
 from lmray.scheduling.resources.cuda import select_device
 from lmray.store.metrics.display import ProgressDisplay
@@ -69,7 +69,7 @@ def generate_in_process(
 
 
 def load_finished_result(job: BatchJob, plan: GeneratePlan) -> Result | None:
-    """The stored result, as `already-done`, if the run has finished and all its files are intact."""
+    """The stored result if the run has finished and all its files are intact: `already-done`, unless rows failed."""
     path = run_folder(job) / RESULT
     manifest = output_folder(job) / MANIFEST
     has_result = path.is_file() and manifest.is_file()
@@ -78,8 +78,9 @@ def load_finished_result(job: BatchJob, plan: GeneratePlan) -> Result | None:
     hint = "remove it, and the same command rebuilds it from the shards"
     if read_json(manifest, hint=hint).get("run_key") != plan.run_key:
         return None
-    stored = Result(**{"details": {}, **read_result(run_folder(job), hint=hint), "status": "already-done"})
-    result = stored.with_run_folder(run_folder(job))
+    result = Result(**read_result(run_folder(job), hint=hint)).with_run_folder(run_folder(job))
+    if result.status != "failed":
+        result = replace(result, status="already-done")
     return None if isinstance(job, SynthesizeJob) and not has_current_rows(job, plan, result.details) else result
 
 
@@ -173,6 +174,17 @@ def _write_result(job: BatchJob, plan: GeneratePlan, records: Sequence[ShardReco
         seconds = seconds + time.time() - started
     write_json(output / MANIFEST, {**header, **totals, "digest": digest, "files": dict(sorted(files.items()))})
     metrics["run.seconds"] = round(seconds, 3)
-    result = Result("succeeded", str(folder), metrics=metrics, seconds=seconds, details=details)
+
+    # A synthesis drops such rows and counts them. A failed request has its error as its response, as at OpenAI.
+    status = "succeeded"
+    if metrics["generate.errors"] and isinstance(job, GenerateJob) and job.requests is None:
+        status = "failed"
+        details["failed"] = [_describe_failed_rows(metrics)]
+    result = Result(status, str(folder), metrics=metrics, seconds=seconds, details=details)
     write_result(folder, result.to_json())
     return result
+
+
+def _describe_failed_rows(metrics: Mapping[str, float]) -> str:
+    count = f"{metrics['generate.errors']:,} of {metrics['generate.rows']:,} rows have no completion"
+    return f"{count}; their column `error` says why, and the other rows have their answers"

@@ -234,7 +234,10 @@ def test_row_errors_are_recorded_per_row(job, run, tmp_path):
     assert found[1]["choices"] == [] and found[1]["usage"] == {"prompt_tokens": 0, "completion_tokens": 0}
     assert found[1]["error"].startswith("the prompt has 6") and "engine.max_length" in found[1]["error"]
     assert "cannot be tokenized" in found[3]["error"]
-    assert result.status == "succeeded" and result.metrics["generate.errors"] == 2
+    assert result.status == "failed" and result.metrics["generate.errors"] == 2
+    assert "2 of 5 rows" in result.details["failed"][0]
+    again = load_finished_result(job(data=path), make_plan(job(data=path), prepare_generation(job(data=path))))
+    assert again.status == "failed", "the same command must not clear the failure"
 
 
 def test_engine_failure_fails_the_run(job, run, monkeypatch):
