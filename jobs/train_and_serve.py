@@ -19,12 +19,7 @@ model.promote("production")
 endpoint = {
     "kind": "serve",
     "name": f"{args.name}-endpoint",
-    "model": {"source": f"artifact:{args.name}@production"},
-    "adapters": [{"artifact": args.name, "stage": "production"}],  # so a promotion only swaps the adapter
-    "engine": "best_available",
-    "resources": {"gpus_per_worker": "auto"},
-    "cpu_fraction": 0.5,
-    "autoscaling": {"max_replicas": 1},
+    "model": f"artifact:{args.name}",
     "http": {"port": args.port, "route_prefix": f"/{args.name}"},
 }
 submitted = lmray.submit(endpoint)

@@ -139,10 +139,10 @@ def serve(
         if CLIENT.get() is None:
             scaffold = scaffold_serve_job(artifacts or (), name=name)
         else:
-            from lmray.on_ray.jobs.command import find_serve_address, has_gpus
+            from lmray.on_ray.jobs.command import find_serve_address
 
             address = find_serve_address(name)
-            scaffold = scaffold_serve_job(artifacts or (), name=name, has_gpus=has_gpus(), address=address)
+            scaffold = scaffold_serve_job(artifacts or (), name=name, address=address)
     _print_scaffold(scaffold, "serve.yaml", has_data=False)
 
 

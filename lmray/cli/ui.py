@@ -236,12 +236,13 @@ def make_console_job(
     from lmray.job import ServeJob, decode_job
     from lmray.serve.default_engine import choose_gpu_engine
 
-    entries = [{"name": _derive_name(source), "model": {"source": source}} for source in dict.fromkeys(models)]
+    # With `adapters`, an artifact means its newest version, and trying it here promotes nothing.
+    entries = [{"name": _derive_name(source), "model": source, "adapters": []} for source in dict.fromkeys(models)]
     tree: dict[str, Any] = {
         "kind": "serve",
         "name": NAME,
-        **({"models": entries} if len(entries) > 1 else {"model": entries[0]["model"]}),
-        "http": {"host": HOST, "port": _find_free_port() if port is None else port, "separate_reasoning": True},
+        **({"models": entries} if len(entries) > 1 else {"model": entries[0]["model"], "adapters": []}),
+        "http": {"host": HOST, "port": _find_free_port() if port is None else port},
         "resources": {"gpus_per_worker": int(_count_gpus() >= len(entries))},
         "fine_tuning": {},
         "storage": store,

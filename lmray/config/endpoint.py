@@ -124,7 +124,7 @@ class Http(Config):
     """File with keys for `/admin`, in the same format. Without any admin key, `/admin` is disabled."""
     page: bool = True
     """Serve a web page at `/` to chat with the models and see the load."""
-    separate_reasoning: bool = False
+    separate_reasoning: bool = True
     """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
     generation_config: GenerationConfigUse = "auto"
     """The defaults of sampling parameters that a request omits. `auto`: greedy decoding for a version that records it,
@@ -139,7 +139,7 @@ class Http(Config):
     followed. Empty: only `data:` URLs."""
     defaults: RequestDefaults = NO_OVERRIDES
     """Overrides or turns off the system message and the decoding that a request gets from its version."""
-    refuse_when_starved: bool = False
+    refuse_when_starved: bool = True
     """Answer 503 with `Retry-After` while a model has no replica, nothing on the cluster can give way to one, and no
     node will come. False: its requests wait."""
 

@@ -29,7 +29,7 @@ class BatchRequests(Config):
     """The `url` of all requests."""
     filters: tuple[Annotated[TextFilter, Component(FILTERS)], ...] = ()
     """Content filters for prompts and completions, as at an endpoint."""
-    separate_reasoning: bool = False
+    separate_reasoning: bool = True
     """Return a model's reasoning as `reasoning_content`, apart from `content`."""
     generation_config: GenerationConfigUse = "auto"
     """The defaults of sampling parameters that a request omits, as in an endpoint's `http.generation_config`."""

@@ -18,6 +18,7 @@ from lmray.data.filters.base import TextFilter
 from lmray.inference.engines._vllm.defaults import list_open_fields
 from lmray.inference.engines.auto import Auto
 from lmray.inference.engines.base import EngineConfig
+from lmray.inference.engines.best_available import BestAvailable
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
 from lmray.job.fine_tuning import FineTuning
@@ -25,6 +26,9 @@ from lmray.models.spec import ModelSpec
 from lmray.scheduling.queue import ResourceRequest
 from lmray.scheduling.resources.spec import Resources
 from lmray.store.artifacts.served import AdapterCache, ServedAdapter
+
+ARTIFACT_PREFIX = "artifact:"
+DEFAULT_STAGE = "production"
 
 
 class ScheduledEvaluation(Config):
@@ -81,6 +85,11 @@ class ServedModel(Config):
     resources: Resources | None = None
     """The hardware of each of this model's replicas. Empty: the job's."""
 
+    @field_validator("engine")
+    @classmethod
+    def _resolve_auto(cls, engine: EngineConfig | None):
+        return _to_endpoint_engine(engine)
+
     @field_validator("name")
     @classmethod
     def _check_name(cls, value: str):
@@ -94,19 +103,20 @@ class ServeJob(Job):
     preemptible: Annotated[bool, OmitFromRunKey()] = False
     """An endpoint is never preempted, since jobs give way to it."""
     model: ModelSpec | None = None
-    """The base model of an endpoint that has one."""
+    """The base model of an endpoint that has one. Without `adapters`, `artifact:NAME` follows the stage
+    `production`, and a version that is an adapter runs unmerged."""
     models: tuple[ServedModel, ...] = ()
     """Several base models behind one address, in place of `model` and `adapters`."""
     adapters: Annotated[tuple[ServedAdapter, ...], OneOrMore()] = ()
-    """The adapters from the model registry that are served on `model`. List the `artifact:NAME@STAGE` of `model.source`
-    here too, and its versions that are adapters run unmerged, on their own base model."""
-    initialize_stages: bool = False
+    """The adapters from the model registry that are served on `model`. Default: the artifact of `model.source`, whose
+    versions that are adapters then run unmerged, on their own base model. A list without it merges them."""
+    initialize_stages: bool = True
     """When the endpoint starts, promote the newest version to each stage that the job names and that has never held a
     version. False: such a stage is an error."""
     adapter_cache: AdapterCache = AdapterCache()
     """Limits of each replica's cache of adapters."""
     engine: Annotated[EngineConfig, Component(ENGINES, default="auto")] | None = None
-    """The inference engine; see `lmray show engines`. Empty: `auto`, the built-in engine for the model."""
+    """The inference engine; see `lmray show engines`. Empty: `auto`, which is chosen where the endpoint runs."""
     http: Http = Http()
     """The endpoint's address, API keys and request limits."""
     filters: tuple[Annotated[TextFilter, Component(FILTERS)], ...] = ()
@@ -115,7 +125,7 @@ class ServeJob(Job):
     """The number of replicas, and how fast it follows the load."""
     resources: Resources = Resources()
     """The hardware of each replica. Their number is set by `autoscaling`."""
-    cpu_fraction: Annotated[float, Field(ge=0.01, le=1.0)] = 1.0
+    cpu_fraction: Annotated[float, Field(ge=0.01, le=1.0)] = 0.5
     """On a cluster, the part of a node's cores that replicas without GPUs and without `cpus_per_worker` share out. The
     rest stays free for jobs. Each replica gets at least one core."""
     monitor: EndpointMonitor = EndpointMonitor()
@@ -153,6 +163,11 @@ class ServeJob(Job):
         sections = {field: value for field, value in entry if field != "name" and value is not None}
         return cast(SingleModelJob, self.model_copy(update={**sections, "models": ()}))
 
+    @field_validator("engine")
+    @classmethod
+    def _resolve_auto(cls, engine: EngineConfig | None):
+        return _to_endpoint_engine(engine)
+
     @field_validator("models")
     @classmethod
     def _check_names(cls, models: tuple[ServedModel, ...]):
@@ -176,7 +191,18 @@ class ServeJob(Job):
     def _apply_default_engine(self):
         """Only where a model needs it: a job whose `models` all have an engine keeps its submission id."""
         if self.engine is None and any(job.engine is None for job in self.split().values()):
-            object.__setattr__(self, "engine", Auto())
+            object.__setattr__(self, "engine", BestAvailable())
+        return self
+
+    @model_validator(mode="after")
+    def _follow_artifacts(self):
+        if self.model is not None:
+            _follow_artifact(self, self.model, self.engine, name=None)
+
+        entries = tuple(entry.model_copy() for entry in self.models)
+        for entry in entries:
+            _follow_artifact(entry, entry.model, entry.engine or self.engine, name=entry.name)
+        object.__setattr__(self, "models", entries)
         return self
 
     @model_validator(mode="after")
@@ -203,10 +229,44 @@ else:
     SingleModelJob = ServeJob
 
 
+def _to_endpoint_engine(engine: EngineConfig | None) -> EngineConfig | None:
+    """An endpoint chooses its engine for `auto`, unless the job sets a field that only the built-in engine has."""
+    if not isinstance(engine, Auto) or not engine.model_fields_set <= BestAvailable.model_fields.keys():
+        return engine
+    return BestAvailable.model_validate({name: getattr(engine, name) for name in engine.model_fields_set})
+
+
+def _follow_artifact(
+    section: ServeJob | ServedModel, model: ModelSpec, engine: EngineConfig | None, *, name: str | None
+) -> None:
+    """Gives a `section` whose `model` is an artifact the stage and the entry of `adapters` that it leaves out.
+
+    Args:
+        name: The model's name in `models`. An adapter is served under the name of its artifact, and under no other.
+    """
+    if not model.source.startswith(ARTIFACT_PREFIX):
+        return
+    artifact, _, stage = model.source.removeprefix(ARTIFACT_PREFIX).partition("@")
+
+    if "adapters" in section.model_fields_set:  # it may list the artifact, to give it a canary
+        own_stages = [one.stage for one in section.adapters if one.artifact == artifact and not one.merged]
+        stage = stage or next(iter(own_stages), None)
+    else:
+        stage = stage or DEFAULT_STAGE
+        takes_adapters = engine is not None and engine.loads_job_model and engine.max_adapters > 0
+        if takes_adapters and name in (None, artifact):
+            own = ServedAdapter.model_construct(artifact=artifact, stage=stage)  # the registry checks the name
+            object.__setattr__(section, "adapters", (own,))
+
+    if stage:
+        source = f"{ARTIFACT_PREFIX}{artifact}@{stage}"
+        object.__setattr__(section, "model", model.model_copy(update={"source": source}))
+
+
 def find_own_adapter(section: SingleModelJob | ServedModel) -> ServedAdapter | None:
     """The entry of `adapters` that has the artifact and the stage of `model.source`; see `lmray.serve.unmerged`."""
     for adapter in section.adapters:
-        if not adapter.merged and section.model.source == f"artifact:{adapter.artifact}@{adapter.stage}":
+        if not adapter.merged and section.model.source == f"{ARTIFACT_PREFIX}{adapter.artifact}@{adapter.stage}":
             return adapter
     return None
 

@@ -1,4 +1,4 @@
-"""Chooses the engine that `best_available` stands for. The driver imports this file, which imports no torch."""
+"""Chooses the engine that `auto` stands for at an endpoint. The driver imports this file, without torch."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class EngineChoice:
 
 
 def get_preferred_engine(job: SingleModelJob) -> str | None:
-    """The engine that `best_available` takes if the nodes have it; None if nothing depends on the nodes."""
+    """The engine that `auto` takes if the nodes have it; None if nothing depends on the nodes."""
     if not isinstance(job.engine, BestAvailable):
         return None
     if job.resources.num_gpus:
@@ -162,7 +162,7 @@ def choose_engine(
 def _describe_preferred(name: str, model: PreTrainedModel, availability: Availability) -> str:
     """vLLM runs many more architectures than lmray lists, so it gets the others too, but without a promise."""
     found = f"the replicas' nodes have {_LABELS[name]}"
-    advice = "set `engine=auto` if it does not start"
+    advice = "set `engine=native` if it does not start"
     if model.config.model_type not in ARCHITECTURES:
         return f"{found}; whether it runs a `{model.config.model_type}` is not checked, so {advice}"
     if availability.has_unknown_release:
@@ -198,6 +198,6 @@ def describe_engine(job: SingleModelJob, choice: EngineChoice | None) -> str | N
         idle = job.resources.describe_idle_gpus(shared=choice.engine.spans_gpus)
         return f"{choice}; it uses one of a replica's GPUs, and the others are idle" if idle else str(choice)
     if job.resources.num_gpus and job.engine.name in ("auto", "native", "pooling", "llama_cpp"):
-        advice = "`engine=best_available` takes it if the nodes have it and it runs this job"
+        advice = "a job without `engine` takes it if the nodes have it and it runs this job"
         return f"`{job.engine.name}` does not use vLLM, which is recommended on GPUs: {advice}"
     return None

@@ -78,7 +78,10 @@ def _check_unused(registry: Artifacts, ref: ArtifactRef) -> None:
 
 def assume_first_versions(job: SingleModelJob) -> SingleModelJob:
     """`job` with the versions that `initialize_stages` would promote, so that a check changes nothing in the store."""
-    for ref, newest in _find_first_versions(job).items():
+    first_versions = _find_first_versions(job)
+    # The field then tells whether a version in the job may stand for a stage, whose next version may be larger.
+    job = job.model_copy(update={"initialize_stages": bool(first_versions)})
+    for ref, newest in first_versions.items():
         model = job.model
         if model.source == f"{ARTIFACT_PREFIX}{ref}":
             model = model.model_copy(update={"source": f"{ARTIFACT_PREFIX}{newest}"})

@@ -188,7 +188,7 @@ def apply_defaults(job: SingleModelJob, defaults: GpuDefaults | None) -> SingleM
 
 
 def apply_choice(job: SingleModelJob, choice: EngineChoice | None) -> SingleModelJob:
-    """`job` with the chosen engine in place of `best_available`."""
+    """`job` with the chosen engine in place of `auto`."""
     return job if choice is None else job.model_copy(update={"engine": choice.engine})
 
 
@@ -199,7 +199,7 @@ def resolve_engine(job: SingleModelJob, plan: ServePlan) -> SingleModelJob:
 
 
 def get_engine_name(job: SingleModelJob, plan: ServePlan) -> str:
-    """The engine that runs, also where the job says `auto` or `best_available`."""
+    """The engine that runs, also where the job says `auto`."""
     name = apply_choice(job, plan.engine_choice).engine.name
     if name not in ("auto", "native"):
         return name

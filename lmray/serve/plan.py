@@ -124,7 +124,7 @@ class ServePlan:
     model_sampling: SamplingDefaults | None = field(default=None, repr=False)
     """The sampling parameters in the base model's `generation_config.json`."""
     engine_choice: EngineChoice | None = field(default=None, repr=False)
-    """What `engine: best_available` became; `resolve_job` puts it into the job."""
+    """What `engine: auto` became; `resolve_job` puts it into the job."""
     nodes: ReplicaNodes = field(default=UNKNOWN_NODES, repr=False)
     """A promoted version is planned for the same nodes."""
     is_resumed: bool = field(default=False, repr=False, compare=False)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from lmray.errors import ArtifactError
 from lmray.inference.engines.base import DEFAULT_MAX_LENGTH
+from lmray.inference.engines.best_available import BestAvailable
 from lmray.models.chat import HEAD_FILE
 from lmray.models.saved import SavedModel
 from lmray.store.artifacts.artifact import Artifact, Artifacts
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 _GENERAL_MODEL_FIELDS = ("source", "revision", "dtype")
 _GENERAL_NATIVE_FIELDS = ("max_batch_size", "max_length", "max_adapters")
 _UNBINDING = {
-    "engine.name": "set `engine: best_available`",
+    "engine.name": "remove `engine`",
     "adapters": "move the other adapters to an entry of `models` with their base model",
     "fine_tuning": "list only other models in `fine_tuning.base_models`, or remove `fine_tuning`",
 }
@@ -40,7 +41,7 @@ def changes_kind(registry: Artifacts, old: Artifact, old_task: str | None, new: 
 def get_fixed_length(job: SingleModelJob) -> int | None:
     """The `engine.max_length` of every version; None if the endpoint chooses one for each."""
     engine = job.engine
-    if engine.name == "best_available" and "max_length" not in engine.model_fields_set:
+    if isinstance(engine, BestAvailable) and "max_length" not in engine.model_fields_set:
         return None
     return engine.max_length
 
@@ -53,11 +54,11 @@ def list_binding_fields(job: SingleModelJob, model_name: str) -> tuple[str, ...]
 
     engine = job.engine
     fields = []
-    if engine.name not in ("best_available", "auto", "native", "vllm"):
+    if engine.name not in ("auto", "native", "vllm"):
         fields.append("engine.name")
     if get_fixed_length(job) not in (None, DEFAULT_MAX_LENGTH):
         fields.append("engine.max_length")
-    if engine.name in ("auto", "native"):
+    if engine.name in ("auto", "native") and not isinstance(engine, BestAvailable):
         for name, field in type(engine).model_fields.items():
             if name not in _GENERAL_NATIVE_FIELDS and getattr(engine, name) != field.default:
                 fields.append(f"engine.{name}")

@@ -7,76 +7,32 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 from lmray.config import Document
-from lmray.config.writer import Scaffold, fill_template
+from lmray.config.endpoint import Http
+from lmray.config.writer import Scaffold, to_inline_yaml
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import decode_job
-from lmray.job.serve import SingleModelJob
+from lmray.job.serve import DEFAULT_STAGE, SingleModelJob
 from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.saved import SavedBase, SavedModel
 from lmray.serve.access import check_port
-from lmray.serve.engine_choice import find_availability
 from lmray.serve.first_promotion import describe_failed_gate, is_unused_stage
 from lmray.serve.key_store import list_key_stores
 from lmray.serve.keys import is_loopback
 from lmray.serve.models.team_models import is_team_artifact
 from lmray.serve.unmerged import find_reason_to_merge
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.store.artifacts.stages import STAGES
 from lmray.store.audit.owners import format_owner, is_colleague
 from lmray.store.storage.store import open_store
 
-HEAD = """\
-# Serves a model and its adapters through the OpenAI API. `lmray run` starts it, Ctrl-C stops it.
-kind: serve
-name: $name
-"""
-MODEL = "model: $model\n"
-MODELS = "models:  # each has its own replicas\n"
-ADAPTERS = "adapters:  # request each by name; they share the model's replicas, so a full model cannot replace one\n"
-OWN_ADAPTER = "adapters:  # the model again: a version that is an adapter runs unmerged, on its own base model\n"
-INITIALIZE = "initialize_stages: true  # at the first start, the newest version is promoted to a stage that is empty\n"
-ENGINE = """\
-engine:
-  name: best_available  # vLLM on GPU nodes that have it, else the built-in engine; `lmray check` says which, and why
-"""
-LLAMA_CPP = """\
-  gguf_type: q8_0  # on CPU nodes with llama.cpp: quantizes the model, which changes some completions; f32 does not
-"""
-RESOURCES = """\
-resources: {gpus_per_worker: auto}  # a GPU for each replica, where there is one
-cpu_fraction: 0.5  # on a cluster without GPUs, the replicas leave half of a node's cores to jobs
-"""
-FREE_PORT = """\
-http:
-  port: $port  # localhost only; `host` opens it to others, once it has a key from `lmray keys create`
-"""
-SHARED_ADDRESS = """\
-http:
-  host: $host  # all endpoints of a cluster have one host and port
-  port: $port
-  route_prefix: $route_prefix  # its API is at `v1` below this path
-"""
-REQUIRE_KEY = "  require_api_key: true  # other machines reach this host; `lmray keys create` gives it a key\n"
-KEEP_KEYS = "  require_api_key: true  # the endpoint has keys, and must never start without them\n"
-TAIL = """\
-  refuse_when_starved: true  # answer 503 at once while other work holds all GPUs and cannot give way; false: wait
-  separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
-autoscaling:
-  min_replicas: 1  # always running; with 0, an idle endpoint frees its GPU, and the next request waits for a replica
-  max_replicas: 1  # each replica holds a full copy of the model
-"""
 PORTS = range(8000, 8100)
-STAGE = "production"
 Versions = dict[ArtifactRef, Artifact]
 """What the job names, and the version that this stands for now."""
 
 
-def scaffold_serve_job(
-    names: Sequence[str], *, name: str, has_gpus: bool | None = None, address: tuple[str, int, str] | None = None
-) -> Scaffold:
+def scaffold_serve_job(names: Sequence[str], *, name: str, address: tuple[str, int, str] | None = None) -> Scaffold:
     """A job that serves the artifacts `names` (`NAME`, `NAME@STAGE`), or else all that share the newest one's model.
-    The job suits any hardware; `has_gpus` only leaves llama.cpp out of it. `address`: the host, port and route prefix,
-    on a cluster that has a Ray Serve; by default, a free port. Raises ArtifactError if there are no artifacts."""
+    `address`: the host, port and route prefix, on a cluster that has a Ray Serve; by default, a free port.
+    Raises ArtifactError if there are no artifacts."""
     registry = Artifacts(open_store())
     artifacts = _find_artifacts(registry, names)
     groups = _group_by_model(artifacts)
@@ -88,12 +44,6 @@ def scaffold_serve_job(
     entries = [_make_entry(group, saved, is_named=bool(names)) for group in groups]
     unused = [ref for ref in served if is_unused_stage(registry, ref)]
 
-    values: dict[str, Any] = {"name": name, "has_keys": _has_keys(registry, name)}
-    if address is None:
-        values["port"] = _find_free_port()
-    else:
-        values["host"], values["port"], values["route_prefix"] = address
-
     summary = []
     for group, entry in zip(groups, entries, strict=True):
         summary += _describe(group, saved, entry)
@@ -102,15 +52,20 @@ def scaffold_serve_job(
         if ref.at is None and (reason := _find_reason_not_to_promote(registry, artifacts[ref], is_named=bool(names))):
             summary.append(f"stage      {ref} follows no stage, because {reason}")
     summary += [f"skipped    {ref.name}: belongs to another model" for ref in artifacts if ref not in served]
-    if not all(model.is_language_model for model in saved.values()):
-        return Scaffold(_render(values, entries, initializes=bool(unused)), tuple(summary))
+    return Scaffold(_render(name, entries, _choose_http(registry, name, address)), tuple(summary))
 
-    summary.append("engine     chosen where the job runs: vLLM on GPU nodes that have it, if it runs the model")
-    allows_llama_cpp = not has_gpus and find_availability("llama_cpp").problem is None
-    if allows_llama_cpp:
-        summary.append("           without a GPU llama.cpp, which quantizes the model to 8 bits; `native` does not")
-    text = _render(values, entries, initializes=bool(unused), allows_llama_cpp=allows_llama_cpp)
-    return Scaffold(text, tuple(summary))
+
+def _choose_http(registry: Artifacts, name: str, address: tuple[str, int, str] | None) -> dict[str, Any]:
+    """The fields of `http` that differ from their defaults."""
+    if address is None:
+        http = Http(port=_find_free_port())
+    else:
+        host, port, route_prefix = address
+        http = Http(host=host, port=port, route_prefix=route_prefix)
+
+    # Only the job can say that an endpoint has keys, if its store is ever empty or unmounted.
+    require_api_key = _has_keys(registry, name) or not is_loopback(http.host)
+    return http.model_copy(update={"require_api_key": require_api_key}).model_dump(exclude_defaults=True)
 
 
 def _has_keys(registry: Artifacts, endpoint: str) -> bool:
@@ -130,12 +85,12 @@ def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> Versions:
 
     artifacts: Versions = {}
     for ref in refs:
-        production = ArtifactRef(ref.name, STAGE)
+        production = ArtifactRef(ref.name, DEFAULT_STAGE)
         if ref.at is None and is_unused_stage(registry, production):
             newest = registry.find(ref)
             may_promote = _find_reason_not_to_promote(registry, newest, is_named=is_named) is None
             artifacts[production if may_promote else ref] = newest
-        elif ref.at is None and STAGE in registry.stages(ref.name):
+        elif ref.at is None and DEFAULT_STAGE in registry.stages(ref.name):
             artifacts[production] = registry.find(production)
         else:
             artifacts[ref] = registry.find(ref)
@@ -176,12 +131,11 @@ def _group_by_model(artifacts: Versions) -> list[Versions]:
 def _make_entry(group: Versions, saved: Mapping[ArtifactRef, SavedModel], *, is_named: bool) -> dict[str, Any]:
     """An entry of `models`. Adapters get the chat settings of the first that the user named, else of the newest."""
     ref = next(iter(group)) if is_named else max(group, key=lambda ref: group[ref].created)
-    alone = {"name": ref.name, "model": {"source": f"{ARTIFACT_PREFIX}{ref}"}}
-    may_become_adapter = saved[ref].is_language_model or saved[ref].has_head
-    if len(group) == 1 and ref.at in STAGES and may_become_adapter:
-        return alone | {"adapters": [{"artifact": ref.name, "stage": ref.at}]}
-    if not saved[ref].is_adapter:
-        return alone
+    if ref.at is not None and (len(group) == 1 or not saved[ref].is_adapter):
+        source = f"{ARTIFACT_PREFIX}{ref}".removesuffix(f"@{DEFAULT_STAGE}")
+        return {"name": ref.name, "model": source}
+    if not saved[ref].is_adapter:  # with `adapters`, the name stands for the newest version, and nothing is promoted
+        return {"name": ref.name, "model": f"{ARTIFACT_PREFIX}{ref}", "adapters": []}
 
     model = saved[ref].base.to_model_section()
     job = decode_job(Document("the generated job", {"kind": "serve", "name": "endpoint", "model": model}))
@@ -198,7 +152,8 @@ def _make_adapter_entry(ref: ArtifactRef, artifact: Artifact, job: SingleModelJo
 
 
 def _describe(group: Versions, saved: Mapping[ArtifactRef, SavedModel], entry: Mapping[str, Any]) -> list[str]:
-    lines = [f"model      {entry['model']['source']}"]
+    model = entry["model"]
+    lines = [f"model      {model if isinstance(model, str) else model['source']}"]
     for ref, artifact in group.items():
         if saved[ref].is_adapter:
             lines.append(f"adapter    {ref}: {artifact.ref}")
@@ -221,29 +176,19 @@ def _find_free_port() -> int:
     return PORTS[0]
 
 
-def _render(
-    values: Mapping[str, Any], entries: Sequence[dict[str, Any]], *, initializes: bool, allows_llama_cpp: bool = False
-) -> str:
+def _render(name: str, entries: Sequence[Mapping[str, Any]], http: Mapping[str, Any]) -> str:
+    fields: dict[str, Any] = {"kind": "serve", "name": name}
     if len(entries) > 1:
-        parts = [HEAD, MODELS]
-        items = entries
+        fields["models"] = list(entries)
     else:
-        parts = [HEAD, MODEL]
-        items = entries[0].get("adapters", [])
-        if items:
-            parts.append(OWN_ADAPTER if items[0]["artifact"] == entries[0]["name"] else ADAPTERS)
+        fields |= {key: value for key, value in entries[0].items() if key != "name"}
+    if http:
+        fields["http"] = http
 
-    named = {f"item{number}": item for number, item in enumerate(items)}
-    parts += [f"  - ${item}\n" for item in named]
-    if initializes:
-        parts.append(INITIALIZE)
-    parts += [ENGINE + LLAMA_CPP if allows_llama_cpp else ENGINE, RESOURCES, _choose_http(values), TAIL]
-    return fill_template("".join(parts), model=entries[0]["model"], **named, **values)
-
-
-def _choose_http(values: Mapping[str, Any]) -> str:
-    if values["has_keys"]:
-        return (SHARED_ADDRESS if "host" in values else FREE_PORT) + KEEP_KEYS
-    if "host" not in values:
-        return FREE_PORT
-    return SHARED_ADDRESS if is_loopback(values["host"]) else SHARED_ADDRESS + REQUIRE_KEY
+    lines = []
+    for key, value in fields.items():
+        if isinstance(value, list) and value:
+            lines += [f"{key}:", *(f"  - {to_inline_yaml(item)}" for item in value)]
+        else:
+            lines.append(f"{key}: {to_inline_yaml(value)}")
+    return "".join(f"{line}\n" for line in lines)

@@ -34,14 +34,14 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
     if job.engine.num_nodes > 1:
         lines[-1] += f", each on {job.engine.num_nodes} nodes"
     engine = get_engine_name(job, plan)
-    if job.engine.name == "auto":
+    if job.engine.name == "auto" and plan.engine_choice is None:
         lines.append(f"engine     {engine}, the built-in engine for this model")
     if note := describe_engine(job, plan.engine_choice):
         lines.append(f"engine     {note}")
     defaults, defaults_lines = describe_defaults(plan.gpu_defaults)
     value: dict[str, Any] = {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters}
     value |= {"engine": engine, "engine_note": note}
-    lines += defaults_lines
+    lines += [*defaults_lines, *_describe_choices(job, plan)]
     if plan.pooling is None:
         value["sampling_defaults"] = plan.resolve_sampling_defaults()
         lines.append(describe_sampling_defaults(value["sampling_defaults"]))
@@ -50,6 +50,17 @@ def describe_model(job: SingleModelJob, plan: ServePlan) -> tuple[dict[str, Any]
         value["chat_warnings"] = warnings
         lines += [f"warning    {warning}" for warning in warnings]
     return value | defaults, lines
+
+
+def _describe_choices(job: SingleModelJob, plan: ServePlan) -> list[str]:
+    lines = []
+    if plan.unmerged is not None and plan.unmerged.name in plan.adapters and "adapters" not in job.model_fields_set:
+        lines.append(f"chosen     adapters: {plan.unmerged.name}; a merge could round its training away")
+    is_sized_by_vllm = get_engine_name(job, plan) == "vllm"
+    if plan.fixed_length is None and plan.pooling is None and not is_sized_by_vllm:
+        reason = "it holds the longest trained row with an answer, as far as the model's context allows"
+        lines.append(f"chosen     engine.max_length: {plan.max_length}; {reason}")
+    return lines
 
 
 def _describe_request_defaults(job: SingleModelJob, plan: ServePlan) -> list[str]:

@@ -115,6 +115,8 @@ class Endpoint:
         if kind in ("adapter", "merged"):
             tree["model"]["source"] = str(base)
             tree["adapters"] = [{"artifact": "m", "stage": "production", "merged": kind == "merged"}]
+        if kind == "adapter as the model":  # without the list, it would run unmerged
+            tree["adapters"] = []
         if kind in ("pruned", "reranker"):
             tree = {"models": [{"name": "m", **tree}]}
         tree["engine"] = "pooling" if kind in ("embedder", "reranker") else {"name": "native", "max_length": 128}

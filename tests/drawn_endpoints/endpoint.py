@@ -93,7 +93,7 @@ class Endpoint:
 
 def _load_job(draw: Draw) -> ServeJob:
     # With GPUs, the job leaves out llama.cpp, which would quantize the model wherever it is installed.
-    scaffold = scaffold_serve_job([ARTIFACT], name="drawn", has_gpus=True, address=("127.0.0.1", 8000, "/"))
+    scaffold = scaffold_serve_job([ARTIFACT], name="drawn", address=("127.0.0.1", 8000, "/"))
     path = Path("endpoint.yaml")
     path.write_text(scaffold.text, encoding="utf-8")
 

@@ -25,8 +25,8 @@ _HINT = "use `native` or `vllm`"
 
 
 class BestAvailable(EngineConfig):
-    """Endpoints only: `vllm` on GPU nodes that have it, if it runs the model and its adapters; else the built-in
-    engine. The plan says which, and why. Sizes that the job omits are the chosen engine's defaults."""
+    """What `auto` is at an endpoint: `vllm` on GPU nodes that have it, if it runs the model and its adapters; else
+    the built-in engine. The plan says which, and why. Sizes that the job omits are the chosen engine's defaults."""
 
     spans_gpus: ClassVar[bool] = True
     max_length: Annotated[int, Field(ge=16)] = 4096
@@ -36,6 +36,11 @@ class BestAvailable(EngineConfig):
     """Maximum LoRA rank, if `vllm` is chosen."""
     gguf_type: Literal["q8_0", "q4_k_m", "f16", "bf16", "f32"] | None = None
     """Allows `llama_cpp` with this type, on CPU nodes that have it. `q8_0` and `q4_k_m` change completions."""
+
+    @property
+    def name(self) -> str:
+        """A copy of the job is read as `auto`, so an override may still set a field of the built-in engine."""
+        return "auto"
 
     @model_serializer(mode="wrap")
     def _with_name(self, handler) -> dict[str, Any]:

@@ -41,7 +41,7 @@ def survey_engines(
 ) -> Installed:
     """The `installed` of `prepare_models`; empty if the endpoint runs on this machine.
 
-    For `best_available` without a running node, an update keeps what the `previous` plan knew. Otherwise the autoscaler
+    For `auto` without a running node, an update keeps what the `previous` plan knew. Otherwise the autoscaler
     is asked for a node, but only after `check` has accepted the job on the assumption that the node has the engine.
     Raises as `check` and `reserve`, and RemoteError if no node answers.
     """

@@ -17,7 +17,9 @@ from lmray.on_ray.serve.gateways import Gateway
 from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 from lmray.serve.keys import read_keys
 
-JOB = ServeJob.model_validate({"name": "endpoint", "model": {"source": "tiny"}, "engine": "native"})
+JOB = ServeJob.model_validate(
+    {"name": "endpoint", "model": {"source": "tiny"}, "engine": "native", "cpu_fraction": 1.0}
+)
 
 
 @pytest.fixture

@@ -234,7 +234,6 @@ def test_unsupported_adapter_is_served_merged(cli, register, monkeypatch):
 
     register("faq")
     register("other")
-    monkeypatch.setenv("PATH", "")  # without llama.cpp
     monkeypatch.setattr("lmray.models.loading.adapter_folder.read_adapter_folder", refuse)
     assert [one.merged for one in load(written(cli("new", "serve"))).adapters] == [True, True]
 
@@ -271,7 +270,7 @@ def test_embed_job_runs_and_its_result_is_served(cli, tmp_path, kind):
     assert job.method.name == {"encoder": "embed", "reranker": "rerank"}[kind]
     assert job.data.train[0].mapping.negatives == ("negative",)
     assert {"eval.recall_at_1", "base.ndcg_at_10"} <= run_here(job, tmp_path / "scratch").metrics.keys()
-    assert load(written(cli("new", "serve"))).engine.name == "best_available"
+    assert load(written(cli("new", "serve"))).engine.name == "auto"
     checked = cli("check", "job.yaml")
     assert checked.code == 0, checked.err
 

@@ -213,17 +213,14 @@ def test_an_evaluation_is_submitted_with_the_data_that_was_sent(cli, cluster, mo
     assert len(submitted) == 1
 
 
-@pytest.mark.parametrize("has_gpus", [False, True])
-def test_a_new_endpoint_has_the_clusters_address(cli, cluster, monkeypatch, tiny_model, has_gpus):
-    monkeypatch.setattr("lmray.on_ray.jobs.command.has_gpus", lambda: has_gpus)
+def test_a_new_endpoint_has_the_clusters_address(cli, cluster, monkeypatch, tiny_model):
     monkeypatch.setattr("lmray.on_ray.jobs.command.find_serve_address", lambda name: ("127.0.0.1", 9000, f"/{name}"))
     cli("artifacts", "add", tiny_model, "--name", "faq", "--address", URL)
 
     written = cli("new", "serve", "--address", URL)
 
     job = yaml.safe_load(written.out)
-    assert job["model"] == {"source": "artifact:faq@production"}
-    assert job["resources"] == {"gpus_per_worker": "auto"}
+    assert job["model"] == "artifact:faq"
     assert (job["http"]["port"], job["http"]["route_prefix"]) == (9000, "/endpoint")
     assert "lmray submit" in written.err
 

@@ -167,8 +167,8 @@ def test_metadata_without_a_valid_request(metadata):
         ("sweep", {"max_concurrent_trials": 3, "job.resources.cpus_per_worker": 1}, request_of(1, max_workers=3)),
         ("sweep", {"job.resources.gpus_per_worker": 0.5}, request_of(None, 0.5, max_workers=2)),
         ("sweep", {"job.resources.workers": 2, "job.sharding": "ddp"}, request_of(None, workers=2, max_workers=4)),
-        ("serve", {"autoscaling.max_replicas": 4}, ResourceRequest(1, 1, None, 0, parts=4)),
-        ("serve", {"autoscaling": {"min_replicas": 2, "max_replicas": 2}}, ResourceRequest(2, 2, None, 0, parts=2)),
+        ("serve", {"autoscaling.max_replicas": 4}, ResourceRequest(1, 1, None, 0, parts=8)),
+        ("serve", {"autoscaling": {"min_replicas": 2, "max_replicas": 2}}, ResourceRequest(2, 2, None, 0, parts=4)),
         ("pipeline", {}, request_of(None)),
         ("pipeline", {"steps.train.job.resources.gpus_per_worker": 1}, request_of(2, 1)),
     ],
@@ -237,9 +237,9 @@ def test_endpoint_with_several_models_requests_the_largest_replicas_that_always_
         return found.workers, found.gpus, found.parts
 
     gpu, idle = {"resources": {"gpus_per_worker": 1}}, {"autoscaling": {"min_replicas": 0}}
-    assert request({}, {"autoscaling": {"min_replicas": 2, "max_replicas": 3}}) == (3, 0, 4)
-    assert request({}, gpu, gpu, gpu | idle) == (2, 1, 4)
-    assert request(idle, gpu | idle, gpu | idle) == (1, 1, 3)
+    assert request({}, {"autoscaling": {"min_replicas": 2, "max_replicas": 3}}) == (3, 0, 8)
+    assert request({}, gpu, gpu, gpu | idle) == (2, 1, 8)
+    assert request(idle, gpu | idle, gpu | idle) == (1, 1, 6)
 
 
 def test_priority_reaches_the_queue():

@@ -23,18 +23,18 @@ def test_only_a_named_stage_that_never_held_a_version_is_filled(tmp_path):
     small.artifacts.withdraw("withdrawn", "production")
     small.keep("matched")
 
-    initialize_stages(make_job(small, "new", "promoted", "withdrawn", "*", initialize_stages=True))
+    initialize_stages(make_job(small, "new", "promoted", "withdrawn", "*"))
 
     stages = {name: small.artifacts.stages(name).get("production") for name in small.artifacts.names()}
     assert stages == {"new": new.id, "promoted": promoted.id, "withdrawn": None, "matched": None}
 
 
-def test_neither_a_check_nor_a_job_without_the_field_promotes(tmp_path):
+def test_neither_a_check_nor_a_job_that_opts_out_promotes(tmp_path):
     small = SmallStore(tmp_path)
     version = small.keep("faq")
 
-    checked = assume_first_versions(make_job(small, "faq", initialize_stages=True))
-    initialize_stages(make_job(small, "faq"))
+    checked = assume_first_versions(make_job(small, "faq"))
+    initialize_stages(make_job(small, "faq", initialize_stages=False))
 
     assert checked.adapters[0].stage == version.id[:12] and small.artifacts.stages("faq") == {}
 
@@ -50,6 +50,6 @@ def test_promotion_during_the_start_is_kept(tmp_path, monkeypatch):
         return promote(registry, ref, stage, **options)
 
     monkeypatch.setattr(Artifacts, "promote", promote_second)
-    initialize_stages(make_job(small, "faq", initialize_stages=True))
+    initialize_stages(make_job(small, "faq"))
 
     assert small.artifacts.stages("faq") == {"production": chosen.id}

@@ -127,7 +127,7 @@ def test_a_draft_is_planned_by_version_and_digest_and_checked_like_the_model(job
 )
 def test_unservable_adapters_are_rejected(job, adapters, found):
     with pytest.raises(ArtifactError) as caught:
-        prepare_endpoint(job.changed({"adapters": adapters}))
+        prepare_endpoint(job.changed({"adapters": adapters, "initialize_stages": False}))
     assert found in str(caught.value)
 
 

@@ -8,16 +8,19 @@ import pytest
 import yaml
 from peft import LoraConfig, get_peft_model
 
+from lmray.config import Document, dump
 from lmray.errors import ArtifactError, ConfigError
 from lmray.inference.engines._vllm.installation import Installation
-from lmray.job import ServeJob
+from lmray.inference.engines.auto import Auto
+from lmray.job import ServeJob, decode_job
+from lmray.job.stored import StoredJob, parse_stored_job, restore_job
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.on_ray.serve import capacity
 from lmray.on_ray.serve_state import check_address, suggest_address
 from lmray.scheduling.queue import Cluster, NodeSpec, count_cores
 from lmray.serve.access import check_access
-from lmray.serve.engine_choice import Availability
+from lmray.serve.engine_choice import Availability, get_preferred_engine
 from lmray.serve.fleet.rolling_update import EndpointState
 from lmray.serve.fleet.stages import record_last_served
 from lmray.serve.key_store import KeyStore, StoredKey
@@ -59,7 +62,7 @@ def register(model, folder, rank=4, **extra) -> None:
 def generate(nodes, changes=None) -> ServeJob:
     """The generated job as it arrives on `nodes`: dumped and read again."""
     job = ServeJob.model_validate(yaml.safe_load(scaffold_serve_job((), name="endpoint").text))
-    return job.changed(changes or {}).resolve_gpus(Cluster(nodes))
+    return job.changed({"resources.gpus_per_worker": "auto", **(changes or {})}).resolve_gpus(Cluster(nodes))
 
 
 def list_engines(job, plans):
@@ -67,25 +70,24 @@ def list_engines(job, plans):
 
 
 @pytest.mark.parametrize(
-    ("on_laptop", "nodes", "on_nodes", "extra", "engine", "reason"),
+    ("gguf_type", "nodes", "on_nodes", "extra", "engine", "reason"),
     [
         ("", GPUS, "vllm", {}, "vllm", "have vLLM"),
-        ("llama-server", GPUS, "vllm", {"rank": 65}, "vllm", "have vLLM"),
-        ("llama-server", GPUS, "llama-server", {}, "native", "`pip install vllm=="),
+        ("q8_0", GPUS, "vllm", {"rank": 65}, "vllm", "have vLLM"),
+        ("q8_0", GPUS, "llama-server", {}, "native", "`pip install vllm=="),
         ("", GPUS, "vllm", SCALED, "native", "model.rope_scaling"),
-        ("vllm", CPUS, "vllm", {}, "native", "no GPU"),
+        ("", CPUS, "vllm", {}, "native", "no GPU"),
         ("", CPUS, "llama-server", {}, "native", "no GPU"),  # the file does not say that it quantizes
-        ("llama-server", CPUS, "llama-server", {}, "llama_cpp", "have llama.cpp"),
-        ("llama-server", CPUS, "llama-server", SCALED, "native", "model.rope_scaling"),
-        ("llama-server", CPUS, "", {}, "native", "not installed"),
+        ("q8_0", CPUS, "llama-server", {}, "llama_cpp", "have llama.cpp"),
+        ("q8_0", CPUS, "llama-server", SCALED, "native", "model.rope_scaling"),
+        ("q8_0", CPUS, "", {}, "native", "not installed"),
     ],
 )
 def test_engine_is_chosen_where_the_job_runs(
-    tiny_model, tmp_path, install, on_laptop, nodes, on_nodes, extra, engine, reason
+    tiny_model, tmp_path, install, gguf_type, nodes, on_nodes, extra, engine, reason
 ):
     register(tiny_model, tmp_path, **extra)
-    install(on_laptop)
-    job = generate(nodes)
+    job = generate(nodes, {"engine.gguf_type": gguf_type} if gguf_type else {})
     install(on_nodes)
 
     plans = prepare_models(job, is_running=True, nodes=nodes)
@@ -147,8 +149,8 @@ def test_checks_are_for_the_release_on_each_node(tiny_model, tmp_path, install):
             ""
         ]
 
-    assert plan("best_available", "0.32.0").engine_choice.engine.name == "vllm"
-    assert "lm_head" in plan("best_available", "0.32.0", "0.36.0").engine_choice.reason
+    assert plan("auto", "0.32.0").engine_choice.engine.name == "vllm"
+    assert "lm_head" in plan("auto", "0.32.0", "0.36.0").engine_choice.reason
     with pytest.raises(ArtifactError, match="lm_head"):
         plan("vllm", "0.36.0")
 
@@ -182,7 +184,7 @@ def test_each_of_several_models_gets_its_own_engine(tiny_model, tmp_path, instal
     sources = {"chat": tiny_model, "embed": save_model(tmp_path / "encoder", "encoder")}
     on_gpus = [{"name": name, "model": {"source": str(source)}} for name, source in sources.items()]
     on_cpus = [entry | {"name": f"{entry['name']}-cpu", "resources": {}} for entry in on_gpus]
-    tree = {"name": "all", "models": on_gpus + on_cpus, "engine": "best_available", "resources": {"gpus_per_worker": 1}}
+    tree = {"name": "all", "models": on_gpus + on_cpus, "resources": {"gpus_per_worker": 1}}
     job = ServeJob.model_validate(tree)
     engines = list_engines(job, prepare_models(job, is_running=True, nodes=GPUS))
     assert [engine.name for engine in engines] == ["vllm", "vllm", "native", "pooling"]
@@ -194,20 +196,94 @@ def test_a_fraction_of_a_gpu_needs_vllm(tiny_model, tmp_path, install):
         prepare_models(generate(GPUS, {"resources.gpus_per_worker": 0.5}), is_running=True, nodes=GPUS)
 
 
-@pytest.mark.parametrize("section", [{}, {"engine": "auto"}, {"engine": "native"}])
-def test_other_jobs_keep_their_engine_and_are_told_of_vllm(tiny_model, install, section):
+@pytest.mark.parametrize("section", [{"engine": {"max_prefill_tokens": 64}}, {"engine": "native"}])
+def test_jobs_that_ask_for_the_built_in_engine_keep_it_and_are_told_of_vllm(tiny_model, install, section):
     install("vllm")
     tree = {"name": "old", "model": {"source": str(tiny_model)}, "resources": {"gpus_per_worker": 1}}
     job = ServeJob.model_validate(tree | section)
     plans = prepare_models(job, is_running=True, nodes=GPUS)
     assert list_engines(job, plans) == [job.engine]
-    assert "`engine=best_available`" in "".join(describe_model(job, plans[""])[1])
+    assert "does not use vLLM" in "".join(describe_model(job, plans[""])[1])
 
 
-def test_the_file_shows_its_minimum(tiny_model, tmp_path):
+GENERATED_BY_0_5 = """
+kind: serve
+name: endpoint
+model: {source: "artifact:faq@production"}
+adapters:
+  - {artifact: faq, stage: production}
+initialize_stages: true
+engine:
+  name: best_available
+resources: {gpus_per_worker: auto}
+cpu_fraction: 0.5
+http:
+  port: 8000
+  refuse_when_starved: true
+  separate_reasoning: true
+autoscaling:
+  min_replicas: 1
+  max_replicas: 1
+"""
+
+
+def test_three_lines_are_the_job_that_the_last_release_generated(tiny_model, tmp_path, install):
     register(tiny_model, tmp_path)
-    assert generate(CPUS).autoscaling.min_replicas == 1
-    assert "min_replicas: 1" in scaffold_serve_job([], name="endpoint").text
+    install("llama-server")
+    text = scaffold_serve_job([], name="endpoint", address=("127.0.0.1", 8000, "/")).text
+    assert yaml.safe_load(text) == {"kind": "serve", "name": "endpoint", "model": "artifact:faq"}
+
+    job = ServeJob.model_validate(yaml.safe_load(text)).changed({"resources.gpus_per_worker": "auto"})
+    assert dump(job) == dump(ServeJob.model_validate(yaml.safe_load(GENERATED_BY_0_5)))
+
+    job = job.resolve_gpus(Cluster(CPUS))
+    plan = prepare_models(job, is_running=True, nodes=CPUS)[""]
+    assert list(plan.adapters) == ["faq"] and not plan.merged
+    chosen = [line.split()[1] for line in describe_model(job, plan)[1] if line.startswith("chosen")]
+    assert chosen == ["adapters:", "engine.max_length:"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "source", "adapters"),
+    [
+        ({"model": "artifact:faq@staging"}, "artifact:faq@staging", [("faq", "staging")]),
+        ({"model": "artifact:faq", "adapters": []}, "artifact:faq", []),
+        ({"model": "artifact:faq", "adapters": "other"}, "artifact:faq", [("other", None)]),
+        ({"model": "artifact:faq", "adapters": "faq@staging"}, "artifact:faq@staging", [("faq", "staging")]),
+        ({"model": "artifact:faq", "engine": {"max_adapters": 0}}, "artifact:faq@production", []),
+        ({"models": [{"name": "faq", "model": "artifact:faq"}]}, "artifact:faq@production", [("faq", "production")]),
+        ({"models": [{"name": "chat", "model": "artifact:faq"}]}, "artifact:faq@production", []),
+    ],
+)
+def test_written_values_win_over_the_stage_and_the_own_adapter(fields, source, adapters):
+    job = ServeJob.model_validate({"name": "e", **fields})
+    stored = StoredJob.from_job(job)
+    for copy in (job, ServeJob.model_validate(dump(job)), restore_job(ServeJob, stored, Document("job", {}))):
+        [one] = copy.split().values()
+        assert (one.model.source, [(entry.artifact, entry.stage) for entry in one.adapters]) == (source, adapters)
+
+
+def test_stored_endpoint_of_the_last_release_resumes_as_it_ran():
+    engine = {"name": "auto", "max_batch_size": 32, "max_adapters": 16, "max_length": 2048, "max_prefill_tokens": 512}
+    record = {"kind": "serve", "name": "e", "model": {"source": "artifact:faq"}, "adapters": [], "engine": engine}
+    job = restore_job(ServeJob, parse_stored_job(yaml.safe_dump(record), "job.yaml"), Document("job.yaml", {}))
+
+    assert (job.model.source, job.adapters) == ("artifact:faq", ())
+    assert job.engine == Auto() and get_preferred_engine(job) is None
+    assert not job.initialize_stages and not job.http.separate_reasoning and not job.http.refuse_when_starved
+    assert job.cpu_fraction == 1.0
+
+
+@pytest.mark.parametrize(
+    "tree",
+    [
+        {"kind": "generate", "data": "rows.jsonl", "engine": {"gguf_type": "q8_0"}},
+        {"kind": "serve", "engine": {"gguf_type": "q8_0", "torch_compile": True}},
+    ],
+)
+def test_field_for_another_engine_is_refused_where_the_built_in_one_runs(tree):
+    with pytest.raises(ConfigError, match=r"engine\.gguf_type"):
+        decode_job(Document("job", {"name": "e", "model": "a/b", **tree}))
 
 
 def test_replicas_leave_cores_to_jobs_on_a_cluster(tiny_model, tmp_path, monkeypatch):
@@ -228,7 +304,7 @@ def test_replicas_leave_cores_to_jobs_on_a_cluster(tiny_model, tmp_path, monkeyp
 def test_job_for_a_cluster_with_an_endpoint_has_an_address_that_is_accepted(tiny_model, name, taken, host, prefix):
     Artifacts(open_store()).register("faq", tiny_model, base={}, kind="model")
     running = details(old=endpoint(taken)) | {"http_options": {"host": host, "port": 9000}}
-    scaffold = scaffold_serve_job((), name=name, has_gpus=False, address=suggest_address(name, running))
+    scaffold = scaffold_serve_job((), name=name, address=suggest_address(name, running))
     job = ServeJob.model_validate(yaml.safe_load(scaffold.text))
     assert (job.http.route_prefix, job.http.require_api_key) == (prefix, host != "127.0.0.1")
     check_address(job, running)

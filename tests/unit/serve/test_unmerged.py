@@ -37,7 +37,7 @@ class Endpoint:
     """The driver of a generated job, on fake deployments."""
 
     def __init__(self, *names: str, max_replicas: int = 1, changes: dict | None = None):
-        job = ServeJob.model_validate(yaml.safe_load(scaffold_serve_job(names, name="endpoint", has_gpus=True).text))
+        job = ServeJob.model_validate(yaml.safe_load(scaffold_serve_job(names, name="endpoint").text))
         job = job.changed(changes or {})
         self.job = job.changed({"autoscaling.max_replicas": max_replicas}).resolve_gpus(Cluster((NodeSpec(2),)))
         initialize_stages(self.job)
@@ -331,6 +331,6 @@ def test_damaged_embedder_does_not_block_its_replacement(max_length, embed):
 @pytest.mark.integration
 def test_promotion_says_that_an_embedders_engine_has_no_room_for_an_adapter(embed, deciders):
     first = embed(1)
-    endpoint = Endpoint("router", changes={"engine.max_adapters": 0})
+    endpoint = Endpoint("router", changes={"engine.max_adapters": 0, "adapters": "router@production"})
     [warning] = endpoint.promote_with_warnings(deciders[0])
     assert "engine.max_adapters" in warning and endpoint.get_served_ref() == first.ref

@@ -18,6 +18,7 @@ from fastapi import FastAPI
 from lmray.config import Document
 from lmray.inference.engines.base import Request, TokenEvent
 from lmray.job import ServeJob, decode_job
+from lmray.serve.gpu_defaults import resolve_engine
 from lmray.serve.http.build import ModelReplicas
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import prepare_models
@@ -82,7 +83,8 @@ class LocalReplica:
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent]:
         if self.live is None:
-            engine = start_engine(self._plan.for_engines, self._job.engine, dtype="float32", num_cpus=1, num_gpus=0)
+            config = resolve_engine(self._job, self._plan).engine
+            engine = start_engine(self._plan.for_engines, config, dtype="float32", num_cpus=1, num_gpus=0)
             self.live = LiveEngine(engine, self._plan)
         async with aclosing(self.live.stream(request)) as events:
             async for event in events:
