@@ -38,6 +38,7 @@ from lmray.inference.engines.base import SamplingParams
 from lmray.inference.engines.native import sample
 from lmray.inference.protocol.decider import Decider
 from lmray.inference.protocol.decisions import ChoiceAnswer, ChoiceQuestion, make_answer
+from lmray.models.call import choose_max_tokens
 from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.loading.opened import OpenedModel
 from lmray.models.pooling.encoder import TextEncoder
@@ -87,7 +88,13 @@ class LocalModel:
         documents = [Document(where, {"source": "rows", "mapping": fields}) for fields in recorded]
         return [mapping for document in documents if (mapping := decode(PromptSource, document).mapping)]
 
-    def generate(self, items: Sequence[object], sampling: SamplingParams, *, batch_size: int) -> list[str]:
+    def generate(
+        self, items: Sequence[object], *, max_tokens: int | None, temperature: float, seed: int | None, batch_size: int
+    ) -> list[str]:
+        """A given `max_tokens` must fit behind every prompt. The default ends where the context does."""
+        call = self._opened.saved.call
+        limit = choose_max_tokens(call and call.max_answer_tokens) if max_tokens is None else max_tokens
+        sampling = SamplingParams(max_tokens=limit, temperature=temperature, seed=seed)
         dataset = self._read_prompts(items)
         prompts = [row.prompt.with_system_message(self._system_message) for row in dataset]
         if self._system_message is None and self._origin.get("has_system_messages") and SYSTEM not in dataset.features:
@@ -102,8 +109,10 @@ class LocalModel:
             ids = tokenize_prompt(tokenizer, prompt)
             if isinstance(ids, DataError):
                 raise ids
-            self._check_length(number, len(ids), sampling.max_tokens)
-            inputs.append((ids, _seed_prompt(sampling, number), prompt.images))
+            self._check_length(number, len(ids), max_tokens or 1)
+            room = limit if self._max_length is None else self._max_length - len(ids)
+            fitted = replace(sampling, max_tokens=min(limit, room))
+            inputs.append((ids, _seed_prompt(fitted, number), prompt.images))
 
         with mixed_precision(self._model), display_progress() as progress:
             outputs = sample(
@@ -118,12 +127,12 @@ class LocalModel:
 
         texts = []
         num_cut = 0
-        for prompt, (ids, _, _), output in zip(prompts, inputs, outputs, strict=True):
-            is_complete = len(output.token_ids) < sampling.max_tokens
+        for prompt, (ids, fitted, _), output in zip(prompts, inputs, outputs, strict=True):
+            is_complete = len(output.token_ids) < fitted.max_tokens
             num_cut += not is_complete
             texts.append(self._decode(prompt, ids, output.token_ids, is_complete=is_complete))
         if num_cut:
-            logger.warning(f"{num_cut} of {len(texts)} completions were cut off at max_tokens={sampling.max_tokens}")
+            logger.warning(f"{num_cut} of {len(texts)} completions were cut off at max_tokens={limit} or the context")
         return texts
 
     def decide(self, items: Sequence[object], *, batch_size: int) -> list[ChoiceAnswer]:

@@ -142,7 +142,7 @@ class Model:
         self,
         prompts: Prompts,
         *,
-        max_tokens: int = 256,
+        max_tokens: int | None = None,
         temperature: float = 0.0,
         seed: int | None = None,
         batch_size: int = 16,
@@ -151,7 +151,8 @@ class Model:
 
         Args:
             prompts: Texts, lists of messages, or rows with the columns of the training data.
-            max_tokens: The most tokens that a completion may have.
+            max_tokens: The most tokens that a completion may have. By default, twice the longest answer that the model
+                was trained on and at least 256, as far as its context allows.
             temperature: The sampling temperature; 0 is greedy decoding.
             seed: The random seed for sampling.
             batch_size: How many prompts are computed at once.
@@ -164,10 +165,11 @@ class Model:
         if self._decides:
             return [format_choice(answer.choice) for answer in self.decide(items, batch_size=batch_size)]
 
-        from lmray.inference.engines.base import SamplingParams
-
-        sampling = SamplingParams(max_tokens=max_tokens, temperature=temperature, seed=seed)
-        return self._loaded.generate(items, sampling, batch_size=batch_size) if items else []
+        if not items:
+            return []
+        return self._loaded.generate(
+            items, max_tokens=max_tokens, temperature=temperature, seed=seed, batch_size=batch_size
+        )
 
     def decide(self, inputs: Iterable[str] | Rows, *, batch_size: int = 16) -> list[ChoiceAnswer]:
         """Asks a decision model about each input, in this process.

@@ -44,6 +44,14 @@ MessageArgument = Annotated[
 ]
 ServedName = Annotated[str | None, typer.Option(help="Model name at the endpoint. Default: the first one it lists.")]
 KeyFile = Annotated[Path | None, typer.Option(help="File with the endpoint's API key. Default: $LMRAY_API_KEY.")]
+MaxTokens = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        help="Maximum length of a response, in tokens. Default: the endpoint's; for a local model, twice the longest "
+        "answer that it was trained on, and at least 256.",
+    ),
+]
 ImageFiles = Annotated[
     list[Path] | None, typer.Option(metavar="FILE", help="An image for the first message; may be repeated.")
 ]
@@ -55,7 +63,7 @@ def chat(
     model: ServedName = None,
     api_key_file: KeyFile = None,
     system: Annotated[str, typer.Option(help="System message. Default: the one that the model records.")] = "",
-    max_tokens: Annotated[int, typer.Option(min=1, help="Maximum length of a response, in tokens.")] = 256,
+    max_tokens: MaxTokens = None,
     temperature: Annotated[float, typer.Option(min=0.0, max=2.0, help="Sampling temperature; 0 is greedy.")] = 0.0,
     as_json: AsJson = False,
     image: ImageFiles = None,

@@ -25,7 +25,7 @@ Messages = Sequence[Mapping[str, Any]]
 StreamChat = Callable[[str, Messages], "Generator[ChatDelta, None, None]"]
 KEY_VARIABLE = "LMRAY_API_KEY"
 MAX_LENGTH = 4096
-"""Maximum length of a local conversation in tokens, if the model's context is that long."""
+"""Maximum tokens of a local conversation, if the model's context is that long. Longer trained rows raise it."""
 
 
 @dataclass(frozen=True)
@@ -108,11 +108,13 @@ def _start_language_model(model: OpenedModel, dtype: str, device: str) -> tuple[
     from lmray.models.loading.load import get_stop_token_ids
     from lmray.models.rope import get_max_positions
     from lmray.scheduling.resources.hardware import count_usable_cores
+    from lmray.serve.trained_length import compute_needed_length
 
     loaded = model.load_weights(dtype, device=device)
     tokenizer = model.load_tokenizer()
     version = TrainedVersion.from_folder(tokenizer, model.folder)
-    max_length = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
+    max_length = max(MAX_LENGTH, compute_needed_length([model.saved.call] if model.saved.call else []))
+    max_length = min(max_length, get_max_positions(loaded.config) or max_length)
     config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
     stops = get_stop_token_ids(loaded, tokenizer)
     return config.start(loaded, stop_token_ids=stops, threads=count_usable_cores(), tokenizer=tokenizer), version
@@ -179,11 +181,14 @@ class _LocalBackend:
     async def _stream(self, name: str, messages: Messages) -> AsyncGenerator[ChatDelta, None]:
         from lmray.inference.protocol.formats import ChatFormat, make_engine_requests
         from lmray.inference.protocol.openai import ChatRequest, parse_request
+        from lmray.models.call import choose_max_tokens
         from lmray.models.vision.processor import get_image_processor
         from lmray.serve.client import ChatDelta
 
         body = {"model": name, "messages": [dict(message) for message in messages], **self.sampling}
         version = self.versions[name]
+        if body["max_tokens"] is None:
+            body["max_tokens"] = choose_max_tokens(version.call and version.call.max_answer_tokens)
         filled = self.defaults.fill_sampling(parse_request(ChatRequest, body), version)
         prompting = self.defaults.choose_prompting(version)
         chat = ChatFormat(filled, version.tokenizer, separate_reasoning=True, prompting=prompting)

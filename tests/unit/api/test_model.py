@@ -1,5 +1,7 @@
 """An opened model is prompted as it was trained, and changes only its own store."""
 
+from types import SimpleNamespace
+
 import datasets
 import pandas as pd
 import pytest
@@ -11,6 +13,7 @@ from lmray.api.location import Location
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError, ContextLengthError, DataError
 from lmray.evaluate.completions import read_completions
+from lmray.models.call import ModelCall
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.audit.log import ACTOR_VARIABLE
 from lmray.store.storage.store import open_store, run_folder
@@ -149,6 +152,21 @@ def test_a_preference_model_needs_only_prompts(model_folder, tmp_path):
     expected = model.generate([[{"role": "user", "content": "say\nit"}]], max_tokens=4)
     assert model.generate(["say\nit"], max_tokens=4) == expected
     assert model.generate([{"prompt": "say", "input": "it"}], max_tokens=4) == expected
+
+
+def test_default_limit_follows_the_call_up_to_the_context(tmp_path, monkeypatch):
+    folder = tiny_model_folder(tmp_path / "model", max_position_embeddings=1024)
+    ModelCall(max_answer_tokens=300).save(folder)
+    rows = []
+
+    def sample(model, inputs, **options):
+        rows.extend((len(ids), sampling.max_tokens) for ids, sampling, _ in inputs)
+        return [SimpleNamespace(token_ids=()) for _ in inputs]
+
+    monkeypatch.setattr("lmray.api.inference.sample", sample)
+    lmray.open_model(folder).generate(["say", "長" * 200])
+    short, long = rows
+    assert short[1] == 600 and sum(long) == 1024
 
 
 def test_a_seed_repeats_a_call_and_not_its_samples(model_folder):

@@ -16,6 +16,7 @@ from lmray.config import dump
 from lmray.errors import CapacityError
 from lmray.inference.engines._native.worker import NativeEngine
 from lmray.inference.engines.base import Request
+from lmray.models.call import ModelCall
 from lmray.models.loading import load
 from lmray.models.loading.source import find_model
 from lmray.models.rope import RopeScaling
@@ -26,7 +27,7 @@ from lmray.serve.keys import ApiKey
 from lmray.store.artifacts.artifact import Artifacts
 from lmray.store.storage.store import open_store
 from lmray.testing.listening import listening
-from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
+from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder, tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend
 
 pytestmark = pytest.mark.integration
@@ -313,6 +314,22 @@ def test_adapter_changes_response(cli, tiny_model, tmp_path):
     plain = cli("chat", tiny_model, "hello", "--max-tokens", "8")
     adapted = cli("chat", f"{tiny_model}:関数", "hello", "--max-tokens", "8")
     assert adapted.code == 0 and adapted.out != plain.out
+
+
+def test_local_limits_follow_the_call(cli, tmp_path, monkeypatch):
+    folder = tiny_model_folder(tmp_path / "model", max_position_embeddings=8192)
+    ModelCall(max_row_tokens=5000, max_answer_tokens=300).save(folder)
+    limits = []
+
+    async def submit(self, request):
+        limits.append((request.sampling.max_tokens, self.capabilities.max_length))
+        return
+        yield
+
+    monkeypatch.setattr("lmray.inference.engines._native.worker.NativeEngine.submit", submit)
+    cli("chat", folder, "hello")
+    cli("chat", folder, "hello", "--max-tokens", "7")
+    assert limits == [(600, 6144), (7, 6144)]
 
 
 def test_registered_model_with_and_without_adapter(cli, tiny_model, tmp_path):
