@@ -84,6 +84,9 @@ def test_an_implementation_derives_from_its_base_and_decodes_from_its_name(famil
     member = Component(COMPONENT_TYPES[family])
     made = member.decode(name)
     assert type(made) is cls
+    if name == "best_available":  # it is an endpoint's `auto`, and a serving job's copy reads it under that name
+        assert made.name == "auto"
+        return
     assert made.name == name
     dumped = made.model_dump(mode="json")
     assert dumped["name"] == name
