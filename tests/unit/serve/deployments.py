@@ -119,6 +119,8 @@ def merging_job(storage: str) -> ServeJob:
             "engine": {"name": "native", "max_length": 64},
             "http": {"limits": {"max_messages": 64}},
             "autoscaling": {"max_replicas": 1},
+            "cpu_fraction": 1.0,
+            "initialize_stages": False,  # the versions of the fakes are in no store
             "storage": storage,
         }
     )
