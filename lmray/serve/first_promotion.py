@@ -106,7 +106,9 @@ def _find_first_versions(job: ServeJob) -> dict[ArtifactRef, ArtifactRef]:
         refs += [ArtifactRef(adapter.artifact, adapter.stage) for adapter in one.adapters if not adapter.is_pattern]
 
     registry = Artifacts(open_store(job.storage))
-    newest = {ref: registry.find(ref.name) for ref in refs if is_unused_stage(registry, ref)}
+    unused = [ref for ref in refs if is_unused_stage(registry, ref)]
+    # The plan refuses an unknown name, after the checks that come first, such as that of the keys.
+    newest = {ref: registry.find(ref.name) for ref in unused if ref.name in registry.names()}
     for ref, version in newest.items():
         if failure := describe_failed_gate(registry, version):
             raise _make_gate_error(version, str(ref.at), failure)

@@ -156,7 +156,7 @@ def test_version_is_named_and_changed_by_no_other_update(endpoint, job, tmp_path
     assert update({"autoscaling.max_replicas": 5}) == plans["encoder"].source
     assert update({"models.0.model.source": f"artifact:{newer.ref}"}) == f"artifact:{newer.ref}"
     with pytest.raises(ConfigError, match="no adapters and no canary"):
-        update({"models.0.adapters": [{"artifact": "a", "stage": "production"}], "initialize_stages": False})
+        update({"models.0.adapters": [{"artifact": "a", "stage": "production"}]})
     with pytest.raises(ArtifactError, match="engine: pooling"):
         update({"models.0.engine": "native"})
     with pytest.raises(ConfigError, match=r"engine.torch_compile.*does not apply to an embedder"):
