@@ -317,7 +317,7 @@ class _DataChooser:
 
         self.data = self.data.model_copy(update={"eval": EvalData(split=split)})
         self.lines_before_split = list(self.lines)
-        self._note("eval.split", f"{split:g}", f"of {count} rows; a row keeps its side when the data grows")
+        self._note("eval", f"{split:g}", f"this fraction of {count} rows; a row keeps its side when the data grows")
 
     def check_split(self) -> None:
         """Takes back a chosen split that the rows do not allow, as when one row is repeated by its weight."""

@@ -211,7 +211,7 @@ def to_request(resources: Any) -> ResourceRequest:
         workers=resources.workers.min + resources.rollout_slots,
         max_workers=resources.workers.max + resources.rollout_slots,
         cpus=resources.cpus_per_worker,
-        gpus=resources.num_gpus,
+        gpus=resources.wanted_gpus,
         memory_bytes=resources.memory_bytes,
         accelerator_type=resources.accelerator_type,
         label_selector=resources.label_selector,

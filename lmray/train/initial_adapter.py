@@ -11,6 +11,7 @@ from lmray.components.adapters._peft import WEIGHTS
 from lmray.components.adapters.lora import Lora
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
+from lmray.job.space import MODEL_KEY
 from lmray.models.saved import SavedBase, SavedModel
 from lmray.store.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.store.storage.store import open_store
@@ -39,17 +40,15 @@ def find_initial_adapter(job: TrainJob) -> Artifact | None:
 def list_inherited_values(job: TrainJob) -> dict[str, Any]:
     """The values, by dotted key, in which `job` differs from the rank, the scale and the chat format of its initial
     adapter."""
-    if (artifact := find_initial_adapter(job)) is None or artifact.kind != "adapter":
+    if (artifact := find_initial_adapter(job)) is None or (base := SavedBase.needed_by(artifact)) is None:
         return {}
     folder = Artifacts(open_store(job.storage)).checkout(artifact)
     stored = json.loads((folder / "adapter_config.json").read_text(encoding="utf-8"))
 
-    values = {}
+    values = {f"{MODEL_KEY}.{name}": value for name, value in base.chat.to_record().items()}
     for name in SCALE_FIELDS:
         if stored.get(name) and stored[name] != getattr(job.adapter, name):
             values[f"adapter.{name}"] = stored[name]
-    for name, value in SavedBase.from_artifact(artifact).chat.to_record().items():
-        values[f"model.{name}"] = value
     return values
 
 

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 import numpy as np
+from transformers import PreTrainedConfig
 
 from lmray.components.tasks.retrieval import Retrieval
 from lmray.config import dump
@@ -37,7 +38,7 @@ from lmray.job.hyperparameters import (
     choose_settings,
     select_by_decisions,
 )
-from lmray.job.space import with_values
+from lmray.job.space import MODEL_KEY, with_values
 from lmray.job.stored import has_key, list_written_keys
 from lmray.models.default_models import LIMITED_IMAGES
 from lmray.models.loading.load import has_template, load_config, load_tokenizer
@@ -142,11 +143,6 @@ class _Rule:
     def _find_model(self) -> ResolvedModel:
         return find_job_model(self.job)
 
-    def _load_config(self) -> Any:
-        spec = self.job.model
-        options = {"trust_remote_code": spec.trust_remote_code, "rope_scaling": spec.rope_scaling}
-        return load_config(self._find_model().folder, **options)
-
     @cached_property
     def _examples(self) -> DatasetSplits:
         processor = self._find_model().find_image_processor(trust_remote_code=self.job.model.trust_remote_code)
@@ -200,7 +196,7 @@ class _Rule:
             sections.append({name: value for name, value in dump(rule.job.model).items() if value != before[name]})
         for name, value in sections[0].items():
             if all(section.get(name) == value for section in sections):
-                self._take({f"model.{name}": value}, "every base model needs it")
+                self._take({f"{MODEL_KEY}.{name}": value}, "every base model needs it")
 
     def _choose_chat(self) -> None:
         """Gives the model a template if it needs one, and the tokens that it has never learned."""
@@ -219,15 +215,15 @@ class _Rule:
         before = model.chat.to_record()
         after = choose_chat(model, self._examples, **options).to_record()
         changed = {name: after.get(name, {}) for name in {*before, *after} if after.get(name) != before.get(name)}
-        if changed and all(self._is_open(f"model.{name}") for name in changed):  # else the plan warns
+        if changed and all(self._is_open(f"{MODEL_KEY}.{name}") for name in changed):  # else the plan warns
             reason = "; ".join(describe_remedy(changed)) or "the model has no chat template"
-            self._take({f"model.{name}": value for name, value in sorted((after | changed).items())}, reason)
+            self._take({f"{MODEL_KEY}.{name}": value for name, value in sorted((after | changed).items())}, reason)
 
     def _limit_images(self) -> None:
         key = "model.vision.processor_kwargs"
         if not self._is_open(key):
             return
-        if self._load_config().model_type.startswith("qwen3_vl") and self._examples.has_images:
+        if _load_config(self.job).model_type.startswith("qwen3_vl") and self._examples.has_images:
             self._take({key: LIMITED_IMAGES["vision"]["processor_kwargs"]}, "an image gets 64 to 1,024 tokens")
 
     def _turn_off_thinking(self) -> None:
@@ -361,7 +357,7 @@ class _Rule:
         if "weights" in job.sharding.sharded_state or self._num_parameters > MAX_GENERATING_PARAMETERS:
             return f"the model may not fit one GPU; {with_vllm}"
         try:
-            check_layer_types(self._load_config(), "the model", "evaluate.engine")
+            check_layer_types(_load_config(self.job), "the model", "evaluate.engine")
         except ConfigError:
             return f"the built-in engine does not run this model; {with_vllm}"
         return None
@@ -377,7 +373,7 @@ class _Rule:
         prepared = self._prepare()
         usual = int(np.quantile(prepared.train.examples.supervised, 0.99, method="higher"))
         references = [example for example in prepared.references if len(example.messages) > 1]
-        longest = count_longest_completion(prepared.tokenizer, references, get_max_positions(self._load_config()))
+        longest = count_longest_completion(prepared.tokenizer, references, get_max_positions(_load_config(self.job)))
         limit = math.ceil(max(usual, longest, 1) / SHORT_TOKENS) * SHORT_TOKENS
         reason = "room for the longest reference"
 
@@ -484,12 +480,14 @@ class _Rule:
             self.lines.append(f"chosen     scheduler.grace_steps: {steps}; a quarter of a trial's steps")
 
 
+def _load_config(job: TrainJob) -> PreTrainedConfig:
+    folder = find_job_model(job).folder
+    return load_config(folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=job.model.rope_scaling)
+
+
 def _count_room(job: TrainJob) -> int:
     """The most tokens of a row for the model of `job`."""
-    spec = job.model
-    folder = find_job_model(job).folder
-    config = load_config(folder, trust_remote_code=spec.trust_remote_code, rope_scaling=spec.rope_scaling)
-    return (get_max_positions(config) or NO_CONTEXT) - job.adapter.virtual_tokens
+    return (get_max_positions(_load_config(job)) or NO_CONTEXT) - job.adapter.virtual_tokens
 
 
 def _count_longest_row(prepared: PreparedTraining) -> int:

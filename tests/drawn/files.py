@@ -104,7 +104,7 @@ def write_job(name: str, draw: Draw, *overrides: str) -> TrainJob:
         "data": {"train": [train], "eval": {"sources": [validation]}, "max_length": 320},
         "sharding": "single",
         "train": {"max_steps": NUM_STEPS, "eval_steps": 2, "learning_rate": 0.005, "per_device_train_batch_size": 2},
-        "evaluate": {"max_new_tokens": 3},
+        "evaluate": {"tasks": [], "max_new_tokens": 3},
         "resources": {"cpus_per_worker": 1, "gpus_per_worker": 0},
         "output": {"artifact": name},
     }

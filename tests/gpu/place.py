@@ -130,13 +130,16 @@ class Place:
             "name": name,
             "storage": str(self.folder / "store"),
             "model": {"source": str(model or self.small()), "dtype": "float32"},
-            "data": {"train": [{"source": str(data)}], "max_length": 1024},
+            "data": {"train": [{"source": str(data)}], "eval": None, "max_length": 1024, "packing": False},
             "method": "sft",
             "adapter": {"name": "lora", "r": 8, "lora_alpha": 16},
             "sharding": "auto",
             "train": {"learning_rate": 1e-3, "max_steps": 8, "lr_scheduler_type": "constant", "warmup_ratio": 0.0},
-            "resources": {"workers": 1, "gpus_per_worker": int(self.on_gpu)},
+            "evaluate": {"tasks": []},
+            "resources": {"workers": 1, "gpus_per_worker": int(self.on_gpu), "on_oom": "fail"},
+            "output": None,
         }
+        tree["train"] |= {"global_batch_size": None, "eval_steps": None}
         return lmray.load(self.write_job(tree), *overrides)
 
     def write_job(self, tree: dict[str, Any]) -> Path:

@@ -182,7 +182,7 @@ def adapted(make, **lora):
         if "bias" in name or "norm" in name:
             torch.nn.init.normal_(parameter, mean=1.0)
     model.requires_grad_(False)
-    model = Lora(**{"r": 4, **lora}).attach(model, seed=3)
+    model = Lora(**{"r": 4, "lora_alpha": 16, **lora}).attach(model, seed=3)
     for name, parameter in model.named_parameters():
         if "lora_B" in name:
             torch.nn.init.normal_(parameter, std=0.1)

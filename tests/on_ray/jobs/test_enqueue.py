@@ -11,7 +11,7 @@ from lmray.scheduling.queue import ResourceRequest, parse_request
 def test_plain_submission_is_described_by_its_job_file():
     job = read_description({}, "configs/train/demo.yaml", ("resources.cpus_per_worker=2", "storage=/shared"))
     assert (job.kind, job.name, job.storage) == ("train", "function-calls", "/shared")
-    assert parse_request(job.resources) == ResourceRequest(1, 1, 2)
+    assert parse_request(job.resources) == ResourceRequest(1, 1, 2, is_preemptible=True)
 
 
 def test_submitted_job_is_not_decoded(tmp_path):
@@ -30,7 +30,10 @@ def test_job_that_the_supervisor_has_decoded_is_not_read_again(monkeypatch):
     decoded = tracking.keep_job_files(JobTracker(), "configs/train/demo.yaml", ("resources.cpus_per_worker=2",))
 
     plain = read_description({}, "gone.yaml", (), decoded)
-    assert (plain.name, parse_request(plain.resources)) == ("function-calls", ResourceRequest(1, 1, 2))
+    assert (plain.name, parse_request(plain.resources)) == (
+        "function-calls",
+        ResourceRequest(1, 1, 2, is_preemptible=True),
+    )
 
     published = ResourceRequest(1, 1, 2, gpus=1)
     resumed = read_description(published.to_metadata(), "gone.yaml", (), decoded)

@@ -38,7 +38,7 @@ def read_overlay(name):
 @cache
 def read_gpu_requests():
     requests = {str(path.relative_to(ROOT)): load(path).request_resources() for path in ROOT.glob("configs/*/*.yaml")}
-    return {name: request for name, request in requests.items() if request.gpus}
+    return {name: request for name, request in requests.items() if request.gpus and not request.is_gpu_optional}
 
 
 @pytest.mark.parametrize("overlay", WITH_RAY)

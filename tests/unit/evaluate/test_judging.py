@@ -143,7 +143,8 @@ def test_judges_are_in_the_plan_and_the_run_key_of_training(tiny_model, tiny_dat
 
 def test_judge_filters_synthetic_rows_without_seeing_them_as_their_own_reference(tiny_model, tmp_path, judge):
     rows = [{"prompt": f"q{number}", "completion": text} for number, text in enumerate("5421?")]
-    teacher, data = Teacher(), {"train": [{"source": str(write_jsonl(tmp_path / "faq.jsonl", rows))}]}
+    teacher = Teacher()
+    data = {"train": [{"source": str(write_jsonl(tmp_path / "faq.jsonl", rows))}], "eval": None}
     teacher.reply = lambda prompt: f"tell me {prompt.partition('[')[2][:2]}"
     judge.reply = lambda sections: f"Score: {sections['RESPONSE']}"
     with listening(teacher.app()) as url:

@@ -62,7 +62,7 @@ def teacher(server):
 @pytest.fixture
 def data(tmp_path):
     rows = [{"prompt": prompt, "completion": completion, "team": prompt[0]} for prompt, completion in FAQ.items()]
-    return {"train": [{"source": str(write_jsonl(tmp_path / "faq.jsonl", rows))}]}
+    return {"train": [{"source": str(write_jsonl(tmp_path / "faq.jsonl", rows))}], "eval": None}
 
 
 @pytest.fixture

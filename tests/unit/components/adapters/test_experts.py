@@ -76,7 +76,7 @@ def test_quantized_experts_are_refused(family, adapter):
 
 
 def test_expert_factors_of_another_shape_are_refused(family, tmp_path):
-    Lora().save(attach(Lora(), family("gpt_oss")), tmp_path)
+    Lora(r=8).save(attach(Lora(r=8), family("gpt_oss")), tmp_path)
     tensors, key = load_file(tmp_path / WEIGHTS), "base_model.model.model.layers.0.mlp.experts.lora_A.weight"
     save_file(tensors | {key: tensors[key][:8].clone()}, tmp_path / WEIGHTS)
     with pytest.raises(ArtifactError, match=r"(?s)experts\.lora_A.*\[8, 64\].*\[32, 64\]"):

@@ -119,7 +119,7 @@ def test_init_brings_logits_closer_to_the_unquantized_model(wide_model):
 @needs_library
 def test_saved_adapter_is_the_difference_from_its_init(wide_model, tmp_path):
     """On the original base model it equals the trained model, up to the error that the initialization left."""
-    adapter = Lora(r=8, init_lora_weights="loftq", rank_pattern={"q_proj": 4})
+    adapter = Lora(r=8, lora_alpha=16, init_lora_weights="loftq", rank_pattern={"q_proj": 4})
     fresh = attached(adapter, wide_model)
     adapter.save(fresh, tmp_path / "fresh")
     own = AutoModelForCausalLM.from_pretrained(wide_model)

@@ -80,7 +80,7 @@ def test_variant_is_saved_for_the_original_base_and_merges(adapter, folder, tmp_
 
 
 def test_init_that_modifies_the_base_is_saved_with_twice_the_rank(tiny_model, tmp_path):
-    adapter = Lora(r=4, init_lora_weights="pissa")
+    adapter = Lora(r=4, lora_alpha=16, init_lora_weights="pissa")
     model = trained(adapter, tiny_model)
     adapter.save(model, tmp_path)
     config = json.loads((tmp_path / "adapter_config.json").read_text(encoding="utf-8"))
