@@ -205,7 +205,11 @@ def _divide_glob(source: DataSource) -> list[DataSource]:
         is_one_split = len({named.get(other) for other in matches}) == 1
         is_narrower = is_one_split and len(matches) > 1 and _count_matches(pattern) == len(matches)
         patterns[pattern if is_narrower else name] = None
-    return [source.model_copy(update={"source": pattern}) for pattern in patterns]
+
+    # `train*.jsonl`, which stands for `train2.jsonl`, also reads `train.jsonl`.
+    wide = [pattern for pattern in patterns if pattern not in names]
+    kept = [one for one in patterns if one in wide or not any(fnmatchcase(one, pattern) for pattern in wide)]
+    return [source.model_copy(update={"source": pattern}) for pattern in kept]
 
 
 def _would_train_test_file(source: DataSource) -> bool:

@@ -346,3 +346,12 @@ def test_an_evaluation_scores_the_validation_rows_of_its_target(make_job, tiny_m
 
     assert read_inputs(choose_scored_rows(evaluation)) == read_inputs(complete_job(training))
     assert lmray.check(evaluation).details
+
+
+def test_a_pattern_beside_a_test_file_trains_on_each_file_once(make_job, tmp_path):
+    for name, numbers in (("train", range(30)), ("train2", range(30, 45)), ("test", range(45, 60))):
+        write_csv(tmp_path / "rows" / f"{name}.csv", make_tickets(numbers))
+
+    splits = read_examples(choose_rows(make_job(str(tmp_path / "rows" / "*.csv"))).data)
+
+    assert (len(splits.train), len(splits.eval)) == (45, 15)
