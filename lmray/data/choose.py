@@ -306,7 +306,7 @@ class _DataChooser:
         if not self.use.splits or "eval" in self.data.model_fields_set:
             return
 
-        examples = self._read()
+        examples = self._read(self.data.model_copy(update={"train_fraction": 1.0}))  # all fractions share the split
         num_unsampled = sum(sample["rows"] - sample["sampled"] for sample in examples.samples)
         count = len(examples.train) + num_unsampled - examples.findings.get("generated", 0)
         split = choose_eval_split(count)
@@ -324,21 +324,21 @@ class _DataChooser:
         if self.lines_before_split is None:
             return
         try:
-            self._read()
+            self._read(self.data)
         except DataError as error:
             self.data = self.data.model_copy(update={"eval": None})
             self.lines = self.lines_before_split
             self._note("eval", "null", f"no split is possible: {error.found}")
 
-    def _read(self) -> DatasetSplits:
+    def _read(self, data: DataSpec) -> DatasetSplits:
         kind = self.use.kind
         if kind in ("embed", "rerank"):
-            return call_or_sample(partial(read_retrieval_examples, self.data, is_reranker=kind == "rerank"))
+            return call_or_sample(partial(read_retrieval_examples, data, is_reranker=kind == "rerank"))
 
-        has_any = any(has_images(one.source, **one.model_dump(include=READER_FIELDS)) for one in self.data.train)
+        has_any = any(has_images(one.source, **one.model_dump(include=READER_FIELDS)) for one in data.train)
         read = partial(
             read_examples,
-            self.data,
+            data,
             preferences=kind == "preferences",
             require_completion=kind != "prompts",
             takes_images=has_any and self.use.takes_images(),

@@ -212,3 +212,7 @@ def test_a_run_keeps_its_choices_and_chooses_again_what_is_no_longer_written(mak
     again = complete_job(job)
     assert again.train == first.train and again.data == first.data
     assert [task.name for task in again.evaluate.tasks] == ["loss", "rouge"] and again.evaluate.max_new_tokens == 96
+
+
+def test_a_fraction_of_the_rows_is_scored_on_the_same_split(make_job):
+    assert choose_values(make_job(ROWS["200 sums"], data={"train_fraction": 0.25})).data.eval.split == 0.1
