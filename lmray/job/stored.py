@@ -126,11 +126,15 @@ def keep_chosen_values(job: AnyConfig, stored: StoredJob | None) -> AnyConfig:
     if stored is None or stored.values.get("kind") != getattr(job, "kind", None):
         return job
 
-    kept = _list_kept(job, dump(job), stored, (), is_written=True, skips_placement=True)
-    try:
-        return _with_values(job, kept)
-    except ConfigError:  # the values do not suit what the job has written, so it is another job, and compares as such
-        return job
+    values = list(_list_kept(job, dump(job), stored, (), is_written=True, skips_placement=True))
+    with suppress(ConfigError):
+        return _with_values(job, values)
+
+    # Some values do not suit what the job has written. So it is another job, which differs from the run in those.
+    for value in values:
+        with suppress(ConfigError):
+            job = _with_values(job, [value])
+    return job
 
 
 def _list_kept(

@@ -6,13 +6,16 @@ import pytest
 
 from lmray.config import dump
 from lmray.config.tree import get_value
-from lmray.errors import ConfigError, DataError
+from lmray.errors import ConfigError, DataError, RunChangedError
 from lmray.job import SweepJob, TrainJob
 from lmray.job.stored import write_stored_job
+from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 from lmray.train.choices import choose_values, complete_job
+from lmray.train.planning.identity import load_stored_plan
+from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from tests.pooling_models import make_decisions, make_rows, save_model
 from tests.support.base_model import untrained_model_folder
@@ -216,3 +219,19 @@ def test_a_run_keeps_its_choices_and_chooses_again_what_is_no_longer_written(mak
 
 def test_a_fraction_of_the_rows_is_scored_on_the_same_split(make_job):
     assert choose_values(make_job(ROWS["200 sums"], data={"train_fraction": 0.25})).data.eval.split == 0.1
+
+
+def test_a_run_is_compared_only_in_what_changes_its_steps(make_job):
+    job = make_job(ROWS["labels"])
+    first = complete_job(job)
+    run_folder(job).mkdir(parents=True)
+    write_stored_job(run_folder(job), first)
+    write_json(run_folder(job) / "plan.json", make_plan(first).to_json())
+
+    smaller = complete_job(job.changed({"train.per_device_train_batch_size": 2}))
+    assert load_stored_plan(smaller, prepare_training(smaller), run_folder(job))
+
+    unscored = complete_job(job.changed({"evaluate.tasks": ["loss"]}))
+    with pytest.raises(RunChangedError, match="metric_for_best_model") as caught:
+        load_stored_plan(unscored, prepare_training(unscored), run_folder(job))
+    assert "learning_rate" not in str(caught.value)

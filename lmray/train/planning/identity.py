@@ -120,6 +120,13 @@ def _list_ignored(job: TrainJob, stored: Mapping[str, Any]) -> list[str]:
         if "conversational" not in reward:  # it is not recorded, so the job may say what the function needs
             ignored.append(f"method.rewards.{index}.conversational")
 
+    before = (
+        stored["fields"].get("train.global_batch_size"),
+        stored["fields"].get("train.gradient_accumulation_steps"),
+    )
+    if job.train.global_batch_size is not None and before == (job.train.global_batch_size, 1):
+        ignored.append("train.per_device_train_batch_size")  # it is only a limit, which changes no step
+
     planned_rows = stored["model"].get("calibration_rows")
     if CALIBRATION_KEY not in stored["fields"] and getattr(job.method, "calibration_rows", None) == planned_rows:
         ignored.append(CALIBRATION_KEY)  # the job names the number that the plan has chosen
