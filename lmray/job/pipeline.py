@@ -209,14 +209,31 @@ def _name_jobs(value: object) -> object:
         name = f"{value.get('name')}.{key}"
         job = step.job if isinstance(step, Step) else None
         if job is not None:
-            steps[key] = step.model_copy(update={"job": job.model_copy(update={"name": name})})
+            steps[key] = step.model_copy(update={"job": _rename(job, name)})
         elif isinstance(step, Mapping) and isinstance(step.get("job"), Mapping):
-            steps[key] = {**step, "job": {**step["job"], "name": name}}
+            steps[key] = {**step, "job": _rename_tree(step["job"], name)}
         elif isinstance(step, Mapping) and isinstance(step.get("job"), Job):
-            steps[key] = {**step, "job": step["job"].model_copy(update={"name": name})}
+            steps[key] = {**step, "job": _rename(step["job"], name)}
         else:
             steps[key] = step
     return {**value, "steps": steps}
+
+
+def _rename(job: Job, name: str) -> Job:
+    """`job` with the name of its step. A training keeps the artifact that its own name has given it."""
+    changes: dict[str, object] = {"name": name}
+    if isinstance(job, TrainJob) and job.name != name:
+        changes["output"] = job.output
+    return job.model_copy(update=changes)
+
+
+def _rename_tree(job: Mapping[str, object], name: str) -> dict[str, object]:
+    """`_rename` for a job that is not decoded yet."""
+    renamed = {**job, "name": name}
+    output = job.get("output", {})
+    if job.get("kind") == "train" and job.get("name", name) != name and isinstance(output, Mapping):
+        renamed["output"] = {"artifact": job["name"], **output}
+    return renamed
 
 
 def _to_tree(value: object) -> object:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.config import dump
+from lmray.config import dump, dump_written
 from lmray.config.tree import get_value
 from lmray.errors import ConfigError, DataError, RunChangedError
 from lmray.job import SweepJob, TrainJob
@@ -235,3 +235,14 @@ def test_a_run_is_compared_only_in_what_changes_its_steps(make_job):
     with pytest.raises(RunChangedError, match="metric_for_best_model") as caught:
         load_stored_plan(unscored, prepare_training(unscored), run_folder(job))
     assert "learning_rate" not in str(caught.value)
+
+
+def test_a_step_registers_under_its_jobs_own_name(make_job):
+    job = make_job(ROWS["30 sums"])
+    unnamed = {key: value for key, value in dump_written(job).items() if key != "name"}
+    promotion = {"promote": {"artifact": "${steps.tree.artifact}", "stage": "production"}}
+    steps = {"object": {"job": job}, "tree": {"job": dump_written(job)}, "unnamed": {"job": unnamed}}
+
+    pipeline = PipelineJob(name="release", steps=steps | {"promote": promotion}).changed({"priority": 1})
+
+    assert [pipeline.steps[name].job.output.artifact for name in steps] == ["own", "own", "release.unnamed"]
