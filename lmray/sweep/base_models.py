@@ -33,6 +33,7 @@ from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.references import list_unscorable_tasks
 from lmray.train.planning.schedule import describe_workload, recommend_rate
 from lmray.train.planning.shape import make_config_options
+from lmray.train.rule import apply_rule
 from lmray.train.sample_settings import SAMPLE_SIZE, choose_limits, choose_model_section, measure_max_length
 
 ModelSection = dict[str, object]
@@ -92,7 +93,12 @@ def choose_section(job: TrainJob, source: str) -> ModelSection:
     # Every other field returns to its default: a revision, or the trust in a model's code, is for one model only.
     wanted = dump(ModelSpec.model_validate(fields))
     differences = {name: value for name, value in wanted.items() if value != own[name]}
-    return {"source": source, **differences}
+    section = {"source": source, **differences}
+
+    trial = apply_rule(with_values(job, {MODEL_KEY: section}), only=["model.chat_template_kwargs"])
+    if trial.model.chat_template_kwargs != wanted["chat_template_kwargs"]:
+        section["chat_template_kwargs"] = trial.model.chat_template_kwargs
+    return section
 
 
 def _select_used_tokens(tokens: Sequence[str], examples: DatasetSplits) -> tuple[str, ...]:

@@ -30,6 +30,7 @@ from lmray.job import Job, SweepJob, TrainJob
 from lmray.job.choices import record_choices
 from lmray.job.hyperparameters import (
     BATCH_SIZE,
+    MAX_RATE_FACTOR,
     MIN_EPOCH_STEPS,
     MIN_EVAL_STEPS,
     Hyperparameters,
@@ -40,6 +41,7 @@ from lmray.job.hyperparameters import (
 )
 from lmray.job.space import MODEL_KEY, with_values
 from lmray.job.stored import has_key, list_written_keys
+from lmray.job.sweep import RATE_KEY
 from lmray.models.default_models import LIMITED_IMAGES
 from lmray.models.loading.load import has_template, load_config, load_tokenizer
 from lmray.models.loading.source import ResolvedModel, find_job_model
@@ -70,6 +72,7 @@ SHORT_TOKENS = 32
 """The length up to which a completion counts as short."""
 MAX_GENERATING_PARAMETERS = 35_000_000_000
 """A larger model does not generate on one GPU of 80 GB."""
+SETUP_KEYS = {"adapter", "adapter.name", "method", "method.name"}
 TUNED_FIELDS = ("train.learning_rate", "train.num_train_epochs", "train.max_steps")
 BATCH_FIELDS = ("train.global_batch_size", "train.gradient_accumulation_steps", "train.per_device_train_batch_size")
 
@@ -187,16 +190,23 @@ class _Rule:
             self._turn_off_thinking()
             return
 
-        sections = []
+        needs = {}
         for other in self._list_other_models():
             rule = _Rule(other, self.only)
             with suppress(LmrayError):  # the sweep's own check says why a model cannot be trained
                 rule.set_up_model()
-            before = dump(other.model)
-            sections.append({name: value for name, value in dump(rule.job.model).items() if value != before[name]})
-        for name, value in sections[0].items():
-            if all(section.get(name) == value for section in sections):
-                self._take({f"{MODEL_KEY}.{name}": value}, "every base model needs it")
+                before = dump(other.model)
+                after = dump(rule.job.model)
+                needs[other.model.source] = {name: value for name, value in after.items() if value != before[name]}
+
+        shared = {}
+        for source, section in needs.items():
+            if any(one.get(name) != value for name, value in section.items() for one in needs.values()):
+                choice = to_inline_yaml({"source": source, **section})
+                found = f"`{source}` needs settings that the other base models do not"
+                raise ConfigError("space", found, hint=f"vary `model`, with the choice `{choice}` for it")
+            shared |= section
+        self._take({f"{MODEL_KEY}.{name}": value for name, value in shared.items()}, "every base model needs it")
 
     def _choose_chat(self) -> None:
         """Gives the model a template if it needs one, and the tokens that it has never learned."""
@@ -290,6 +300,15 @@ class _Rule:
             return []
         return [with_values(self.job, {key: value}) for value in self.outer.space[key].choice or ()]
 
+    def _list_other_setups(self) -> list[TrainJob]:
+        """The jobs of a sweep's trials with each adapter and each method of its space."""
+        setups = []
+        for key in SETUP_KEYS.intersection(self.varied):
+            for value in self.outer.space[key].choice or ():
+                with suppress(ConfigError):  # the value is valid only under its `when`
+                    setups.append(with_values(self.job, {key: value}))
+        return setups
+
     def choose_packing(self) -> None:
         job = self.job
         method = job.method
@@ -297,7 +316,9 @@ class _Rule:
             return
         if method.data_kind != "answers" or method.pooling or method.concat_mode or job.adapter.virtual_tokens:
             return
-        if job.data.question is not None or self._list_other_models():  # a decision trains one token of each row
+        if job.data.question is not None:  # a decision trains one token of each row
+            return
+        if self._list_other_models() or self._list_other_setups():  # some trials may not support it
             return
 
         prepared = self._prepare()
@@ -435,12 +456,27 @@ class _Rule:
 
         if job.adapter.name == "lora" and self._may_change_rank(chosen):
             self._take({"adapter.r": chosen.rank}, "the data has more to teach than a lower rank holds")
+        if self._is_open(RATE_KEY) and RATE_KEY not in self.varied:
+            self._check_one_rate(workload, chosen)
         if args.max_steps != 0 and workload.method_rate is None:
             self._take({"train.learning_rate": chosen.learning_rate}, chosen.reasons["learning_rate"])
         if args.max_steps is None and not has_epochs:
             self._take({"train.num_train_epochs": chosen.num_train_epochs}, chosen.reasons["num_train_epochs"])
         if args.max_steps != 0 and job.data.eval is not None:
             self._choose_validations(chosen, workload)
+
+    def _check_one_rate(self, workload: Workload, chosen: Hyperparameters) -> None:
+        """Raises ConfigError if the trials of a sweep need rates so far apart that one rate would decide the winner."""
+        rates = {chosen.learning_rate}
+        for setup in self._list_other_setups():
+            rates.add(choose_settings(workload.with_method(setup), batch_size=chosen.global_batch_size).learning_rate)
+        if max(rates) <= MAX_RATE_FACTOR * min(rates):
+            return
+
+        found = f"its adapters or methods need learning rates from {min(rates):g} to {max(rates):g}"
+        entry = f"{RATE_KEY}: {to_inline_yaml({'loguniform': [min(rates) / 2, 2 * max(rates)]})}"
+        hint = f"add `{entry}` to it; or set `job.{RATE_KEY}` to train all at one rate"
+        raise ConfigError("space", found, hint=hint)
 
     def _may_change_rank(self, chosen: Hyperparameters) -> bool:
         adapter: Any = self.job.adapter

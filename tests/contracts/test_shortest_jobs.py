@@ -5,12 +5,14 @@ from __future__ import annotations
 import pytest
 
 from lmray.config import dump, dump_written
+from lmray.config.reader import parse_value
 from lmray.config.tree import get_value
 from lmray.errors import ConfigError, DataError, RunChangedError
-from lmray.job import SweepJob, TrainJob
+from lmray.job import PipelineJob, SweepJob, TrainJob
 from lmray.job.stored import write_stored_job
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
+from lmray.sweep.base_models import choose_section
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 from lmray.train.choices import choose_values, complete_job
@@ -246,3 +248,21 @@ def test_a_step_registers_under_its_jobs_own_name(make_job):
     pipeline = PipelineJob(name="release", steps=steps | {"promote": promotion}).changed({"priority": 1})
 
     assert [pipeline.steps[name].job.output.artifact for name in steps] == ["own", "own", "release.unnamed"]
+
+
+def test_a_sweep_stops_where_its_trials_need_different_choices(make_job, tiny_model, tmp_path):
+    job = make_job(ROWS["1200 sums"])
+    adapters = {"adapter": ["lora", "full"]}
+    with pytest.raises(ConfigError, match="rates from 2e-05") as caught:
+        choose_values(SweepJob(name="adapters", job=job, space=adapters))
+    rates = parse_value(caught.value.hint.split("`")[1], "the hint")
+    assert not choose_values(SweepJob(name="adapters", job=job, space=adapters | rates)).job.data.packing
+
+    thinker = tiny_model_folder(tmp_path / "thinker")
+    (thinker / "chat_template.jinja").write_text(THINKING_TEMPLATE)
+    job = make_job(ROWS["30 sums"])
+    with pytest.raises(ConfigError, match="enable_thinking") as caught:
+        choose_values(SweepJob(name="bases", job=job, space={"model": [str(tiny_model), str(thinker)]}))
+    section = parse_value(caught.value.hint.split("`")[3], "the hint")
+    assert section == choose_section(choose_values(job), str(thinker))
+    choose_values(SweepJob(name="bases", job=job, space={"model": [str(tiny_model), section]}))
