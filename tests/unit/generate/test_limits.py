@@ -11,12 +11,12 @@ from lmray.config import Document
 from lmray.generate import limits
 from lmray.generate.plan import plan_generation
 from lmray.job import decode_job
-from lmray.job.inputs import resume_job
 from lmray.job.stored import read_stored_job
 from lmray.models.call import ModelCall
 from lmray.store.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
+from lmray.train.choices import resume_job
 from tests.unit.generate.conftest import rows_of
 
 CONTEXT = 4096
