@@ -74,11 +74,13 @@ def plan_fine_tuning(section: FineTuning, served: Sequence[ServedBase]) -> FineT
             hint = did_you_mean(name, names)
             raise ConfigError("fine_tuning.base_models", found, allowed=", ".join(names), hint=hint)
     bases = {base.name: _plan_base(section, base) for base in served if base.name in (section.base_models or names)}
-    batch_jobs = {
-        base.name: {"model": _pin_model(base), "engine": dump(base.job.engine), "resources": dump(base.job.resources)}
-        for base in served
-    }
+    batch_jobs = {base.name: _make_batch_job(base) for base in served}
     return FineTuningPlan(bases, section.max_file_bytes, section.placement, batch_jobs)
+
+
+def _make_batch_job(base: ServedBase) -> dict[str, Any]:
+    resources = dump(base.job.resources) | {"gpus_per_worker": base.job.resources.num_gpus}
+    return {"model": _pin_model(base), "engine": dump(base.job.engine), "resources": resources}
 
 
 def _pin_model(base: ServedBase) -> dict[str, Any]:

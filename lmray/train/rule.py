@@ -499,7 +499,8 @@ class _Rule:
             chosen = select_by_decisions(chosen, workload.num_eval)
         for name in ("early_stopping_patience", "load_best_model_at_end", "metric_for_best_model"):
             if value := getattr(chosen, name):
-                self._take({f"train.{name}": value}, chosen.reasons[name])
+                key = f"train.{name}"
+                self._take({key: value}, chosen.reasons[name])
 
     def choose_grace_steps(self) -> None:
         """A long trial is not judged before a quarter of its steps, when it is still in its warmup."""

@@ -104,7 +104,7 @@ def test_train_register_serve_query(shell, train_file, tmp_path, intrusions):
     other = shell.lmray_here("check", "train.yaml", "adapter.r=2", "--json")
     assert "adapter.r: 4 -> 2" in one_json(other.stdout)["retrain"]
 
-    early = shell.lmray_here("run", str(serve_file(shell, train_file, free_port())))
+    early = shell.lmray_here("run", str(serve_file(shell, train_file, free_port())), "initialize_stages=false")
     assert early.returncode == 2 and "no version or stage `production`" in early.stderr
     promoted = shell.lmray_here("artifacts", "promote", "colours", "production", "--json")
     assert promoted.returncode == 0, promoted.stderr

@@ -143,10 +143,10 @@ def test_check_plans_for_nodes_to_be_added(ray_cluster, monkeypatch):
     monkeypatch.setattr(
         resources, "read_cluster", lambda: Cluster((NodeSpec(4),), ((NodeSpec(4), 3),), is_autoscaled=True)
     )
-    machines = resources.survey_machines(Resources(workers=5, cpus_per_worker=2))
+    machines = resources.survey_machines(Resources(workers=5, cpus_per_worker=2, gpus_per_worker=0))
     assert [(one.name == "to be added", one.cpus) for one in machines] == [(False, 4), (True, 4), (True, 4)]
     with pytest.raises(CapacityError, match="7 workers with 2 CPUs each can never run"):
-        resources.survey_machines(Resources(workers=7, cpus_per_worker=2))
+        resources.survey_machines(Resources(workers=7, cpus_per_worker=2, gpus_per_worker=0))
 
 
 def test_capacity_counts_free_and_own_resources(ray_cluster, messages):

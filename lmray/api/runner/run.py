@@ -82,26 +82,23 @@ def run(
             reload_job = reload_job or (lambda: job)
             result = launch(job, reload_job=reload_job)
         else:
-            result = _launch_or_retrain(job, report, progress=progress, restart=restart)
+            result = None
+            try:
+                result = _launch(job, report, progress=progress, restart=restart)
+            except RunChangedError as change:  # a launcher compares the job with its run before it writes anything
+                if _IS_STEP.get():  # the pipeline decides
+                    raise
+                logger.info("\n".join(plan_next_version(job, change)))
+
+            # This is outside `except`, where the traceback would keep the prepared data in memory.
+            if result is None:
+                result = _launch(job, report, progress=progress, restart=True)
 
         report(Returned(result.to_json()))
 
     if download and job.kind == "train":
         _download_weights(job, result)
     return result
-
-
-def _launch_or_retrain(job: Job, report: Reporter, *, progress: bool, restart: bool) -> Result:
-    """Starts or resumes `job`. If it differs from the finished run of its name, it trains the next version."""
-    try:
-        return _launch(job, report, progress=progress, restart=restart)
-    except RunChangedError as change:  # a launcher compares the job with its run before it writes anything
-        if _IS_STEP.get():  # the pipeline decides
-            raise
-        logger.info("\n".join(plan_next_version(job, change)))
-
-    # This is outside `except`, where the traceback would keep the prepared data in memory.
-    return _launch(job, report, progress=progress, restart=True)
 
 
 def _launch(job: Job, report: Reporter, *, progress: bool, restart: bool) -> Result:

@@ -19,7 +19,7 @@ from lmray.serve.keys import read_keys
 
 JOB = ServeJob.model_validate(
     {"name": "endpoint", "model": {"source": "tiny"}, "engine": "native", "cpu_fraction": 1.0}
-)
+).changed({"resources.gpus_per_worker": 0})
 
 
 @pytest.fixture

@@ -159,7 +159,7 @@ def test_the_winner_of_a_sweep_by_loss_has_the_decoding_of_the_sweeps_job(worksp
 def test_merging_pruning_and_quantizing_keep_the_call(workspace, run):
     call = workspace.read_call("app")
     assert ModelCall.from_folder(find_model("artifact:app", storage=workspace.store).folder) == call
-    plan = prepare_endpoint(workspace.make_serve_job(model={"source": "artifact:app"}), is_running=True)
+    plan = prepare_endpoint(workspace.make_serve_job(model={"source": "artifact:app"}, adapters=[]), is_running=True)
     assert ModelCall.from_folder(check_out_tokenizer(plan)) == call
 
     method = {"name": "prune", "remaining": 0.75, "multiple_of": 8}

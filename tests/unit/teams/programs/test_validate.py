@@ -156,7 +156,7 @@ def test_graders_columns_are_checked_and_count_as_used(endpoint):
     job = get_job(validation)
     assert (job.method.num_prompts, job.evaluate.max_examples, validation.report["rows_per_step"]) == (8, 1, 64)
     assert not any("unused" in warning for warning in validation.warnings)
-    assert (job.train.learning_rate, job.train.early_stopping_patience, job.train.save_steps) == (1e-5, None, 50)
+    assert (job.train.learning_rate, job.train.early_stopping_patience, job.save_steps) == (1e-5, None, 50)
     del rows[3]["answer"]
     assert "train.jsonl:4: has no `item.answer`" in check(endpoint, to_jsonl(rows), **options).error.message
 
