@@ -82,17 +82,18 @@ def run(
             reload_job = reload_job or (lambda: job)
             result = launch(job, reload_job=reload_job)
         else:
-            result = None
-            try:
-                result = _launch(job, report, progress=progress, restart=restart)
-            except RunChangedError as change:  # a launcher compares the job with its run before it writes anything
-                if _IS_STEP.get():  # the pipeline decides
-                    raise
-                logger.info("\n".join(plan_next_version(job, change)))
-
-            # This is outside `except`, where the traceback would keep the prepared data in memory.
-            if result is None:
-                result = _launch(job, report, progress=progress, restart=True)
+            # A launcher compares the job with its run before it writes anything. The second pass follows the `except`,
+            # in which the traceback would keep the prepared data in memory.
+            while True:
+                try:
+                    with _prepare_launch(job, report, restart=restart) as launch, detect_unsuited_values(job):
+                        result = launch(_complete(job), progress=progress)
+                    break
+                except RunChangedError as change:
+                    if restart or _IS_STEP.get():  # a pipeline decides for its steps
+                        raise
+                    logger.info("\n".join(plan_next_version(job, change)))
+                    restart = True
 
         report(Returned(result.to_json()))
 
@@ -101,13 +102,12 @@ def run(
     return result
 
 
-def _launch(job: Job, report: Reporter, *, progress: bool, restart: bool) -> Result:
-    """Completes `job` only once an earlier run is archived, so that a new run keeps none of that run's values."""
-    with _prepare_launch(job, report, restart=restart) as launch, detect_unsuited_values(job):
-        completed = resume_job(job)
-        if not has_finished_run(job):  # else the run has logged its values, or the next version chooses others
-            _log_choices(completed)
-        return launch(completed, progress=progress)
+def _complete(job: Job) -> Job:
+    """`job` with its values. An earlier run is archived by now, so that a new run keeps none of that run's values."""
+    completed = resume_job(job)
+    if not has_finished_run(job):  # else the run has logged its values, or the next version chooses others
+        _log_choices(completed)
+    return completed
 
 
 def _log_choices(job: Job) -> None:

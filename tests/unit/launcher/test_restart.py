@@ -37,7 +37,7 @@ def test_a_later_driver_archives_unless_one_has(tmp_path, monkeypatch, has_archi
 
     (tmp_path / "runs" / "n").mkdir(parents=True)
     (tmp_path / "runs" / "n" / "job.yaml").write_text("kind: train")
-    process = SimpleNamespace(attempt=1, has_archived=has_archived, finish_imports=lambda: None)
+    process = SimpleNamespace(had_gpus=False, attempt=1, has_archived=has_archived, finish_imports=lambda: None)
     monkeypatch.setattr(SupervisedProcess, "current", process)
     monkeypatch.setattr(runner, "load_launcher", lambda job: launch)
     tracker = JobTracker()

@@ -83,7 +83,9 @@ def test_plain_submissions_count_as_one_user(changed, monkeypatch):
 
 @pytest.mark.parametrize(("attempt", "is_resumed"), [(1, False), (0, True)])
 def test_retry_and_resumed_job_start_no_version(changed, monkeypatch, attempt, is_resumed):
-    process = SimpleNamespace(attempt=attempt, is_resumed=is_resumed, has_archived=False, finish_imports=lambda: None)
+    process = SimpleNamespace(
+        had_gpus=False, attempt=attempt, is_resumed=is_resumed, has_archived=False, finish_imports=lambda: None
+    )
     monkeypatch.setattr(SupervisedProcess, "current", process)
     assert "retried or resumed" in read_refusal(changed)
 
