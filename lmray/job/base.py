@@ -255,7 +255,7 @@ class Job(Config):
         if resources is None:  # not every kind has this section
             return self._add_queue_terms(ResourceRequest())
         return self._add_queue_terms(
-            to_request(resources), is_elastic=self.kind == "train" and resources.workers.elastic
+            _to_open_request(resources), is_elastic=self.kind == "train" and resources.workers.elastic
         )
 
     def _add_queue_terms(self, request: ResourceRequest, *, is_elastic: bool = False) -> ResourceRequest:
@@ -278,10 +278,17 @@ class Job(Config):
         return find_plugins(dump(self))
 
 
+def _to_open_request(resources: Resources) -> ResourceRequest:
+    """The request of `resources`, in which the default `auto` too asks for a GPU if there is one."""
+    if resources.is_gpu_optional:
+        return replace(to_request(resources), gpus=1, is_gpu_optional=True)
+    return to_request(resources)
+
+
 def _resolve_gpus(section: Section, cluster: Cluster) -> Section:
     """`Job.resolve_gpus` for any part of a job. Only what changes is copied, since a copied field counts as set."""
     if isinstance(section, Resources) and section.gpus_per_worker == "auto":
-        request = to_request(section).resolve_gpus(cluster)
+        request = _to_open_request(section).resolve_gpus(cluster)
         return section.model_copy(update={"gpus_per_worker": request.gpus})
 
     # The template of an endpoint's fine-tuning jobs is a plain tree. The endpoint's check reports what is wrong in it.

@@ -211,11 +211,11 @@ def to_request(resources: Any) -> ResourceRequest:
         workers=resources.workers.min + resources.rollout_slots,
         max_workers=resources.workers.max + resources.rollout_slots,
         cpus=resources.cpus_per_worker,
-        gpus=resources.wanted_gpus,
+        gpus=resources.num_gpus,
         memory_bytes=resources.memory_bytes,
         accelerator_type=resources.accelerator_type,
         label_selector=resources.label_selector,
-        is_gpu_optional=resources.is_gpu_optional,
+        is_gpu_optional=resources.is_gpu_optional and resources.num_gpus > 0,
     )
 
 

@@ -56,7 +56,7 @@ def test_an_endpoint_and_a_sweep_hold_what_is_placed_and_a_waiting_job_nothing(c
 def test_an_elastic_run_borrows_its_extra_worker_and_a_pipeline_holds_what_its_steps_hold(cluster):
     elastic = cluster.make_training("elastic", sharding="ddp", resources=ONE_GPU | {"workers": {"min": 1, "max": 2}})
     step = cluster.make_training("step").model_dump(mode="json", exclude={"name", "storage"})
-    fields = {"name": "steps", "storage": cluster.store, "steps": {"tune": {"job": step}}}
+    fields = {"name": "steps", "storage": cluster.store, "preemptible": False, "steps": {"tune": {"job": step}}}
     cluster.submit(PipelineJob.model_validate(fields))
     await_gpus(cluster, steps=(1, 0), steps_tune=(1, 0))
     cluster.submit(elastic)

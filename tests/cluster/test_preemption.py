@@ -59,7 +59,7 @@ class Cluster:
         fields |= {"space": {"adapter.r": {"choice": [2, 4]}}, "objectives": {"eval.loss": "min"}}
         fields |= {"search": {"name": "random", "num_trials": 2}, "max_concurrent_trials": "auto"}
         fields["scheduler"] = {"name": "none"}  # early stopping depends on which trial reaches a rung first
-        return SweepJob.model_validate(fields)
+        return SweepJob.model_validate(fields | {"preemptible": False})
 
     def make_endpoint(self, *, gpus, min_replicas):
         fields = {"name": "chat", "model": {"source": str(self.model), "dtype": "float32"}, "storage": self.store}

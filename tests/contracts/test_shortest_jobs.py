@@ -10,6 +10,7 @@ from lmray.config.tree import get_value
 from lmray.errors import ConfigError, DataError, RunChangedError
 from lmray.job import PipelineJob, SweepJob, TrainJob
 from lmray.job.stored import write_stored_job
+from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.store.storage.files import write_json
 from lmray.store.storage.store import run_folder
 from lmray.sweep.base_models import choose_section
@@ -117,6 +118,14 @@ def test_the_hardware_changes_no_choice(make_job):
     one = choose_values(make_job(ROWS["200 sums"], resources={"gpus_per_worker": 0}))
     many = choose_values(make_job(ROWS["200 sums"], resources={"workers": 4, "gpus_per_worker": 1}))
     assert dump(many) | {"resources": None} == dump(one) | {"resources": None}
+
+
+def test_the_shortest_job_takes_a_gpu_if_there_is_one(make_job):
+    job = make_job(ROWS["30 sums"])
+    request = job.request_resources()
+    assert (request.gpus, request.is_gpu_optional) == (1, True)
+    for count in (0, 1):
+        assert job.resolve_gpus(Cluster((NodeSpec(8, 4 * count),))).resources.num_gpus == count
 
 
 def test_written_values_win_and_the_others_follow_them(make_job):

@@ -177,13 +177,10 @@ class Resources(Config):
     def num_gpus(self) -> float:
         """The GPUs of a worker. Until `Job.resolve_gpus` has replaced `auto`, that counts as one GPU if the job asks
         for a GPU in any way. The mere default counts as none, so no check refuses a job for it."""
+        if self.gpus_per_worker != "auto":
+            return self.gpus_per_worker
         is_default = self.is_gpu_optional and "gpus_per_worker" not in self.model_fields_set
-        return 0 if is_default else self.wanted_gpus
-
-    @property
-    def wanted_gpus(self) -> float:
-        """The GPUs that a worker takes if there are any."""
-        return 1 if self.gpus_per_worker == "auto" else self.gpus_per_worker
+        return 0 if is_default else 1
 
     @property
     def is_gpu_optional(self) -> bool:
