@@ -68,7 +68,7 @@ def _refuse_many_labels(source: GuessedSource, column: str, count: int) -> DataE
     as_text = to_inline_yaml(mapping.model_dump(mode="json", include={"prompt", "completion"}))
     override = shlex.quote(f"data.train.0.mapping={as_text}")
     hint = (
-        f"to have the model write the label, give `lmray new train` the flag `--generate`, or a job `{override}`; "
+        f"to have the model write the label, generate the job with `--generate`, or change it with `{override}`; "
         "to decide, merge rare labels or leave them out"
     )
     found = f"column `{column}` has {count} labels"
